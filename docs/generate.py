@@ -9,7 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from pyconsul.config import key_table
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 ROOT = Path(__file__).parents[1]
 LIMITS = """\

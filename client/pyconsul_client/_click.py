@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 
-from ._later import later
+from ._lazy import later
 
 _collects = gc.isenabled()
 gc.disable()  # Modules are no garbage, and it would look through them ten times.

@@ -9,8 +9,8 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from .errors import ProtocolError
+from .http.responses import Response, error_of
 from .options import Options
-from .responses import Response, error_of
 from .transport import REQUEST_TIMEOUT, Transport
 
 T = TypeVar("T")

@@ -16,9 +16,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from ._click import ParameterSource, click
-from .durations import parse_seconds
 from .errors import FlagError
-from .govalues import (
+from .formats.durations import parse_seconds
+from .formats.govalues import (
     HELP_WIDTH,
     OutOfRangeError,
     parse_bool,
@@ -50,7 +50,7 @@ class Kind(ParamType):
 
     ``read`` raises ValueError; its text is shown if ``explained``. Observed: only
     some of Consul's flags explain themselves, others say ``parse error``.
-    ``offers`` is one of the names in ``suggestions.py``, or the words to choose
+    ``offers`` is one of the names in ``completion.py``, or the words to choose
     from.
     """
 
@@ -83,7 +83,7 @@ class Kind(ParamType):
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
         """Return the values that begin like this."""
-        from .suggestions import suggest
+        from .completion import suggest
 
         return suggest(self.offers, ctx, incomplete)
 
@@ -545,7 +545,7 @@ def end(status: int) -> NoReturn:
 def run(command: click.Command, name: str, argv: Sequence[str] | None = None) -> int:
     """Run a command with these words, or the process's; return its exit status."""
     if f"_{name.replace('-', '_').upper()}_COMPLETE" in os.environ:
-        from .suggestions import keep_flags
+        from .completion import keep_flags
 
         keep_flags()
     if None in (sys.stdin, sys.stdout, sys.stderr):

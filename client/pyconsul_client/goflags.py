@@ -1,7 +1,7 @@
 """``FlagSet``: flags declared one by one, for programs of your own.
 
 The commands here declare theirs at once, see ``commandline.py``, which reads both.
-The readers of values in ``govalues.py`` can be had from here, too.
+The readers of values in ``formats/govalues.py`` can be had from here, too.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from .commandline import (
     explained,
     help_text,
 )
-from .durations import parse_seconds
 from .errors import FlagError, HelpRequested
-from .govalues import parse_bool as parse_bool
-from .govalues import quoted as quoted
+from .formats.durations import parse_seconds
+from .formats.govalues import parse_bool as parse_bool
+from .formats.govalues import quoted as quoted
 
 parse_duration = parse_seconds
 

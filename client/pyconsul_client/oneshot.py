@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from ._later import later
+from ._lazy import later
 from .errors import OptionsError, ProtocolError, TransportError, reason_of
 from .options import Options, resolve
 

@@ -13,8 +13,8 @@ from binascii import b2a_base64
 from stat import S_ISREG
 
 from .errors import OptionsError
-from .govalues import parse_bool
-from .host_port import divide
+from .formats.govalues import parse_bool
+from .formats.host_port import partition_host_port
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -239,7 +239,7 @@ def authorities(folder: str) -> str:
 
 
 def _read_pem(path: str) -> str:
-    from .text_file import decoded
+    from .system.text_file import decoded
 
     with open(path, "rb") as file:
         return decoded(file.read(MAX_CA_FILE), "replace")
@@ -287,7 +287,7 @@ def _set_address(options: Options, address: str) -> None:
     authority, slash, path = rest.partition("/")
     options.prefix = (slash + path).rstrip("/")
     try:
-        host, port = divide(authority)
+        host, port = partition_host_port(authority)
     except ValueError as error:
         raise OptionsError(str(error)) from None
     port = port or ("443" if options.tls else "80")
@@ -321,7 +321,7 @@ def _check_readable(path: str, before: str = "") -> None:
 
 
 def _read_token(path: str) -> str:
-    from .text_file import decoded
+    from .system.text_file import decoded
 
     try:
         with open(path, "rb") as file:

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 import msgspec
 
-from .durations import parse_seconds
 from .errors import SettingsError
-from .text_file import read_text
+from .formats.durations import parse_seconds
+from .system.text_file import read_text
 
 T = TypeVar("T")
 

@@ -23,10 +23,15 @@ from .errors import (
     TransportError,
     UnansweredError,
 )
-from .fast import FastConnection, KeptConnection, connector, header_lines
-from .first_fetches import Fetch, FirstFetches, Question
+from .http.asyncio_connection import (
+    FastConnection,
+    KeepAliveConnection,
+    connector,
+    header_lines,
+)
+from .http.fetch_pool import Fetch, FetchPool, FetchRequest
+from .http.responses import MAX_BODY, MAX_REDIRECTS, Response, redirected
 from .options import Options
-from .responses import MAX_BODY, MAX_REDIRECTS, Response, redirected
 
 if TYPE_CHECKING:
     import ssl
@@ -104,8 +109,8 @@ class HttpTransport:
         # Few lanes were asked for to have few connections: the pool is no larger.
         pool = min(POOL_SIZE, max_lanes or POOL_SIZE)
         self._slots = anyio.Semaphore(pool, fast_acquire=True)
-        self._first = FirstFetches(self._shared)
-        self._idle: list[KeptConnection] = []
+        self._first = FetchPool(self._shared)
+        self._idle: list[KeepAliveConnection] = []
         self._lanes: set[_HttpLane] = set()
         self.max_lanes: int = _lanes_by_files() if max_lanes is None else max_lanes
         """Lanes allowed; lowered when the server turns connections away."""
@@ -163,7 +168,7 @@ class HttpTransport:
         async with self._shared() as fetch:
             return await fetch(target, within)
 
-    def soon(self, question: Question) -> bool:
+    def soon(self, question: FetchRequest) -> bool:
         """Ask like ``fetch`` without a task for it; false where that cannot be."""
         if not _is_asyncio():
             return False
@@ -182,7 +187,7 @@ class HttpTransport:
                     self._idle.append(connection)
 
     async def _fetch(
-        self, connection: KeptConnection, target: str, within: float
+        self, connection: KeepAliveConnection, target: str, within: float
     ) -> Response:
         trims = self.trims
         try:
@@ -261,17 +266,17 @@ class HttpTransport:
             self._context = self._options.ssl_context()
         return self._context
 
-    def connection(self) -> KeptConnection:
+    def connection(self) -> KeepAliveConnection:
         """Return a connection not yet opened."""
         if _is_asyncio():
             return FastConnection(connector(self._options, self._tls), self._headers)
         # Only trio needs it.
-        from .connection import Connection, stream_connector
+        from .http.anyio_connection import Connection, stream_connector
 
         return Connection(stream_connector(self._options, self._tls), self._headers)
 
     async def follow(
-        self, connection: KeptConnection, target: str, within: float
+        self, connection: KeepAliveConnection, target: str, within: float
     ) -> Response:
         """Return the answer to a ``GET``, redirects within the origin followed."""
         options = self._options

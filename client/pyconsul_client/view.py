@@ -1,7 +1,7 @@
 """Views: data of the agent kept up to date by blocking queries.
 
-``ViewCore`` (``view_core.py``) has the rules; ``View`` (``view_driver.py``) asks;
-``Views`` keeps one view a distinct query, whoever wants it.
+``ViewCore`` (``blocking/core.py``) has the rules; ``View`` (``blocking/driver.py``)
+asks; ``Views`` keeps one view a distinct query, whoever wants it.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
+from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
+from .blocking.driver import OnChange, OnError, View
+from .blocking.multiplex_core import is_of_folder
 from .errors import ClientError
 from .queries import Query
-from .sentinel_core import is_of_folder
-from .view_core import Ask, Mode, Rules, Verdict, ViewCore
-from .view_driver import OnChange, OnError, View
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from anyio.abc import TaskGroup
 
+    from .blocking.multiplex import ViewMultiplexer
     from .client import Client
-    from .first_fetches import Question
-    from .responses import Response
-    from .sentinels import Sentinels
+    from .http.fetch_pool import FetchRequest
+    from .http.responses import Response
 
 __all__ = ["Ask", "Mode", "Rules", "Verdict", "View", "ViewCore", "Views"]
 
@@ -98,7 +98,7 @@ class Views:
         self._rules = rules or Rules()
         self._views: dict[Query, View] = {}
         self._group: TaskGroup | None = None
-        self._sentinels: Sentinels | None = None
+        self._sentinels: ViewMultiplexer | None = None
         self._can_park = False
         self._patient: list[View] | None = [] if patient else None
         # Jitter only: nothing here needs to be unguessable.
@@ -160,11 +160,11 @@ class Views:
             self._sentinels.explain(query, view.index)
         self._on_change(query)
 
-    def _soon(self, question: Question) -> bool:
+    def _soon(self, question: FetchRequest) -> bool:
         """Ask without a task for it, if that can be."""
         # Not every transport can; those of tests have what they need alone.
         soon = cast(
-            "Callable[[Question], bool] | None",
+            "Callable[[FetchRequest], bool] | None",
             getattr(self._client.transport, "soon", None),
         )
         return soon is not None and soon(question)
@@ -181,9 +181,9 @@ class Views:
         if not self._can_park:
             return False
         if self._sentinels is None:
-            from .sentinels import Sentinels
+            from .blocking.multiplex import ViewMultiplexer
 
-            self._sentinels = Sentinels(
+            self._sentinels = ViewMultiplexer(
                 self._client.transport,
                 self._soon,
                 self._group,

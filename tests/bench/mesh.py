@@ -24,8 +24,8 @@ from socket import create_connection, create_server
 from harness import BIN, Agent, agent, free_ports, wrk
 from run import ROUNDS, say
 
-from pyconsul_client.made_certificates import load_certificate
 from pyconsul_client.mesh.identity import settle
+from pyconsul_client.system.memory_certs import load_certificate
 
 GIB = 1 << 30
 PIECE = 1 << 20

@@ -25,7 +25,7 @@ from typing import Any
 
 from harness import Http, cpu_s, free_ports, rss_mb, wait_for
 
-from pyconsul.state.archive import SnapshotMeta, write_archive_file
+from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive_file
 from pyconsul.types.gomsgpack import pack
 
 HERE = Path(__file__).parent

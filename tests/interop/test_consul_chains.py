@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from real_consul import RealConsul, needs_consul
 
-from pyconsul.endpoints.config_entry import normalise
+from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.http.routes.discovery_chain import shown_chain
-from pyconsul.mesh.chain import Question, compile_chain
+from pyconsul.mesh.chain import CompileRequest, compile_chain
 from pyconsul.types.errors import ConsulError
 
 pytestmark = [pytest.mark.interop, needs_consul]
@@ -58,7 +58,7 @@ def written(random: Random, names: list[str]) -> dict[str, Any]:
 
 
 def chain(entries: Entries, name: str) -> dict[str, Any]:
-    question = Question(service=name, datacenter="dc1", trust_domain="TD")
+    question = CompileRequest(service=name, datacenter="dc1", trust_domain="TD")
     found = compile_chain(lambda *key: entries.get(key), question)
     shown = json.loads(json.dumps(shown_chain(found.compiled)))
     for target in shown["Targets"].values():

@@ -27,9 +27,11 @@ from sim_loop import SimMachine
 from sim_network import Clock, Network, Weather
 from sim_wire import SimRpc, SimTransport, Waiting
 
-from pyconsul.endpoints import autopilot, members, session
+from pyconsul.endpoints import session
 from pyconsul.endpoints.context import ServerOptions
+from pyconsul.endpoints.leader import autopilot, reconcile
 from pyconsul.endpoints.server import Server
+from pyconsul.lib import timeslice
 from pyconsul.net.raft import pump as raft_pump
 from pyconsul.net.raft import snapshots as raft_snapshots
 from pyconsul.net.raft.driver import RaftDriver
@@ -40,11 +42,10 @@ from pyconsul.raft.replication import Leadership
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
-from pyconsul.types import turns
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
-from pyconsul.types.operations import DEFAULT_AUTOPILOT
+from pyconsul.types.operator import DEFAULT_AUTOPILOT
 
 SETTINGS = Settings(
     election_timeout=0.4,
@@ -205,12 +206,14 @@ class SimServer:
     # --- what arrives ---
 
     def take_raft(
-        self, data: bytes, asked: wire.Asked, asker: SimServer, boot: int
+        self, data: bytes, asked: wire.RequestContext, asker: SimServer, boot: int
     ) -> None:
         assert self.transport is not None
         self.transport.take(data, asked, asker, boot)
 
-    def take_raft_answer(self, data: bytes, asked: wire.Asked, address: str) -> None:
+    def take_raft_answer(
+        self, data: bytes, asked: wire.RequestContext, address: str
+    ) -> None:
         assert self.transport is not None
         self.transport.take_answer(data, asked, address)
 
@@ -218,7 +221,7 @@ class SimServer:
         self,
         data: bytes,
         state: bytes,
-        asked: wire.Asked,
+        asked: wire.RequestContext,
         asker: SimServer,
         answer: Callable[[bytes | None], None],
     ) -> None:
@@ -435,13 +438,13 @@ class SimCluster:
         patches: list[tuple[Any, str, Any]] = [
             (raft_pump, "time", real),
             (raft_snapshots, "time", real),
-            (turns, "time", real),
+            (timeslice, "time", real),
             (session, "uuid", SimpleNamespace(uuid4=self._uuid4)),
             (autopilot, "HEALTH_S", 0.4),
             (autopilot, "STATS_TIMEOUT_S", 0.35),
             (autopilot, "CLEANUP_S", 1.5),
             (autopilot, "NEWCOMER_S", 0.5),
-            (members, "RECONCILE_S", 2.0),
+            (reconcile, "RECONCILE_S", 2.0),
         ]
         quiet = logging.root.manager.disable
         handler = _Swallowed(self.checks)

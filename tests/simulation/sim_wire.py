@@ -47,7 +47,7 @@ class Waiting:
     """A request that was delivered and not answered yet."""
 
     since: float
-    asked: wire.Asked
+    asked: wire.RequestContext
     asker: SimServer
     boot: int
 
@@ -114,7 +114,9 @@ class SimTransport:
                 lambda: self.receiver.appends_lost(peer, retry=retry),
             )
 
-    def take(self, data: bytes, asked: wire.Asked, asker: SimServer, boot: int) -> None:
+    def take(
+        self, data: bytes, asked: wire.RequestContext, asker: SimServer, boot: int
+    ) -> None:
         """A request has arrived."""
         tag, message, address = self._decode(data)
         self.waiting[tag] = Waiting(self.cluster.clock.now, asked, asker, boot)
@@ -153,7 +155,9 @@ class SimTransport:
             self.server.place, asker.place, lambda: asker.machine.run(arrive)
         )
 
-    def take_answer(self, data: bytes, asked: wire.Asked, address: str) -> None:
+    def take_answer(
+        self, data: bytes, asked: wire.RequestContext, address: str
+    ) -> None:
         answers = wire_readers.ResponseReader()
         answers.feed(data)
         found = answers.next()
@@ -162,7 +166,7 @@ class SimTransport:
             self.receiver.receive(wire.decode_response(asked, found[1]), address)
         except ConsulError:
             pass
-        except wire.StrangerError:
+        except wire.WrongPeerError:
             if asked.kind == wire.APPEND:
                 self.receiver.appends_lost(asked.peer, retry=False)
 
@@ -212,11 +216,11 @@ class SimTransport:
         assert found is not None
         try:
             return wire.decode_response(asked, found[1])
-        except wire.StrangerError as error:
+        except wire.WrongPeerError as error:
             raise ConsulError(str(error)) from None
 
     async def take_snapshot(
-        self, data: bytes, state: bytes, asked: wire.Asked, asker: SimServer
+        self, data: bytes, state: bytes, asked: wire.RequestContext, asker: SimServer
     ) -> bytes | None:
         """Receive a stream; return the bytes of the answer, ``None``: refused."""
         tag, message, address = self._decode(data)

@@ -19,19 +19,20 @@ from sim_clients import NODE, Asking, Outcome
 from soak import DATA, FILES, run_cluster, scenario
 
 from pyconsul.acl.resolver import OpenResolver
-from pyconsul.endpoints.autopilot import raft_stats
+from pyconsul.endpoints.leader.autopilot import raft_stats
+from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.server import LOCAL, WRITES, Server
-from pyconsul.endpoints.session_timers import SessionTimers
-from pyconsul.net.raft import waiting as raft_waiting
+from pyconsul.net.raft import pending as raft_waiting
 from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.net.raft.pump import RaftPump
-from pyconsul.raft import elections, following
+from pyconsul.raft import elections
+from pyconsul.raft import follower as following
 from pyconsul.raft.core import Raft
 from pyconsul.raft.log import RaftLog
 from pyconsul.raft.messages import AppendRequest, Ready, VoteRequest
 from pyconsul.raft.node import Node
 from pyconsul.raft.replication import Leadership
-from pyconsul.state.kv import KVTable
+from pyconsul.state.tables.kv import KVTable
 from pyconsul.types.messages import KVSRequest, RegisterRequest, Reply, SessionRequest
 from pyconsul.types.records import DirEntry, Session
 

@@ -64,7 +64,7 @@ class Packet(NamedTuple):
     serial: int
     source: str
     target: str
-    asked: wire.Asked
+    asked: wire.RequestContext
     is_answer: bool
     data: bytes
     state: bytes
@@ -75,7 +75,7 @@ class Waiting(NamedTuple):
 
     since: float
     server: str
-    asked: wire.Asked
+    asked: wire.RequestContext
 
 
 class Disk:
@@ -278,7 +278,7 @@ class World:
         self,
         source: str,
         target: str,
-        asked: wire.Asked,
+        asked: wire.RequestContext,
         *,
         is_answer: bool,
         data: bytes,

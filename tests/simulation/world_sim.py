@@ -99,7 +99,7 @@ class Site:
         return Reply(True)
 
     def on_members(self, event: MemberEvent) -> None:
-        """Do as ``agent/cluster/server_side.py`` does."""
+        """Do as ``agent/cluster/server.py`` does."""
         for member in event.members:
             server = server_info(member)
             assert server is not None

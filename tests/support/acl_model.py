@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from random import Random
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.holders import Holder
-from pyconsul.types.tokens import (
+from pyconsul.acl.token_rules import TokenRules
+from pyconsul.types.acl import (
     ACLNodeIdentity,
     ACLPolicy,
     ACLRole,
@@ -223,7 +223,7 @@ def check(seed: int) -> None:
         node_identities=draw_nodes(),
     )
     opens = random.random() < 0.3
-    holder = Holder(token, policies.get, {"r": role}.get, HERE)
+    holder = TokenRules(token, policies.get, {"r": role}.get, HERE)
     try:
         compare(holder.rights(opens=opens), Model(rules, opens=opens), random)
     except AssertionError as error:

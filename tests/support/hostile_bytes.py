@@ -39,18 +39,18 @@ from pyconsul.http.routes.all import build_routes
 from pyconsul.http.wire.connection import Connection
 from pyconsul.http.wire.http2 import Http2Connection
 from pyconsul.http.wire.server import HttpServer
+from pyconsul.lib.grpc import framed
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import FramingError, PairReader
-from pyconsul.net.rpc.streaming.port import GrpcConnection
+from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
 from pyconsul.raft.wire import WireError, decode_request
 from pyconsul.raft.wire_readers import RequestReader
-from pyconsul.state.archive import ArchiveError, read_archive
+from pyconsul.state.memdb.watch import WatchSet
 from pyconsul.state.snapshot import read_state
-from pyconsul.state.tables import Tables
-from pyconsul.state.watch import WatchSet
+from pyconsul.state.snapshot_archive import ArchiveError, read_archive
+from pyconsul.state.tables.all import Tables
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import MsgpackError, pack, unpack
-from pyconsul.types.grpc import framed
 from pyconsul.yamux import Session
 
 DATA = Path(__file__).parents[1] / "data"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Request, Response
@@ -103,34 +103,34 @@ class FakeCaller:
         )
 
 
-def make_face(caller: FakeCaller | None = None, **options: Any) -> Face:
+def make_face(caller: FakeCaller | None = None, **options: Any) -> HttpApp:
     settings = HttpOptions(node_name="node1", datacenter="dc1", **options)
-    return Face(
+    return HttpApp(
         caller or FakeCaller(), build_routes(settings, ui_path="/ui/"), settings
     )
 
 
 def ask(
-    face: Face,
+    app: HttpApp,
     line: str,
     body: bytes = b"",
     headers: dict[bytes, bytes] | None = None,
     remote: str = "127.0.0.1",
 ) -> Response:
     """Return the answer of ``"GET /v1/kv/a"``, which must not wait."""
-    answer = face.answer(opened(face, line, body, headers, remote))
+    answer = app.answer(opened(app, line, body, headers, remote))
     assert isinstance(answer, Response)
     return answer
 
 
 def opened(
-    face: Face,
+    app: HttpApp,
     line: str,
     body: bytes = b"",
     headers: dict[bytes, bytes] | None = None,
     remote: str = "127.0.0.1",
 ) -> Request:
     method, _, target = line.partition(" ")
-    request = face.open(method, target.encode(), headers or {}, remote)
+    request = app.open(method, target.encode(), headers or {}, remote)
     request.body, request.body_length = body, len(body)
     return request

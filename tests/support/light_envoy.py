@@ -13,7 +13,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
 
-from pyconsul.types.grpc import framed, messages
+from pyconsul.lib.grpc import framed, messages
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")

@@ -1,6 +1,6 @@
 """What users have on disk, as one version writes it: an archive for ``tests/data``.
 
-Every later version has to open it whole (``tests/e2e/test_stored_data.py``). Made
+Every later version has to open it whole (``tests/e2e/agent/test_stored_data.py``). Made
 by running this file with the version in question::
 
     PYTHONPATH=server:client:... python tests/support/stored_data.py OUT.tar.xz

@@ -1,6 +1,6 @@
 """The web UI in Debian's Chromium: what holds for every page.
 
-A test of a page is one row: see ``tests/e2e/test_ui_pages.py``. One browser and one
+A test of a page is one row: see ``tests/e2e/ui/test_ui_pages.py``. One browser and one
 agent with the demo's data serve all rows of a file.
 """
 

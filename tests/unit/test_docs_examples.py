@@ -58,7 +58,7 @@ RUN = {
     ("README.md", "Try it, test it"),
     *(
         found
-        for path in (ROOT / "tests/e2e").glob("*.py")
+        for path in (ROOT / "tests/e2e").rglob("*.py")
         for found in re.findall(
             r'blocks\(\s*"([^"]+)"(?:, "([^"]+)")?', path.read_text("utf-8")
         )

@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 # Rooms of one floor do not know each other either.
 FLOORS = {
     "types": 0,
+    "lib": 0.5,  # raises the errors of types
     "filter": 1,
     "acl": 1,
     "config": 1,
@@ -24,6 +25,7 @@ FLOORS = {
     "yamux": 1,
     "serf": 1.5,  # on top of gossip
     "state": 2,
+    "calls": 2,
     "endpoints": 3,
     "net": 4,
     "http": 4,
@@ -64,6 +66,46 @@ INNER = {
         "status": "errors settings data actions engine",
         ".": ALL,  # the command, and what holds a run together
     },
+    "pyconsul_client": {
+        "errors": "",
+        "limits": "",
+        "formats": "errors",
+        "filter": "formats",
+        "system": "errors limits formats",
+        "http": "errors limits .",
+        "api": "errors http .",
+        "blocking": "errors http .",
+        "tool": "errors limits formats system .",
+        "mesh": "errors limits formats system .",
+        "watches": "errors limits formats tool .",
+        ".": ALL,  # the documented modules
+    },
+    "pyconsul.state": {
+        "commands": "",
+        "chunks": "",
+        "memdb": "",
+        "tables": "commands chunks memdb",
+        ".": ALL,  # the store and its snapshots
+    },
+    "pyconsul.endpoints": {
+        "authmethod": "",
+        "change_history": "",
+        "lock_delay": "",
+        "context": "authmethod change_history lock_delay",
+        "leader": "context",
+        "federation": "context leader",
+        "acl": "authmethod context federation",
+        "connect": "context leader federation",
+        ".": ALL,  # catalog, KV, sessions, and the server
+    },
+    "pyconsul.ui": {
+        ".": "pages",  # finds them by their folder
+        "editors": ".",
+        "models": ".",
+        "kv": ". models",
+        "pages": ". editors models kv",
+    },
+    "pyconsul.cli": {".": "", "commands": "."},
     "pyconsul.net": {
         "disk": "",
         "raft": "disk tls",
@@ -89,8 +131,8 @@ INNER = {
         "join_providers": "",
         "local": "",
         "mesh": "",
-        "face_options": "",
-        "xds": "mesh face_options",
+        "listener_options": "",
+        "xds": "mesh listener_options",
         "checks": "secrets local tls_files",
         "metrics": "logs",
         "cluster": "secrets tls_files local mesh join_providers metrics",
@@ -227,10 +269,10 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
     assert circle(modules()) == []
     assert circle({"a.b": "import a.c", "a.c": "def f():\n    from a.b import x"})
     named = "from pyconsul.net.rpc.server import RpcServer"
-    texts = {"pyconsul.net.rpc.links": f"if TYPE_CHECKING:\n    {named}"}
-    texts["pyconsul.net.rpc.server"] = "from pyconsul.net.rpc import links"
+    texts = {"pyconsul.net.rpc.connections": f"if TYPE_CHECKING:\n    {named}"}
+    texts["pyconsul.net.rpc.server"] = "from pyconsul.net.rpc import connections"
     assert circle(texts) == []
-    texts["pyconsul.net.rpc.links"] = named
+    texts["pyconsul.net.rpc.connections"] = named
     assert circle(texts)
 
 
@@ -261,7 +303,7 @@ def test_every_inner_room_is_listed_and_says_what_it_is_for() -> None:
         ("pyconsul_template.engine.runner", "import pyconsul.config"),
         ("pyconsul_client.cache", "import pyconsul_watch.cli"),
         ("pyconsul_template.settings.build", "import pyconsul_template.cli"),
-        ("pyconsul.net.rpc.codec.forms", "from pyconsul.net.rpc import pool"),
+        ("pyconsul.net.rpc.codec.reply_formats", "from pyconsul.net.rpc import pool"),
         ("pyconsul.http.wire.server", "from pyconsul.http.reads import read"),
     ],
 )

@@ -10,8 +10,8 @@ import msgspec
 
 from ..caller import Caller
 from ..errors import ProtocolError
+from ..http.responses import error_of
 from ..records import TxnResponse
-from ..responses import error_of
 
 _RESPONSE = msgspec.json.Decoder(TxnResponse)
 

@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from ..goregex import RegexError, compile_regex
-from ..pyregex import compile_python
+from ..formats.goregex import RegexError, compile_regex
+from ..formats.pyregex import compile_python
 from .fields import Field, Kind, Schema
 from .parser import (
     AllOf,

@@ -10,16 +10,16 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ..errors import OptionsError, TransportError
-from .followed import Followed
-from .guard import Guard
+from .authorizer import IntentionAuthorizer
 from .identity import Identity, PeerError, check_peer, peer_uri
 from .names import ServiceName, read_name
+from .shared_queries import SharedQueries
 from .stream import Stream
 from .upstream import Upstream
 
 if TYPE_CHECKING:
     from ..client import Client
-    from .for_httpx import MeshTransport
+    from .httpx_transport import MeshTransport
 
 
 class Connect:
@@ -31,9 +31,9 @@ class Connect:
     def __init__(self, client: Client, service: str) -> None:
         self.service = service
         self._client = client
-        self._followed = Followed(client)
+        self._followed = SharedQueries(client)
         self._identity: Identity | None = None
-        self._guard: Guard | None = None
+        self._guard: IntentionAuthorizer | None = None
         self._upstreams: dict[tuple[str, str], Upstream] = {}
         self._starting = asyncio.Lock()
 
@@ -97,7 +97,7 @@ class Connect:
 
         ``httpx.AsyncClient(transport=client.connect.transport())``
         """
-        from .for_httpx import MeshTransport
+        from .httpx_transport import MeshTransport
 
         return MeshTransport(self.open)
 
@@ -126,7 +126,7 @@ class Connect:
         identity = await self.identity()
         async with self._starting:
             if self._guard is None:
-                guard = Guard(self._client, self._followed, self.service)
+                guard = IntentionAuthorizer(self._client, self._followed, self.service)
                 await guard.start()
                 self._guard = guard
         return FreshContext.of(identity, self._guard)

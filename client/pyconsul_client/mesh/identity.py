@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from ..errors import ClientError
-from ..made_certificates import load_certificate
 from ..queries import Query
+from ..system.memory_certs import load_certificate
 from .names import ServiceName, SpiffeError, read_name
 
 if TYPE_CHECKING:
-    from .followed import Followed
+    from .shared_queries import SharedQueries
 
 ROOTS = Query("/v1/agent/connect/ca/roots")
 
@@ -27,7 +27,7 @@ class Identity:
     Connections that are open stay so, whatever is renewed.
     """
 
-    def __init__(self, followed: Followed, service: str) -> None:
+    def __init__(self, followed: SharedQueries, service: str) -> None:
         self.service = service
         self.uri = ""
         """The service's own name in certificates."""

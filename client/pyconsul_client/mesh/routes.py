@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from ..durations import parse_seconds
+from ..formats.durations import parse_seconds
 from ..queries import Kind, Query
 from ..records import Record
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from .identity import peer_uri, settle
 
 if TYPE_CHECKING:
-    from .guard import Guard
+    from .authorizer import IntentionAuthorizer
     from .identity import Identity
 
 _log = logging.getLogger("pyconsul_client.mesh")
@@ -25,10 +25,10 @@ class FreshContext(ssl.SSLContext):
     """Made by ``of``."""
 
     identity: Identity
-    guard: Guard
+    guard: IntentionAuthorizer
 
     @classmethod
-    def of(cls, identity: Identity, guard: Guard) -> FreshContext:
+    def of(cls, identity: Identity, guard: IntentionAuthorizer) -> FreshContext:
         """Return a context for a service that has an identity and a guard."""
         made = cls(ssl.PROTOCOL_TLS_SERVER)
         made.identity, made.guard = identity, guard

@@ -18,7 +18,7 @@ from . import routes
 from .routes import Chain, Target
 
 if TYPE_CHECKING:
-    from .followed import Followed
+    from .shared_queries import SharedQueries
 
 TRIES = 3
 """Instances that a connection tries."""
@@ -50,7 +50,7 @@ class Upstream:
 
     def __init__(
         self,
-        followed: Followed,
+        followed: SharedQueries,
         service: str,
         here: str,
         datacenter: str = "",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..host_port import split_host_port
+from ..formats.host_port import split_host_port
 
 
 def split_address(address: str) -> tuple[str, str, int]:

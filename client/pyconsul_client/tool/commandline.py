@@ -13,7 +13,7 @@ from ..commandline import BOOL, FILE, Command, Flag, Flags, Kind, one_of
 from ..errors import ClientError, FlagError, OptionsError, SettingsError
 from . import exits, schema
 from .common import AGENT, basic_auth
-from .journal import Journal
+from .logger import ToolLogger
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -85,7 +85,7 @@ class Call(Flags):
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
-        self.journal = Journal()
+        self.journal = ToolLogger()
         """Told why the tool ends; the settings may say a better one."""
 
     def settings(self) -> Values:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import signal
 
 from ..errors import SettingsError
-from ..govalues import parse_bool
+from ..formats.govalues import parse_bool
 from ..options import Options, resolve
 from . import schema
 from .backoff import DEFAULT_ATTEMPTS, Backoff
-from .journal import DEFAULT_FACILITY, LEVELS, Journal, level_of
+from .logger import DEFAULT_FACILITY, LEVELS, ToolLogger, level_of
 from .schema import (
     Block,
     One,
@@ -32,7 +32,7 @@ from .schema import (
     words,
 )
 from .signals import SIGNALS
-from .supervision import ChildRules
+from .supervisor_rules import ChildRules
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -313,12 +313,12 @@ def child_rules(values: Values) -> ChildRules:
     return ChildRules(number, child.kill_timeout, child.splay)
 
 
-def make_journal(values: Values, name: str) -> Journal:
+def make_journal(values: Values, name: str) -> ToolLogger:
     """Return the log; SettingsError for a facility that syslog has not.
 
     It begins with a warning for each duration without a unit.
     """
-    journal = Journal(values.get("log_level", LEVELS["warn"]))
+    journal = ToolLogger(values.get("log_level", LEVELS["warn"]))
     if syslog := values.get("syslog"):
         settings = Syslog(syslog)
         if settings.enabled is not False:

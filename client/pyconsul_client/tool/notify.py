@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 
-from ..terminal import printable
+from ..system.terminal import printable
 
 NAMES = (b"NOTIFY_SOCKET", b"WATCHDOG_USEC", b"WATCHDOG_PID")
 """The variables that are for who was started, and not for its child."""

@@ -22,7 +22,7 @@ from __future__ import annotations
 import os
 
 from ..errors import SettingsError
-from ..text_file import read_text
+from ..system.text_file import read_text
 from .values import BareSeconds, Choice, as_list
 from .values import boolean as boolean
 from .values import duration as duration
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     Values = dict[str, Any]
     """What was given: by key, blocks as dicts, repeated blocks as lists."""
     Offers = str | tuple[str, ...]
-    """What completes a value: words, or the name of a kind in ``suggestions.py``."""
+    """What completes a value: words, or the name of a kind in ``completion.py``."""
     Scalar = Callable[[object], Any]
     Schema = dict[str, "Scalar | Blocks"]
     Arrange = Callable[[Values, str, str], Values]
@@ -410,7 +410,7 @@ def parse(words: str, name: str) -> Values:
         except RecursionError as error:
             raise SettingsError(f"{name}: nested too deeply") from error
     if suffix in (".yaml", ".yml"):
-        from ..yaml_parse import YamlError, parse_yaml
+        from ..formats.yaml_load import YamlError, parse_yaml
 
         try:
             values = parse_yaml(words)
@@ -419,7 +419,7 @@ def parse(words: str, name: str) -> Values:
         if not isinstance(values, dict):
             raise SettingsError(f"{name}: expected keys with values")
         return values  # pyright: ignore[reportUnknownVariableType]
-    from ..hcl import HclError, loads
+    from ..formats.hcl import HclError, loads
 
     try:
         return loads(words)

@@ -11,7 +11,7 @@ import sys
 from _thread import allocate_lock
 from collections import deque
 
-from .limits import Limit
+from ..limits import Limit
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

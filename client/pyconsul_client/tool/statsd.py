@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 
-from ..host_port import split_host_port
+from ..formats.host_port import split_host_port
 
 DATAGRAM_BYTES = 1400
 """Bytes of a datagram, for networks of 1500."""

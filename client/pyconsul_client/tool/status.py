@@ -69,7 +69,7 @@ class StatusServer:
     async def _serve(self, started: Future[int]) -> None:
         import asyncio
 
-        from .page import serving
+        from .status_http import serving
 
         loop, end = asyncio.get_running_loop(), asyncio.Event()
         self._end = lambda: loop.call_soon_threadsafe(end.set)
@@ -95,7 +95,7 @@ class StatusServer:
 
     def answer(self, path: str) -> tuple[int, str, bytes]:
         """Return status, content type and body of a request's path."""
-        from .page import JSON, PLAIN
+        from .status_http import JSON, PLAIN
 
         path = path.partition("?")[0]
         if path == "/status":

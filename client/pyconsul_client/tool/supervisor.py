@@ -15,15 +15,15 @@ import time
 
 from .exits import FAILED, ToolError
 from .signals import forwarded
-from .supervised import SHELL, Program, Supervised
+from .supervised_child import SHELL, Program, Supervised
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from types import FrameType
 
-    from .journal import Journal
-    from .supervision import ChildRules
+    from .logger import ToolLogger
+    from .supervisor_rules import ChildRules
 
 __all__ = ["SHELL", "Program", "Supervisor", "spawn"]
 CHUNK = 4096
@@ -64,7 +64,7 @@ class Supervisor(Supervised):
         program: Program,
         rules: ChildRules,
         environment: Callable[[], Mapping[bytes, bytes]],
-        journal: Journal,
+        journal: ToolLogger,
         *,
         handlers: Mapping[int, Callable[[], None]] | None = None,
         stops: frozenset[int] = frozenset(),

@@ -5,7 +5,7 @@ Each function returns the value, or raises ValueError that says what was expecte
 
 from __future__ import annotations
 
-from ..durations import parse_seconds
+from ..formats.durations import parse_seconds
 from .signals import UNCATCHABLE, parse_signal
 
 TYPE_CHECKING = False

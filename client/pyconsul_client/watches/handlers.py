@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ..process import Runner, Tail
-from .news import Call
+from .change_filter import Call
+from .http_handler import Post, PostError
 from .plans import HttpHandler
-from .post import Post, PostError
 
 
 class Done(msgspec.Struct, frozen=True):

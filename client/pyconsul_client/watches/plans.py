@@ -11,9 +11,9 @@ from typing import Any, cast
 
 import msgspec
 
-from ..durations import parse_seconds
 from ..errors import OptionsError
-from ..tool.limits import Limit
+from ..formats.durations import parse_seconds
+from ..limits import Limit
 from .spec import AGENT_ONLY, make_spec
 
 _OWN_KEYS = frozenset(

@@ -2,7 +2,7 @@
 
 The watch outlives its handler: one that fails later than at the first answer is
 reported, one that hangs is killed after its timeout. Changes during a call are
-joined into one more call with the newest data, unless ``How.parallel`` says
+joined into one more call with the newest data, unless ``WatchOptions.parallel`` says
 otherwise. Events are not lost by that: a call gets all that came since the last.
 """
 
@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import anyio
 import msgspec
 
+from ..limits import Limit
 from ..queries import Kind, Query
-from ..tool.limits import Limit
 from ..view import Rules, Views
-from .bursts import Burst
+from .change_filter import Call, ChangeFilter
+from .debounce import Burst
 from .handlers import Done
-from .news import Call, News
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -34,7 +34,7 @@ QUEUE_MAX = Limit(1000, "watch_changes")
 """Changes that wait for a handler; then the last two are joined."""
 
 
-class How(msgspec.Struct, frozen=True, kw_only=True):
+class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """When a handler is called and when a watch ends; times in seconds."""
 
     once: bool = False
@@ -109,7 +109,7 @@ class Watcher:
         self,
         plan: WatchPlan,
         handler: Handler,
-        how: How,
+        how: WatchOptions,
         reports: Reports,
         *,
         slot: Slot | None = None,
@@ -135,7 +135,7 @@ class Watcher:
         self._how = how
         self._reports = reports
         self._slot = slot
-        self._news = News(
+        self._news = ChangeFilter(
             plan.type,
             diff=how.diff,
             skip_first=how.skip_first,
@@ -150,7 +150,7 @@ class Watcher:
         self._stopping = False
 
     async def watch(self, client: Client, *, stale: bool = False) -> bool:
-        """Watch until cancelled, or until it is over (see ``How``).
+        """Watch until cancelled, or until it is over (see ``WatchOptions``).
 
         Returns whether all went well; raises OSError when output failed.
         """

@@ -106,7 +106,7 @@ class Authorizer:
         self.refused: Refused | None = None
         """The right that was found missing last."""
         self.told: dict[tuple[str, Refused], float] = {}
-        """When the log has heard of a refusal; for ``refusals.py``."""
+        """When the log has heard of a refusal; for ``denial_log.py``."""
         self._default = Decision(Level.WRITE if opens else Level.DENY)
         self._single: dict[str, Rule] = {}
         named: dict[str, list[Rule]] = {kind: [] for kind in (*NAMED, INTENTION)}

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from pyconsul.acl.authorizer import Authorizer, Decision
-from pyconsul.acl.holders import Holder
 from pyconsul.acl.rules import INTENTION, SINGLE, Level, Rule
-from pyconsul.types.tokens import ACLRole, ACLToken
+from pyconsul.acl.token_rules import TokenRules
+from pyconsul.types.acl import ACLRole, ACLToken
 
 OWN_RULES: Final = "rules of its own"
 
@@ -31,7 +31,7 @@ def parts(token: ACLToken, roles: Iterable[ACLRole]) -> Iterator[tuple[str, ACLT
 
 
 def deciders(
-    decision: Decision, held: Iterable[tuple[str, Holder]], resource: str, name: str
+    decision: Decision, held: Iterable[tuple[str, TokenRules]], resource: str, name: str
 ) -> list[str]:
     """Return the names of the parts that have the rule which decided."""
     found: list[str] = []

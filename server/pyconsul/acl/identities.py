@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul.acl.rules import Level, Rule
-from pyconsul.types.tokens import ACLNodeIdentity, ACLServiceIdentity
+from pyconsul.types.acl import ACLNodeIdentity, ACLServiceIdentity
 
 SIDECAR = "-sidecar-proxy"
 _SEES_SERVICES = Rule("service", "", Level.READ, prefix=True)

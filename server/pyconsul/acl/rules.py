@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any, Final, cast
 
 from pyconsul.types.errors import ConsulError
-from pyconsul_client import hcl
+from pyconsul_client.formats import hcl
 
 
 class Level(IntEnum):

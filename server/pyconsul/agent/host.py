@@ -9,11 +9,11 @@ import socket
 import uuid
 from collections.abc import Sequence
 
-from pyconsul.agent.metrics.machine import host_identity
+from pyconsul.agent.metrics.host_info import host_identity
 from pyconsul.config.addresses import HostFacts
-from pyconsul_client.interfaces import interfaces
-from pyconsul_client.sockaddr import Interface
-from pyconsul_client.sockaddr_attributes import rfc_networks
+from pyconsul_client.formats.sockaddr import Interface
+from pyconsul_client.formats.sockaddr_attributes import rfc_networks
+from pyconsul_client.system.interfaces import interfaces
 
 
 def host_facts() -> HostFacts:

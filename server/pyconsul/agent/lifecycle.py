@@ -1,6 +1,6 @@
 """One agent's process: its signals, its files, its exit status.
 
-What runs is ``parts.py``. A start that fails raises ``StartError`` naming the
+What runs is ``components.py``. A start that fails raises ``StartError`` naming the
 step and leaves nothing behind; cancellation is the way to stop.
 """
 
@@ -16,15 +16,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from pyconsul.agent.cluster.introductions import told_settings
+from pyconsul.agent.cluster.auto_config import fetch_auto_config
+from pyconsul.agent.components import Components, Shutdown
 from pyconsul.agent.data_dir import hold
 from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
-from pyconsul.agent.parts import End, Parts
-from pyconsul.agent.startable import read_startable
+from pyconsul.agent.preflight import read_startable
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.errors import ConsulError, StartError, os_reason
-from pyconsul_client.files import replace_file
+from pyconsul_client.system.atomic_files import replace_file
 from pyconsul_client.tool.notify import Notifier, for_this_process
 
 log = logging.getLogger("agent")
@@ -82,7 +82,7 @@ class Lifecycle:
         self._takes_signals = signals
         self._output = output
         self._load_config = load_config
-        self._end = End()
+        self._end = Shutdown()
         self._leaving: asyncio.Task[None] | None = None
         self._systemd = for_this_process() if signals else Notifier({})
 
@@ -102,7 +102,7 @@ class Lifecycle:
         log.info("Exit code: code=%d", self._end.status)
         return self._end.status
 
-    async def _started(self, closing: contextlib.AsyncExitStack) -> Parts | None:
+    async def _started(self, closing: contextlib.AsyncExitStack) -> Components | None:
         """Return what runs, ``None`` when a signal ended its start."""
         loop = asyncio.get_running_loop()
         starting = loop.create_task(self._start(closing))
@@ -116,7 +116,7 @@ class Lifecycle:
             await asyncio.wait([starting])
         return None if starting.cancelled() else starting.result()
 
-    async def _start(self, closing: contextlib.AsyncExitStack) -> Parts:
+    async def _start(self, closing: contextlib.AsyncExitStack) -> Components:
         config = self._config
         said = list(config.warnings)
         watches = read_startable(config, said)
@@ -125,9 +125,9 @@ class Lifecycle:
         await hold(config.data_dir, closing)
         told: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):
-            told = await told_settings(config)
+            told = await fetch_auto_config(config)
             config = replace(self._load_config(told), node_id=config.node_id)
-        parts = Parts(
+        parts = Components(
             config,
             self._output,
             lambda: self._load_config(told),
@@ -140,7 +140,7 @@ class Lifecycle:
             closing.callback(_remove, config.pid_file)
         return parts
 
-    def _take_signals(self, starting: asyncio.Task[Parts]) -> None:
+    def _take_signals(self, starting: asyncio.Task[Components]) -> None:
         """Heed signals; the same handlers also end a start that is under way.
 
         One that comes as the start ends would otherwise reach neither.
@@ -164,7 +164,9 @@ class Lifecycle:
         )
         loop.add_signal_handler(signal.SIGHUP, reload)
 
-    def _stop(self, starting: asyncio.Task[Parts], name: str, graceful: bool) -> None:
+    def _stop(
+        self, starting: asyncio.Task[Components], name: str, graceful: bool
+    ) -> None:
         log.info("Caught: signal=%s", name)
         if not _has_started(starting):
             starting.cancel()
@@ -182,7 +184,7 @@ class Lifecycle:
         leaving = self._leave(starting.result())
         self._leaving = asyncio.get_running_loop().create_task(leaving)
 
-    async def _leave(self, parts: Parts) -> None:
+    async def _leave(self, parts: Components) -> None:
         try:
             async with asyncio.timeout(GRACEFUL_S):
                 await parts.leave()
@@ -191,7 +193,7 @@ class Lifecycle:
             self._end.now(1)
 
 
-def _has_started(starting: asyncio.Task[Parts]) -> bool:
+def _has_started(starting: asyncio.Task[Components]) -> bool:
     """Tell whether a start came to its end, and well."""
     if not starting.done() or starting.cancelled():
         return False

@@ -17,7 +17,7 @@ from pyconsul.config.flags import ParsedFlags
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import signs_agents, tls_settings, wants_certificate
 from pyconsul.types.errors import ConfigError, ConsulError, os_reason
-from pyconsul_client.terminal import hint
+from pyconsul_client.system.terminal import hint
 
 if TYPE_CHECKING:
     from pyconsul.agent.lifecycle import LoadConfig
@@ -156,7 +156,7 @@ def validate_main(flags: ParsedFlags) -> int:
     """Check configuration files; return the exit status."""
     from dataclasses import replace
 
-    from pyconsul.agent.startable import read_startable
+    from pyconsul.agent.preflight import read_startable
 
     kind = flags.options.get("config_format", "")
     if kind not in ("", "hcl", "json"):

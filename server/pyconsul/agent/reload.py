@@ -7,13 +7,13 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
 from pyconsul.agent.api.info import FullAgent
-from pyconsul.agent.cluster.side import Side
-from pyconsul.agent.faces import Faces
+from pyconsul.agent.cluster.delegate import AgentDelegate
+from pyconsul.agent.listeners import Listeners
 from pyconsul.agent.logs.output import LogOutput
 from pyconsul.agent.metrics.settings import telemetry_settings
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.agent.watches.plans import read_watches
-from pyconsul.agent.watches.running import ConfiguredWatches
+from pyconsul.agent.watches.runner import ConfiguredWatches
 from pyconsul.config.model import AgentConfig, Limits
 from pyconsul.types.errors import StartError
 
@@ -116,8 +116,8 @@ class Reloader:
     agent: FullAgent
     output: LogOutput
     watches: ConfiguredWatches
-    faces: Faces
-    side: Side
+    faces: Listeners
+    side: AgentDelegate
     tls: AgentTls
 
     def reload(self, old: AgentConfig, fresh: AgentConfig) -> AgentConfig:

@@ -11,7 +11,7 @@ import os
 from pyconsul_client.errors import OptionsError, TransportError
 from pyconsul_client.oneshot import request, stream
 from pyconsul_client.options import from_flags
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 
 from .errors import CommandError
 

@@ -11,7 +11,7 @@ import click
 
 from pyconsul_client.commandline import BadFlagError as BadFlagError
 from pyconsul_client.commandline import WrongUsageError as WrongUsageError
-from pyconsul_client.terminal import hint
+from pyconsul_client.system.terminal import hint
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 
 from pyconsul_client.commandline import HELP, Group, did_you_mean, end, run
-from pyconsul_client.terminal import guard
+from pyconsul_client.system.terminal import guard
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,108 +25,120 @@ UNKNOWN_COMMAND = 127
 """Exit status when there is no such command."""
 
 COMMANDS = {
-    "acl auth-method create": "pyconsul.cli.acl_method:CREATE",
-    "acl auth-method delete": "pyconsul.cli.acl_method:DELETE",
-    "acl auth-method list": "pyconsul.cli.acl_method:LIST",
-    "acl auth-method read": "pyconsul.cli.acl_method:READ",
-    "acl auth-method update": "pyconsul.cli.acl_method:UPDATE",
-    "acl binding-rule create": "pyconsul.cli.acl_binding:CREATE",
-    "acl binding-rule delete": "pyconsul.cli.acl_binding:DELETE",
-    "acl binding-rule list": "pyconsul.cli.acl_binding:LIST",
-    "acl binding-rule read": "pyconsul.cli.acl_binding:READ",
-    "acl binding-rule update": "pyconsul.cli.acl_binding:UPDATE",
-    "acl bootstrap": "pyconsul.cli.acl:BOOTSTRAP",
-    "acl explain": "pyconsul.cli.acl:EXPLAIN",
-    "acl policy create": "pyconsul.cli.acl_policy:CREATE",
-    "acl policy delete": "pyconsul.cli.acl_policy:DELETE",
-    "acl policy list": "pyconsul.cli.acl_policy:LIST",
-    "acl policy read": "pyconsul.cli.acl_policy:READ",
-    "acl policy update": "pyconsul.cli.acl_policy:UPDATE",
-    "acl role create": "pyconsul.cli.acl_role:CREATE",
-    "acl role delete": "pyconsul.cli.acl_role:DELETE",
-    "acl role list": "pyconsul.cli.acl_role:LIST",
-    "acl role read": "pyconsul.cli.acl_role:READ",
-    "acl role update": "pyconsul.cli.acl_role:UPDATE",
-    "acl set-agent-token": "pyconsul.cli.acl:SET_AGENT_TOKEN",
-    "acl token clone": "pyconsul.cli.acl_token:CLONE",
-    "acl token create": "pyconsul.cli.acl_token:CREATE",
-    "acl token delete": "pyconsul.cli.acl_token:DELETE",
-    "acl token list": "pyconsul.cli.acl_token:LIST",
-    "acl token read": "pyconsul.cli.acl_token:READ",
-    "acl token update": "pyconsul.cli.acl_token:UPDATE",
-    "acl translate-rules": "pyconsul.cli.acl:TRANSLATE_RULES",
-    "agent": "pyconsul.cli.agent:AGENT",
-    "catalog datacenters": "pyconsul.cli.catalog:DATACENTERS",
-    "catalog nodes": "pyconsul.cli.catalog:NODES",
-    "catalog services": "pyconsul.cli.catalog:SERVICES",
-    "changes": "pyconsul.cli.changes:CHANGES",
-    "completion install": "pyconsul.cli.completion:INSTALL",
-    "completion show": "pyconsul.cli.completion:SHOW",
-    "config delete": "pyconsul.cli.config:DELETE",
-    "config list": "pyconsul.cli.config:LIST",
-    "config read": "pyconsul.cli.config:READ",
-    "config write": "pyconsul.cli.config:WRITE",
-    "connect ca get-config": "pyconsul.cli.connect:CA_GET_CONFIG",
-    "connect ca set-config": "pyconsul.cli.connect:CA_SET_CONFIG",
-    "connect envoy": "pyconsul.cli.envoy:ENVOY",
-    "connect expose": "pyconsul.cli.connect:EXPOSE",
-    "connect proxy": "pyconsul.cli.connect_proxy:PROXY",
-    "connect redirect-traffic": "pyconsul.cli.redirect_traffic:REDIRECT_TRAFFIC",
-    "debug": "pyconsul.cli.debug:DEBUG",
-    "event": "pyconsul.cli.event:EVENT",
+    "acl auth-method create": "pyconsul.cli.commands.acl.auth_method:CREATE",
+    "acl auth-method delete": "pyconsul.cli.commands.acl.auth_method:DELETE",
+    "acl auth-method list": "pyconsul.cli.commands.acl.auth_method:LIST",
+    "acl auth-method read": "pyconsul.cli.commands.acl.auth_method:READ",
+    "acl auth-method update": "pyconsul.cli.commands.acl.auth_method:UPDATE",
+    "acl binding-rule create": "pyconsul.cli.commands.acl.binding_rule:CREATE",
+    "acl binding-rule delete": "pyconsul.cli.commands.acl.binding_rule:DELETE",
+    "acl binding-rule list": "pyconsul.cli.commands.acl.binding_rule:LIST",
+    "acl binding-rule read": "pyconsul.cli.commands.acl.binding_rule:READ",
+    "acl binding-rule update": "pyconsul.cli.commands.acl.binding_rule:UPDATE",
+    "acl bootstrap": "pyconsul.cli.commands.acl.general:BOOTSTRAP",
+    "acl explain": "pyconsul.cli.commands.acl.general:EXPLAIN",
+    "acl policy create": "pyconsul.cli.commands.acl.policy:CREATE",
+    "acl policy delete": "pyconsul.cli.commands.acl.policy:DELETE",
+    "acl policy list": "pyconsul.cli.commands.acl.policy:LIST",
+    "acl policy read": "pyconsul.cli.commands.acl.policy:READ",
+    "acl policy update": "pyconsul.cli.commands.acl.policy:UPDATE",
+    "acl role create": "pyconsul.cli.commands.acl.role:CREATE",
+    "acl role delete": "pyconsul.cli.commands.acl.role:DELETE",
+    "acl role list": "pyconsul.cli.commands.acl.role:LIST",
+    "acl role read": "pyconsul.cli.commands.acl.role:READ",
+    "acl role update": "pyconsul.cli.commands.acl.role:UPDATE",
+    "acl set-agent-token": "pyconsul.cli.commands.acl.general:SET_AGENT_TOKEN",
+    "acl token clone": "pyconsul.cli.commands.acl.token:CLONE",
+    "acl token create": "pyconsul.cli.commands.acl.token:CREATE",
+    "acl token delete": "pyconsul.cli.commands.acl.token:DELETE",
+    "acl token list": "pyconsul.cli.commands.acl.token:LIST",
+    "acl token read": "pyconsul.cli.commands.acl.token:READ",
+    "acl token update": "pyconsul.cli.commands.acl.token:UPDATE",
+    "acl translate-rules": "pyconsul.cli.commands.acl.general:TRANSLATE_RULES",
+    "agent": "pyconsul.cli.commands.agent:AGENT",
+    "catalog datacenters": "pyconsul.cli.commands.catalog:DATACENTERS",
+    "catalog nodes": "pyconsul.cli.commands.catalog:NODES",
+    "catalog services": "pyconsul.cli.commands.catalog:SERVICES",
+    "changes": "pyconsul.cli.commands.changes:CHANGES",
+    "completion install": "pyconsul.cli.commands.completion:INSTALL",
+    "completion show": "pyconsul.cli.commands.completion:SHOW",
+    "config delete": "pyconsul.cli.commands.config:DELETE",
+    "config list": "pyconsul.cli.commands.config:LIST",
+    "config read": "pyconsul.cli.commands.config:READ",
+    "config write": "pyconsul.cli.commands.config:WRITE",
+    "connect ca get-config": "pyconsul.cli.commands.connect.ca_expose:CA_GET_CONFIG",
+    "connect ca set-config": "pyconsul.cli.commands.connect.ca_expose:CA_SET_CONFIG",
+    "connect envoy": "pyconsul.cli.commands.connect.envoy:ENVOY",
+    "connect expose": "pyconsul.cli.commands.connect.ca_expose:EXPOSE",
+    "connect proxy": "pyconsul.cli.commands.connect.proxy:PROXY",
+    "connect redirect-traffic": (
+        "pyconsul.cli.commands.connect.redirect_traffic:REDIRECT_TRAFFIC"
+    ),
+    "debug": "pyconsul.cli.commands.debug:DEBUG",
+    "event": "pyconsul.cli.commands.event:EVENT",
     "exec": "pyconsul_watch.exec:EXEC",
-    "force-leave": "pyconsul.cli.membership:FORCE_LEAVE",
-    "health": "pyconsul.cli.health:HEALTH",
-    "info": "pyconsul.cli.info:INFO",
-    "intention check": "pyconsul.cli.intention:CHECK",
-    "intention create": "pyconsul.cli.intention:CREATE",
-    "intention delete": "pyconsul.cli.intention:DELETE",
-    "intention get": "pyconsul.cli.intention:GET",
-    "intention list": "pyconsul.cli.intention:LIST",
-    "intention match": "pyconsul.cli.intention:MATCH",
-    "join": "pyconsul.cli.membership:JOIN",
-    "keygen": "pyconsul.cli.membership:KEYGEN",
-    "keyring": "pyconsul.cli.keyring:KEYRING",
-    "kv delete": "pyconsul.cli.kv_write:DELETE",
-    "kv export": "pyconsul.cli.kv_transfer:EXPORT",
-    "kv get": "pyconsul.cli.kv_read:GET",
-    "kv import": "pyconsul.cli.kv_transfer:IMPORT",
-    "kv put": "pyconsul.cli.kv_write:PUT",
-    "leave": "pyconsul.cli.membership:LEAVE",
+    "force-leave": "pyconsul.cli.commands.membership:FORCE_LEAVE",
+    "health": "pyconsul.cli.commands.health:HEALTH",
+    "info": "pyconsul.cli.commands.info:INFO",
+    "intention check": "pyconsul.cli.commands.intention:CHECK",
+    "intention create": "pyconsul.cli.commands.intention:CREATE",
+    "intention delete": "pyconsul.cli.commands.intention:DELETE",
+    "intention get": "pyconsul.cli.commands.intention:GET",
+    "intention list": "pyconsul.cli.commands.intention:LIST",
+    "intention match": "pyconsul.cli.commands.intention:MATCH",
+    "join": "pyconsul.cli.commands.membership:JOIN",
+    "keygen": "pyconsul.cli.commands.membership:KEYGEN",
+    "keyring": "pyconsul.cli.commands.keyring:KEYRING",
+    "kv delete": "pyconsul.cli.commands.kv.put_delete:DELETE",
+    "kv export": "pyconsul.cli.commands.kv.import_export:EXPORT",
+    "kv get": "pyconsul.cli.commands.kv.get:GET",
+    "kv import": "pyconsul.cli.commands.kv.import_export:IMPORT",
+    "kv put": "pyconsul.cli.commands.kv.put_delete:PUT",
+    "leave": "pyconsul.cli.commands.membership:LEAVE",
     "lock": "pyconsul_watch.lock:LOCK",
-    "login": "pyconsul.cli.login:LOGIN",
-    "logout": "pyconsul.cli.login:LOGOUT",
-    "maint": "pyconsul.cli.maint:MAINT",
-    "members": "pyconsul.cli.membership:MEMBERS",
-    "monitor": "pyconsul.cli.monitor:MONITOR",
-    "operator area create": "pyconsul.cli.areas:CREATE",
-    "operator area delete": "pyconsul.cli.areas:DELETE",
-    "operator area join": "pyconsul.cli.areas:JOIN",
-    "operator area list": "pyconsul.cli.areas:LIST",
-    "operator area members": "pyconsul.cli.areas:MEMBERS",
-    "operator area update": "pyconsul.cli.areas:UPDATE",
-    "operator autopilot get-config": "pyconsul.cli.operator:GET_CONFIG",
-    "operator autopilot set-config": "pyconsul.cli.operator:SET_CONFIG",
-    "operator autopilot state": "pyconsul.cli.operator:STATE",
-    "operator raft list-peers": "pyconsul.cli.operator:LIST_PEERS",
-    "operator raft remove-peer": "pyconsul.cli.operator:REMOVE_PEER",
-    "operator raft transfer-leader": "pyconsul.cli.operator:TRANSFER_LEADER",
-    "operator replication": "pyconsul.cli.operator:REPLICATION",
-    "operator usage instances": "pyconsul.cli.usage:INSTANCES",
-    "reload": "pyconsul.cli.membership:RELOAD",
-    "rtt": "pyconsul.cli.rtt:RTT",
-    "secure-init": "pyconsul.cli.secure_init:SECURE_INIT",
-    "services deregister": "pyconsul.cli.services:DEREGISTER",
-    "services register": "pyconsul.cli.services:REGISTER",
-    "snapshot decode": "pyconsul.cli.snapshot:DECODE",
-    "snapshot inspect": "pyconsul.cli.snapshot:INSPECT",
-    "snapshot restore": "pyconsul.cli.snapshot:RESTORE",
-    "snapshot save": "pyconsul.cli.snapshot:SAVE",
-    "tls ca create": "pyconsul.cli.tls:CA_CREATE",
-    "tls cert create": "pyconsul.cli.tls:CERT_CREATE",
-    "topology": "pyconsul.cli.topology:TOPOLOGY",
-    "validate": "pyconsul.cli.agent:VALIDATE",
-    "version": "pyconsul.cli.version:VERSION",
+    "login": "pyconsul.cli.commands.login:LOGIN",
+    "logout": "pyconsul.cli.commands.login:LOGOUT",
+    "maint": "pyconsul.cli.commands.maint:MAINT",
+    "members": "pyconsul.cli.commands.membership:MEMBERS",
+    "monitor": "pyconsul.cli.commands.monitor:MONITOR",
+    "operator area create": "pyconsul.cli.commands.operator.area:CREATE",
+    "operator area delete": "pyconsul.cli.commands.operator.area:DELETE",
+    "operator area join": "pyconsul.cli.commands.operator.area:JOIN",
+    "operator area list": "pyconsul.cli.commands.operator.area:LIST",
+    "operator area members": "pyconsul.cli.commands.operator.area:MEMBERS",
+    "operator area update": "pyconsul.cli.commands.operator.area:UPDATE",
+    "operator autopilot get-config": (
+        "pyconsul.cli.commands.operator.raft_autopilot:GET_CONFIG"
+    ),
+    "operator autopilot set-config": (
+        "pyconsul.cli.commands.operator.raft_autopilot:SET_CONFIG"
+    ),
+    "operator autopilot state": "pyconsul.cli.commands.operator.raft_autopilot:STATE",
+    "operator raft list-peers": (
+        "pyconsul.cli.commands.operator.raft_autopilot:LIST_PEERS"
+    ),
+    "operator raft remove-peer": (
+        "pyconsul.cli.commands.operator.raft_autopilot:REMOVE_PEER"
+    ),
+    "operator raft transfer-leader": (
+        "pyconsul.cli.commands.operator.raft_autopilot:TRANSFER_LEADER"
+    ),
+    "operator replication": "pyconsul.cli.commands.operator.raft_autopilot:REPLICATION",
+    "operator usage instances": "pyconsul.cli.commands.operator.usage:INSTANCES",
+    "reload": "pyconsul.cli.commands.membership:RELOAD",
+    "rtt": "pyconsul.cli.commands.rtt:RTT",
+    "secure-init": "pyconsul.cli.commands.tls.secure_init:SECURE_INIT",
+    "services deregister": "pyconsul.cli.commands.services:DEREGISTER",
+    "services register": "pyconsul.cli.commands.services:REGISTER",
+    "snapshot decode": "pyconsul.cli.commands.snapshot:DECODE",
+    "snapshot inspect": "pyconsul.cli.commands.snapshot:INSPECT",
+    "snapshot restore": "pyconsul.cli.commands.snapshot:RESTORE",
+    "snapshot save": "pyconsul.cli.commands.snapshot:SAVE",
+    "tls ca create": "pyconsul.cli.commands.tls.create:CA_CREATE",
+    "tls cert create": "pyconsul.cli.commands.tls.create:CERT_CREATE",
+    "topology": "pyconsul.cli.commands.topology:TOPOLOGY",
+    "validate": "pyconsul.cli.commands.agent:VALIDATE",
+    "version": "pyconsul.cli.commands.version:VERSION",
     "watch": "pyconsul_watch.cli:WATCH",
 }
 """Module and name of every command."""
@@ -172,7 +184,7 @@ class Commands(Group):
 
     def _refuse(self, ctx: click.Context, word: str, status: int) -> NoReturn:
         """Show the commands; the last line is about the word that is none."""
-        from .overview import ALSO
+        from .help import ALSO
 
         text = self.get_help(ctx)
         if word:
@@ -195,7 +207,7 @@ class Commands(Group):
 
     def get_help(self, ctx: click.Context) -> str:
         """Return the list of commands."""
-        from .overview import overview
+        from .help import overview
 
         return overview(self.path, self.list_commands(ctx))
 
@@ -205,7 +217,7 @@ class Commands(Group):
         """Return the commands that begin like this, without importing them."""
         from click.shell_completion import CompletionItem
 
-        from .overview import synopsis
+        from .help import synopsis
 
         return [
             CompletionItem(name, help=synopsis(f"{self.path} {name}".strip()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

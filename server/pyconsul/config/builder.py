@@ -1,6 +1,6 @@
 """From flags and merged files to a checked ``AgentConfig``.
 
-Refusals carry Consul's texts (``refusals.py``). Nothing here opens a socket;
+Refusals carry Consul's texts (``validation.py``). Nothing here opens a socket;
 host facts (name, addresses) come in as ``HostFacts``.
 """
 
@@ -30,10 +30,10 @@ from pyconsul.config.model import (
     Performance,
     Ports,
 )
-from pyconsul.config.refusals import is_cidr, refuse, warnings
 from pyconsul.config.sources import merge, parse_text, read_sources
-from pyconsul.config.support import idle_warnings
 from pyconsul.config.tls import signs_agents
+from pyconsul.config.unsupported import idle_warnings
+from pyconsul.config.validation import is_cidr, validate, warnings
 from pyconsul.types.durations import (
     DNS_TTL_S_MAX,
     SECOND,
@@ -41,7 +41,7 @@ from pyconsul.types.durations import (
     parse_duration,
 )
 from pyconsul.types.errors import ConfigError
-from pyconsul.types.operations import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
 
 _DEV_GOSSIP = {
     "gossip_interval": "100ms",
@@ -143,7 +143,7 @@ class _Builder:
                 "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
             )
             made |= {"bootstrap": True, "bootstrap_expect": 0}
-        refuse(made, raw, expect, self._host.max_files)
+        validate(made, raw, expect, self._host.max_files)
         self._warnings += warnings(made, raw, expect)
         self._warnings += idle_warnings(raw, self._untold(made))
         made["warnings"] = tuple(self._warnings)

@@ -14,8 +14,8 @@ import msgspec
 
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError, ConfigError
-from pyconsul.types.proxy_rules import port_problem, weights_problem
 from pyconsul.types.records import Record, ServiceAddress, Weights
+from pyconsul.types.service_validation import port_problem, weights_problem
 
 _DNS_LABEL = re.compile(r"[A-Za-z0-9-]+")
 _META_KEY = re.compile(r"[A-Za-z0-9_-]+")

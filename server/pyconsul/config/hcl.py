@@ -1,6 +1,6 @@
 """HCL 1 of configuration files: the client's reader, with errors of ours.
 
-The tools read the same language; see ``pyconsul_client.hcl`` for what it gives.
+The tools read the same language; see ``pyconsul_client.formats.hcl`` for what it gives.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul.types.errors import ConfigError
-from pyconsul_client import hcl
+from pyconsul_client.formats import hcl
 
 
 class HclError(ConfigError):

@@ -10,6 +10,15 @@ from collections.abc import Iterator
 from typing import Any
 
 from pyconsul.config.flags import AGENT_FLAGS
+from pyconsul.config.key_types import (
+    WORKS,
+    KeySupport,
+    ListOf,
+    MapOf,
+    Obj,
+    Scalar,
+    Spec,
+)
 from pyconsul.config.model import (
     AgentConfig,
     CacheConfig,
@@ -20,9 +29,8 @@ from pyconsul.config.model import (
     Ports,
 )
 from pyconsul.config.schema import SCHEMA
-from pyconsul.config.specs import WORKS, Fate, ListOf, MapOf, Obj, Scalar, Spec
 from pyconsul.types.durations import format_duration
-from pyconsul.types.operations import DEFAULT_AUTOPILOT
+from pyconsul.types.operator import DEFAULT_AUTOPILOT
 
 _RECORDS: dict[str, Any] = {
     "": AgentConfig(node_name=""),
@@ -52,8 +60,8 @@ are written as `"1h30m"`, `"10s"` or `"250ms"`.
 
 
 def leaves(
-    spec: Spec = SCHEMA, path: str = "", fate: Fate = WORKS
-) -> Iterator[tuple[str, Spec, Fate]]:
+    spec: Spec = SCHEMA, path: str = "", fate: KeySupport = WORKS
+) -> Iterator[tuple[str, Spec, KeySupport]]:
     """Yield all keys with their types and what becomes of them, in order."""
     fate = spec.fate if fate is WORKS else fate
     if not isinstance(spec, Obj) or path in _WHOLE:

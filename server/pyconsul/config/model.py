@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
-from pyconsul.types.operations import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

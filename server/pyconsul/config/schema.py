@@ -7,8 +7,7 @@ belongs to a feature that is not there.
 
 from __future__ import annotations
 
-from pyconsul.config.schema_services import CHECK, SERVICE
-from pyconsul.config.specs import (
+from pyconsul.config.key_types import (
     ANY,
     BYTES,
     DURATION,
@@ -30,6 +29,7 @@ from pyconsul.config.specs import (
     idle,
     obj,
 )
+from pyconsul.config.schema_services import CHECK, SERVICE
 
 _NOT_SENT = idle("not sent there")
 _TELEMETRY = Obj(

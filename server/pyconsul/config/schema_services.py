@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
-from pyconsul.config.specs import ANY, LS, MS, B, I, ListOf, MapOf, Obj, S, Spec, obj
+from pyconsul.config.key_types import (
+    ANY,
+    LS,
+    MS,
+    B,
+    I,
+    ListOf,
+    MapOf,
+    Obj,
+    S,
+    Spec,
+    obj,
+)
 
 CHECK = obj(
     {

@@ -10,7 +10,7 @@ from typing import Any, cast
 from pyconsul.config.decode import decode
 from pyconsul.config.json_text import JsonTextError, loads
 from pyconsul.types.errors import ConfigError
-from pyconsul_client.text_file import decoded
+from pyconsul_client.system.text_file import decoded
 
 MAX_FILE_SIZE = 16 << 20
 _TLS_FILES = {"ca_file", "ca_path", "cert_file", "key_file"}

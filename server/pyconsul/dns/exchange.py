@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import struct
 
-from pyconsul.types.futures import fail, succeed
+from pyconsul.lib.futures import fail, succeed
 
 _HEADER_BYTES = 12
 

@@ -29,7 +29,8 @@ class DnsOptions:
     max_stale_s: float = 87600 * 3600.0
     """Stale answers whose contact with the leader is older are asked of it."""
     use_cache: bool = False
-    """A client agent answers from replies that it follows (``followed.py``)."""
+    """A client agent answers from replies that it follows
+    (``calls/query_cache.py``)."""
     cache_max_age_s: float = 0.0
     """A reply not confirmed for longer is fetched anew; 0: however old."""
     cache_fetch_rate: float = math.inf

@@ -9,7 +9,7 @@ from random import Random
 
 from pyconsul.dns.codec import NOERROR, NXDOMAIN, QR, TC
 from pyconsul.dns.exchange import exchange
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 IN_FLIGHT_MAX = Limit(512, "dns_forwarded")
 """Questions to `recursors` at a time; a further one is answered SERVFAIL."""

@@ -18,17 +18,17 @@ from collections.abc import Callable, Coroutine
 from random import Random, SystemRandom
 from typing import Any
 
+from pyconsul.calls.query_cache import QueryCache
 from pyconsul.dns import codec
-from pyconsul.dns.answers import Resolver
 from pyconsul.dns.codec import FormatError, Packing, Query
-from pyconsul.dns.datagrams import Where, client, exchange
-from pyconsul.dns.followed import FollowedReads
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.recursor import Recursor
-from pyconsul.dns.resolved import Resolved
+from pyconsul.dns.resolver import Resolver
+from pyconsul.dns.result import Resolved
+from pyconsul.dns.udp import Where, client, exchange
 from pyconsul.types.messages import Caller, Cell
-from pyconsul_client.listening import peer_address, place
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.listen import peer_address, place
 
 log = logging.getLogger("pyconsul.dns")
 
@@ -66,7 +66,7 @@ class _Kept:
     )
 
     def __init__(
-        self, owner: HotAnswers, key: bytes, query: Query, resolved: Resolved
+        self, owner: DnsResponseCache, key: bytes, query: Query, resolved: Resolved
     ) -> None:
         self.owner = owner
         self.key = key
@@ -83,7 +83,7 @@ class _Kept:
         self.owner.drop(self)
 
 
-class HotAnswers:
+class DnsResponseCache:
     """Answers by the bytes of their question; bounded in number and size."""
 
     def __init__(
@@ -175,7 +175,7 @@ class DnsServer:
         self.measure: Callable[[int, float, bool], None] | None = None
         """Told of answers: how many, the milliseconds each took, and whether
         they were to reverse questions."""
-        self._followed: FollowedReads | None = None
+        self._followed: QueryCache | None = None
         self.reconfigure(options)
         self._socket: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
@@ -194,7 +194,7 @@ class DnsServer:
             self._followed.close()
             self._followed = None
         if options.use_cache:
-            self._followed = FollowedReads(
+            self._followed = QueryCache(
                 self._caller, time.monotonic, options.cache_fetch_rate
             )
         self._resolver = Resolver(
@@ -207,7 +207,7 @@ class DnsServer:
             compress=not options.disable_compression,
             recursion_available=bool(options.recursors),
         )
-        self.hot = HotAnswers(self._packing, self._random, options.max_stale_s)
+        self.hot = DnsResponseCache(self._packing, self._random, options.max_stale_s)
 
     @property
     def pending(self) -> int:

@@ -16,15 +16,15 @@ from asyncio import Future
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.bindings import Facts, fill, selector
 from pyconsul.acl.identities import node_rules
-from pyconsul.endpoints.acl.bearers import example_of, identify
 from pyconsul.endpoints.acl.tokens import store
-from pyconsul.endpoints.connect_ca import Certified, known_roots, trusted_authorities
+from pyconsul.endpoints.authmethod.validators import example_of, identify
+from pyconsul.endpoints.connect.ca import CAContext, known_roots, trusted_authorities
 from pyconsul.endpoints.context import AutoConfigOptions
+from pyconsul.types.acl import ACLAuthMethod, ACLNodeIdentity, ACLToken
 from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
 from pyconsul.types.errors import BadRequestError, ConsulError, PermissionDeniedError
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import Reply
-from pyconsul.types.tokens import ACLAuthMethod, ACLNodeIdentity, ACLToken
 
 _log = logging.getLogger("server.auto_config")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
@@ -50,13 +50,13 @@ def _asked(node: str, segment: str) -> Facts:
 
 
 def initial_configuration(
-    server: Certified, args: AutoConfigRequest, who: Authorizer
+    server: CAContext, args: AutoConfigRequest, who: Authorizer
 ) -> Future[Reply]:
     """``AutoConfig.InitialConfiguration``: ``AutoConfigResponse``."""
     return asyncio.get_running_loop().create_task(_answer(server, args))
 
 
-async def _answer(server: Certified, args: AutoConfigRequest) -> Reply:
+async def _answer(server: CAContext, args: AutoConfigRequest) -> Reply:
     options, datacenter = server.options.auto_config, server.options.datacenter
     if not options.enabled:
         raise ConsulError("AutoConfig is disabled")
@@ -93,7 +93,7 @@ async def _answer(server: Certified, args: AutoConfigRequest) -> Reply:
     return Reply(response)
 
 
-async def _judge(server: Certified, args: AutoConfigRequest) -> None:
+async def _judge(server: CAContext, args: AutoConfigRequest) -> None:
     """Raise ``PermissionDeniedError`` unless the token is for this node."""
     options = server.options.auto_config
     method = ACLAuthMethod(name="auto_config", type="jwt", config=dict(options.method))
@@ -105,13 +105,13 @@ async def _judge(server: Certified, args: AutoConfigRequest) -> None:
             raise PermissionDeniedError("Permission denied: Failed JWT claim assertion")
 
 
-def _of(server: Certified, identity: ACLNodeIdentity) -> Authorizer:
+def _of(server: CAContext, identity: ACLNodeIdentity) -> Authorizer:
     """Return the rights of the node: its certificate can have no other name."""
     return Authorizer(node_rules(identity, server.options.datacenter), opens=False)
 
 
 async def _new_token(
-    server: Certified, node: str, identity: ACLNodeIdentity, *, who: Authorizer
+    server: CAContext, node: str, identity: ACLNodeIdentity, *, who: Authorizer
 ) -> str:
     """Return the secret of a new token for the agent of a node."""
     token = ACLToken(

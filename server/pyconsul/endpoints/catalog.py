@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.datacenters import known_datacenters
-from pyconsul.endpoints.duties import Clustered
-from pyconsul.endpoints.nearness import sort_instances, sort_records
+from pyconsul.endpoints.federation.datacenters import known_datacenters
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.filter import NODE, NODE_SERVICE, SERVICE_NODE, Schema, compile_filter
+from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.futures import committed
 from pyconsul.types.messages import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -28,16 +28,16 @@ from pyconsul.types.messages import (
     Row,
     ServiceSpecificRequest,
 )
-from pyconsul.types.proxy_rules import (
-    multi_error,
-    proxy_problems,
-    weights_problem,
-)
 from pyconsul.types.records import (
     HealthCheck,
     HealthCheckDefinition,
     NodeService,
     Weights,
+)
+from pyconsul.types.service_validation import (
+    multi_error,
+    proxy_problems,
+    weights_problem,
 )
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}-(?:[0-9a-fA-F]{4}-){3}[0-9a-fA-F]{12}")
@@ -47,7 +47,7 @@ ANY_ADDRESSES = frozenset(("0.0.0.0", "::", "[::]"))
 """What a service cannot be reached at."""
 
 
-def keep_rows(read: Read, expression: str, schema: Schema) -> Read:
+def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
     """Drop the rows that ``expression`` does not select; after ACL filtering."""
     if expression:
         selects = compile_filter(expression, schema)
@@ -60,7 +60,7 @@ def list_nodes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Rea
     read = server.state.nodes(args.node_meta_filters)
     if not who.allows_all:
         read.value = [r for r in read.value if who.node_read(r.record.node)]
-    return sort_records(server, args.source, keep_rows(read, args.filter, NODE))
+    return sort_records(server, args.source, apply_filter(read, args.filter, NODE))
 
 
 def list_services(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
@@ -91,11 +91,11 @@ def service_nodes(
             args.node_meta_filters,
             args.connect,
         )
-    read = keep_rows(visible(read, args, who), args.filter, SERVICE_NODE)
+    read = apply_filter(filter_by_acl(read, args, who), args.filter, SERVICE_NODE)
     return sort_instances(server, args.source, read)
 
 
-def visible(read: Read, args: ServiceSpecificRequest, who: Authorizer) -> Read:
+def filter_by_acl(read: Read, args: ServiceSpecificRequest, who: Authorizer) -> Read:
     """Drop the instances that may not be seen.
 
     Proxies are seen by who may see what they stand for, too.
@@ -143,7 +143,9 @@ def node_services(server: Context, args: NodeSpecificRequest, who: Authorizer) -
     return read
 
 
-def list_datacenters(server: Clustered, args: EmptyRequest, who: Authorizer) -> Reply:
+def list_datacenters(
+    server: ClusterContext, args: EmptyRequest, who: Authorizer
+) -> Reply:
     """``Catalog.ListDatacenters``: the names known, the nearest first."""
     return Reply(known_datacenters(server))
 
@@ -333,7 +335,7 @@ def _authorize_deregister(
 
 
 def _propose(server: Context, command: bytes) -> Future[Reply]:
-    return committed(server.log.propose(command), lambda _: Reply(True))
+    return then_shielded(server.log.propose(command), lambda _: Reply(True))
 
 
 READS = {

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.internal import Change, Changes
 from pyconsul.types.messages import DCSpecificRequest
-from pyconsul.types.ui import Change, Changes
 
 
 def changes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:

@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from pyconsul.acl.resolver import Resolver
-from pyconsul.endpoints.acl.asked import AskedSettings
-from pyconsul.endpoints.acl.key_sets import KeySets
-from pyconsul.endpoints.history import History
+from pyconsul.calls.acl_cache import AclCacheSettings
+from pyconsul.calls.forwarding import RPC_HOLD_TIMEOUT_S
+from pyconsul.calls.rate_limit import NO_LIMITS, RequestLimits
+from pyconsul.endpoints.authmethod.jwks import JwksCache
+from pyconsul.endpoints.change_history import History
 from pyconsul.endpoints.lock_delay import LockDelays
-from pyconsul.endpoints.request_limits import NO_LIMITS, RequestLimits
-from pyconsul.endpoints.routed_calls import RPC_HOLD_TIMEOUT_S
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
-from pyconsul.types.operations import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
 
 
 class Log(Protocol):
@@ -103,7 +103,7 @@ class FirstToken:
 class AclOptions:
     """Settings of ACLs."""
 
-    asked: AskedSettings = field(default_factory=AskedSettings)
+    asked: AclCacheSettings = field(default_factory=AclCacheSettings)
     """For servers of secondary datacenters."""
 
     enabled: bool = False
@@ -186,7 +186,7 @@ class Context(Protocol):
     options: ServerOptions
     resolver: Resolver
     lock_delays: LockDelays
-    key_sets: KeySets
+    key_sets: JwksCache
     history: History
 
     def now(self) -> float:

@@ -14,11 +14,11 @@ from typing import Protocol
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.duties import Clustered
-from pyconsul.endpoints.pool import server_of
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.endpoints.leader.gossip_pools import server_of
 from pyconsul.serf.member import Status
 from pyconsul.state import commands
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.coordinates import (
     DIMENSIONS,
     Coord,
@@ -41,7 +41,7 @@ from pyconsul.types.messages import (
     NodeSpecificRequest,
     Reply,
 )
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("server.coordinate")
 BATCH = 128
@@ -52,7 +52,7 @@ _LIMIT = Limit(1 << 16, "coordinate_updates")
 until then."""
 
 
-class _Server(Clustered, Protocol):
+class _Server(ClusterContext, Protocol):
     coordinates: CoordinateBatches
 
 
@@ -139,7 +139,9 @@ def node(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
     return _visible(server.state.coordinates(args.node), who)
 
 
-def list_datacenters(server: Clustered, args: EmptyRequest, who: Authorizer) -> Reply:
+def list_datacenters(
+    server: ClusterContext, args: EmptyRequest, who: Authorizer
+) -> Reply:
     """``Coordinate.ListDatacenters``: ``list[DatacenterMap]``, those of the WAN first.
 
     The servers that were measured, by name; a server without other datacenters is
@@ -168,7 +170,7 @@ def list_datacenters(server: Clustered, args: EmptyRequest, who: Authorizer) -> 
 
 
 def round_trips(
-    server: Clustered, args: RoundTripsRequest, who: Authorizer
+    server: ClusterContext, args: RoundTripsRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
     """``Coordinate.RoundTrips``: ``MeasuredTrips`` of a server of this datacenter.
 

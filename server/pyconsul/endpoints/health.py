@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.catalog import keep_rows, may_see_check, visible
+from pyconsul.endpoints.catalog import apply_filter, filter_by_acl, may_see_check
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.nearness import sort_instances, sort_records
+from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.filter import CHECK_SERVICE_NODE, HEALTH_CHECK
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.messages import (
     ChecksInStateRequest,
     NodeSpecificRequest,
@@ -18,7 +18,7 @@ from pyconsul.types.messages import (
 def _checks(read: Read, expression: str, who: Authorizer) -> Read:
     if not who.allows_all:
         read.value = [row for row in read.value if may_see_check(who, row.record)]
-    return keep_rows(read, expression, HEALTH_CHECK)
+    return apply_filter(read, expression, HEALTH_CHECK)
 
 
 def node_checks(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
@@ -58,7 +58,7 @@ def service_nodes(
             args.connect,
             args.passing_only,
         )
-    read = keep_rows(visible(read, args, who), args.filter, CHECK_SERVICE_NODE)
+    read = apply_filter(filter_by_acl(read, args, who), args.filter, CHECK_SERVICE_NODE)
     return sort_instances(server, args.source, read)
 
 

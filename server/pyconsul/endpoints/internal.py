@@ -8,15 +8,19 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.catalog import keep_rows, may_see
+from pyconsul.endpoints.catalog import apply_filter, may_see
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.datacenters import Federated, known_datacenters
-from pyconsul.endpoints.duties import Clustered
-from pyconsul.endpoints.pool import Pool
+from pyconsul.endpoints.federation.datacenters import (
+    FederationContext,
+    known_datacenters,
+)
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.filter import CHECK_SERVICE_NODE, NODE_INFO, compile_filter
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import ConsulError, PermissionDeniedError, TooLargeError
+from pyconsul.types.internal import NodeInfo, ServiceDump
 from pyconsul.types.mesh import ServiceInfo
 from pyconsul.types.messages import (
     DCSpecificRequest,
@@ -24,12 +28,7 @@ from pyconsul.types.messages import (
     Reply,
     ServiceSpecificRequest,
 )
-from pyconsul.types.operations import (
-    EventFireRequest,
-    KeyringRequest,
-    KeyringResponse,
-)
-from pyconsul.types.ui import NodeInfo, ServiceDump
+from pyconsul.types.operator import EventFireRequest, KeyringRequest, KeyringResponse
 
 
 def node_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
@@ -76,7 +75,7 @@ def service_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> R
             for one in gateways
             if who.service_read(one.service) and who.service_read(one.gateway)
         ]
-    read = keep_rows(read, args.filter, CHECK_SERVICE_NODE)
+    read = apply_filter(read, args.filter, CHECK_SERVICE_NODE)
     read.value = ServiceDump(read.value, gateways)
     read.index = max(read.index, linked.index)
     read.cells = (*read.cells, *linked.cells)
@@ -121,7 +120,9 @@ def gateway_service_dump(
 EVENT_PREFIX = "consul:event:"
 
 
-def event_fire(server: Clustered, args: EventFireRequest, who: Authorizer) -> Reply:
+def event_fire(
+    server: ClusterContext, args: EventFireRequest, who: Authorizer
+) -> Reply:
     """``Internal.EventFire``: ``True`` once the LAN pool has the event."""
     if not who.event_write(args.name):
         raise PermissionDeniedError
@@ -137,7 +138,7 @@ def event_fire(server: Clustered, args: EventFireRequest, who: Authorizer) -> Re
 
 
 def keyring_operation(
-    server: Federated, args: KeyringRequest, who: Authorizer
+    server: FederationContext, args: KeyringRequest, who: Authorizer
 ) -> Future[Reply]:
     """``Internal.KeyringOperation``: ``list[KeyringResponse]``, the WAN pool first.
 
@@ -151,7 +152,7 @@ def keyring_operation(
     return asyncio.get_running_loop().create_task(_on_all_pools(server, args))
 
 
-async def _on_all_pools(server: Federated, args: KeyringRequest) -> Reply:
+async def _on_all_pools(server: FederationContext, args: KeyringRequest) -> Reply:
     own, cluster = KeyringResponse(datacenter=server.options.datacenter), server.cluster
     here_alone = args.local_only or args.forwarded
     answers: list[KeyringResponse] = []
@@ -168,7 +169,7 @@ async def _on_all_pools(server: Federated, args: KeyringRequest) -> Reply:
 
 
 async def _on_datacenter(
-    server: Federated, args: KeyringRequest, name: str
+    server: FederationContext, args: KeyringRequest, name: str
 ) -> list[KeyringResponse]:
     """Ask a server of another datacenter; if none answers, that is the answer."""
     request = replace(args, datacenter=name, forwarded=True)

@@ -8,12 +8,13 @@ from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.txn import spare
+from pyconsul.endpoints.txn import preserve_hidden_keys
+from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.state import commands
-from pyconsul.state.kv import HIDDEN
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.kv import HIDDEN
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.futures import committed
 from pyconsul.types.messages import (
     KeyListRequest,
     KeyRequest,
@@ -23,7 +24,6 @@ from pyconsul.types.messages import (
     TxnOp,
     TxnRequest,
 )
-from pyconsul.types.turns import Unfinished, Work
 
 _BATCH = 200  # items judged at once
 _OPERATIONS = frozenset(
@@ -74,17 +74,17 @@ def list_keys(server: Context, args: KeyListRequest, who: Authorizer) -> Read:
 
 def _keep(read: Read, chosen: Callable[[Any], bool]) -> None:
     """Keep some of a read's items; of many by turns."""
-    items: list[Any] | Unfinished[list[Any]] = read.value
-    if not isinstance(items, Unfinished) and len(items) <= _BATCH:
+    items: list[Any] | LazyValue[list[Any]] = read.value
+    if not isinstance(items, LazyValue) and len(items) <= _BATCH:
         read.value = list(filter(chosen, items))
     else:
-        read.value = Unfinished(_choose(items, chosen))
+        read.value = LazyValue(_choose(items, chosen))
 
 
 def _choose(
-    items: list[Any] | Unfinished[list[Any]], chosen: Callable[[Any], bool]
-) -> Work[list[Any]]:
-    if isinstance(items, Unfinished):
+    items: list[Any] | LazyValue[list[Any]], chosen: Callable[[Any], bool]
+) -> SlicedWork[list[Any]]:
+    if isinstance(items, LazyValue):
         items = yield from items.work
     found: list[Any] = []
     for at in range(0, len(items), _BATCH):
@@ -109,12 +109,12 @@ def apply(server: Context, args: KVSRequest, who: Authorizer) -> Reply | Future[
     if args.op == "lock" and server.lock_delays.delays(entry.key):
         return Reply(False)
     command = commands.encode_kvs(args)
-    if args.op == "delete-tree" and (spared := spare(server, entry.key)):
+    if args.op == "delete-tree" and (spared := preserve_hidden_keys(server, entry.key)):
         tree = TxnOp(kv=TxnKVOp(verb=args.op, dir_ent=entry))
         request = TxnRequest(datacenter=args.datacenter, ops=[tree, *spared])
         command = commands.encode_txn(request)
     proposed = server.log.propose(command)
-    return committed(proposed, _applied, refusal="raft apply failed: ")
+    return then_shielded(proposed, _applied, refusal="raft apply failed: ")
 
 
 def _applied(result: Any) -> Reply:

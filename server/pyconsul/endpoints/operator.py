@@ -9,21 +9,21 @@ from typing import Protocol
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.duties import Clustered
-from pyconsul.endpoints.replication import Replication
+from pyconsul.endpoints.federation.replication import Replication
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.lib.futures import fail, succeed, then_shielded
 from pyconsul.raft.messages import VOTER, Peer
 from pyconsul.state import commands
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.futures import committed, fail, succeed
+from pyconsul.types.internal import RaftConfiguration, RaftServer
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     AutopilotSetConfigRequest,
     RaftRemovePeerRequest,
     RaftTransferLeaderRequest,
     autopilot_state,
 )
-from pyconsul.types.ui import RaftConfiguration, RaftServer
 
 _log = logging.getLogger("server.operator")
 _UNKNOWN = "(unknown)"
@@ -33,7 +33,9 @@ TRANSFER_S = 5.0
 """How long another server may take to lead; it needs one election."""
 
 
-def raft_configuration(server: Clustered, args: EmptyRequest, who: Authorizer) -> Read:
+def raft_configuration(
+    server: ClusterContext, args: EmptyRequest, who: Authorizer
+) -> Read:
     """``Operator.RaftGetConfiguration``: a ``RaftConfiguration``; never blocks."""
     _may_read(who)
     log = server.log
@@ -87,7 +89,7 @@ def _remove(server: Context, peer: Peer) -> Future[Reply]:
         _log.warning("removed Raft peer: id=%s address=%s", peer.id, peer.address)
         return Reply(True)
 
-    return committed(removed, done)
+    return then_shielded(removed, done)
 
 
 def transfer_leader(
@@ -125,7 +127,7 @@ def transfer_leader(
 
 
 def autopilot_config(
-    server: Clustered, args: DCSpecificRequest, who: Authorizer
+    server: ClusterContext, args: DCSpecificRequest, who: Authorizer
 ) -> Read:
     """``Operator.AutopilotGetConfiguration``: an ``AutopilotConfig``."""
     _may_read(who, _TELLS)
@@ -140,16 +142,20 @@ def set_autopilot_config(
     """``Operator.AutopilotSetConfiguration``: whether it was written."""
     _may_write(who, _TELLS)
     written = server.log.propose(commands.encode_autopilot(args))
-    return committed(written, lambda result: Reply(result))
+    return then_shielded(written, lambda result: Reply(result))
 
 
-def server_health(server: Clustered, args: DCSpecificRequest, who: Authorizer) -> Read:
+def server_health(
+    server: ClusterContext, args: DCSpecificRequest, who: Authorizer
+) -> Read:
     """``Operator.ServerHealth``: an ``AutopilotHealth``; never blocks."""
     _may_read(who, _TELLS)
     return Read(server.cluster.autopilot.health(), 1, ())
 
 
-def all_servers(server: Clustered, args: DCSpecificRequest, who: Authorizer) -> Read:
+def all_servers(
+    server: ClusterContext, args: DCSpecificRequest, who: Authorizer
+) -> Read:
     """``Operator.AutopilotState``; never blocks."""
     _may_read(who, _TELLS)
     instances = [row.record for row in server.state.service_nodes("consul").value]
@@ -157,7 +163,7 @@ def all_servers(server: Clustered, args: DCSpecificRequest, who: Authorizer) -> 
     return Read(autopilot_state(health, instances), 1, ())
 
 
-class Copying(Clustered, Protocol):
+class Copying(ClusterContext, Protocol):
     """A server that may copy from the primary datacenter."""
 
     replication: Replication
@@ -179,7 +185,7 @@ def _may_write(who: Authorizer, more: str = "") -> None:
         raise PermissionDeniedError("Permission denied" + more.format("write"))
 
 
-def list_segments(server: Clustered, args: EmptyRequest, who: Authorizer) -> Reply:
+def list_segments(server: ClusterContext, args: EmptyRequest, who: Authorizer) -> Reply:
     """``Operator.ListSegments``: the names; the default segment has none."""
     _may_read(who)
     return Reply(sorted(server.cluster.segments.pools))

@@ -13,10 +13,11 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.config.definitions import validate_meta
 from pyconsul.endpoints.catalog import may_see
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.nearness import sort_items
-from pyconsul.endpoints.query_failover import Federated, look_elsewhere
+from pyconsul.endpoints.prepared_query_failover import FederationContext, look_elsewhere
+from pyconsul.endpoints.rtt_sort import sort_items
+from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state import commands
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.durations import (
     DNS_TTL_S_MAX,
     SECOND,
@@ -28,9 +29,8 @@ from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.futures import committed, then
 from pyconsul.types.messages import DCSpecificRequest, QuerySource, Reply
-from pyconsul.types.queries import (
+from pyconsul.types.prepared_queries import (
     PreparedQuery,
     PreparedQueryExecuteRemoteRequest,
     PreparedQueryExecuteRequest,
@@ -71,7 +71,7 @@ def apply(
     if args.op != "delete":
         _check(query)
     command = commands.encode_prepared_query(replace(args, query=query))
-    return committed(
+    return then_shielded(
         server.log.propose(command), lambda _: Reply(query.id), refusal=_REFUSAL
     )
 
@@ -172,7 +172,7 @@ def explain(
 
 
 def execute(
-    server: Federated, args: PreparedQueryExecuteRequest, who: Authorizer
+    server: FederationContext, args: PreparedQueryExecuteRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
     """``PreparedQuery.Execute``: a ``QueryResult``, or ``None``; never blocks."""
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)

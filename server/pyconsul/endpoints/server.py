@@ -3,7 +3,7 @@
 Every request passes the same gates in the same order: the method exists, the
 datacenter is ours, somebody leads (or stale is allowed), the token resolves,
 and a read's result is waited for where the caller blocks. What this server
-cannot answer goes by ``routed`` (``routed_calls.py``) to the leader, or waits
+cannot answer goes by ``routed`` (``calls/forwarding.py``) to the leader, or waits
 there until one is known; requests for other datacenters leave in one place,
 ``_elsewhere``.
 
@@ -24,77 +24,82 @@ from typing import Any, Protocol, TypeVar, cast
 
 import msgspec
 
-from pyconsul.acl import refusals
+from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import OpenResolver, Resolver
+from pyconsul.calls.acl_cache import CachingAclResolver
+from pyconsul.calls.blocking import BlockingQueries
+from pyconsul.calls.coalescing import ReadCoalescer
+from pyconsul.calls.forwarding import ForwardedCall, ForwardedCalls, RpcTimeouts
+from pyconsul.calls.rate_limit import RequestLimiter
+from pyconsul.calls.read_index import ReadIndexBatcher
 from pyconsul.endpoints import (
-    areas,
     auto_config,
     catalog,
     changes,
-    config_entry,
-    connect_ca,
     coordinate,
-    discovery_chain,
-    features_off,
-    federation_state,
+    disabled,
     health,
-    intention,
-    intention_writes,
     internal,
     kvs,
     operator,
     prepared_query,
-    service_config,
     session,
     status,
     topology,
     txn,
 )
-from pyconsul.endpoints.acl import founding as acl_founding
-from pyconsul.endpoints.acl import logins as acl_logins
-from pyconsul.endpoints.acl import methods as acl_methods
-from pyconsul.endpoints.acl import old_tokens as acl_old_tokens
+from pyconsul.endpoints.acl import auth_methods as acl_methods
+from pyconsul.endpoints.acl import authorize as acl_questions
+from pyconsul.endpoints.acl import bootstrap as acl_founding
+from pyconsul.endpoints.acl import legacy as acl_old_tokens
+from pyconsul.endpoints.acl import login as acl_logins
 from pyconsul.endpoints.acl import policies as acl_policies
-from pyconsul.endpoints.acl import questions as acl_questions
-from pyconsul.endpoints.acl import replicated as acl_replicated
+from pyconsul.endpoints.acl import replication_status as acl_replicated
 from pyconsul.endpoints.acl import secondary as acl_secondary
 from pyconsul.endpoints.acl import tokens as acl_tokens
-from pyconsul.endpoints.acl.asked import AskedRights
-from pyconsul.endpoints.acl.copies import CopiedPolicies, CopiedRoles, CopiedTokens
-from pyconsul.endpoints.acl.key_sets import KeySets
-from pyconsul.endpoints.acl.new_tokens import NewTokens
+from pyconsul.endpoints.acl.leader_lookup import LeaderTokenLookup
+from pyconsul.endpoints.acl.replication import (
+    PolicyReplicator,
+    RoleReplicator,
+    TokenReplicator,
+)
 from pyconsul.endpoints.acl.resolver import TokenResolver, accessor_of, rights_cells
-from pyconsul.endpoints.authority import Authority
-from pyconsul.endpoints.blocking import BlockingQueries
+from pyconsul.endpoints.authmethod.jwks import JwksCache
+from pyconsul.endpoints.change_history import History
+from pyconsul.endpoints.connect import (
+    ca,
+    config_entry,
+    discovery_chain,
+    intention,
+    intention_apply,
+    service_config,
+)
+from pyconsul.endpoints.connect.ca_manager import CAManager
+from pyconsul.endpoints.connect.ca_secondary import CAReplicator
+from pyconsul.endpoints.connect.ca_signer import LeafSigner
+from pyconsul.endpoints.connect.intention_migration import IntentionMigration
 from pyconsul.endpoints.context import Log, ServerOptions
 from pyconsul.endpoints.coordinate import CoordinateBatches
-from pyconsul.endpoints.duties import ClusterDuties
-from pyconsul.endpoints.follower_reads import FollowerReads
-from pyconsul.endpoints.history import History
-from pyconsul.endpoints.intention_format import IntentionFormat
+from pyconsul.endpoints.federation import areas, federation_state
+from pyconsul.endpoints.federation.gateway_sync import GatewaySync
+from pyconsul.endpoints.federation.replication import Replication, Replicator
+from pyconsul.endpoints.leader.cluster_tasks import ClusterTasks
+from pyconsul.endpoints.leader.session_ttl import SessionTimers
+from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
 from pyconsul.endpoints.lock_delay import LockDelays
-from pyconsul.endpoints.own_gateways import OwnGateways
-from pyconsul.endpoints.replication import Copied, Replication
-from pyconsul.endpoints.request_limits import RequestLimiter
-from pyconsul.endpoints.routed_calls import CallTimes, RoutedCall, RoutedCalls
-from pyconsul.endpoints.secondary_authority import CopiedAuthority
-from pyconsul.endpoints.session_timers import SessionTimers
-from pyconsul.endpoints.shared_reads import SharedReads
-from pyconsul.endpoints.signing import Signing
-from pyconsul.endpoints.tombstones import TombstoneReaper
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.lib.timeslice import LazyValue, run_sliced
+from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
-from pyconsul.state.watch import Read
 from pyconsul.types.errors import (
     NO_METHOD,
     ConsulError,
     NoPathToDatacenterError,
     PermissionDeniedError,
 )
-from pyconsul.types.futures import committed, then
 from pyconsul.types.messages import Caller, QueryOptions, Reply
-from pyconsul.types.turns import Unfinished, by_turns
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 
 class Forwarder(Protocol):
@@ -109,7 +114,7 @@ class Forwarder(Protocol):
         ...
 
 
-class Duty(Protocol):
+class LeaderRoutine(Protocol):
     """Something only the leader does; ``start`` and ``stop`` may be repeated."""
 
     def start(self) -> None:
@@ -137,7 +142,7 @@ READS: dict[str, ReadHandler] = {
     **catalog.READS,
     **changes.READS,
     **config_entry.READS,
-    **connect_ca.READS,
+    **ca.READS,
     **coordinate.READS,
     **discovery_chain.READS,
     **federation_state.READS,
@@ -161,10 +166,10 @@ WRITES: dict[str, WriteHandler] = {
     **auto_config.WRITES,
     **catalog.WRITES,
     **config_entry.WRITES,
-    **connect_ca.WRITES,
+    **ca.WRITES,
     **coordinate.WRITES,
     **federation_state.WRITES,
-    **intention_writes.WRITES,
+    **intention_apply.WRITES,
     **kvs.WRITES,
     **operator.WRITES,
     **prepared_query.WRITES,
@@ -181,12 +186,12 @@ LOCAL: dict[str, WriteHandler] = {
     **catalog.LOCAL,
     **coordinate.LOCAL,
     **operator.LOCAL,
-    **features_off.LOCAL,
+    **disabled.LOCAL,
 }
 """Answered by any server from what it knows, leader or not."""
 OF_PRIMARY = (
     config_entry.OF_PRIMARY
-    | intention_writes.OF_PRIMARY
+    | intention_apply.OF_PRIMARY
     | acl_old_tokens.READS.keys()
     | acl_old_tokens.WRITES.keys()
     | acl_policies.WRITES.keys()
@@ -196,7 +201,7 @@ OF_PRIMARY = (
 # New nouns: import above, then one line in each table they have.
 
 _LISTS = kvs.READS.keys() - {"KVS.Get"} | {"ACL.TokenList"}
-"""Reads whose value may be ``Unfinished``."""
+"""Reads whose value may be ``LazyValue``."""
 
 _BY_STATE = (READS.keys() | QUERIES.keys()) - operator.READS.keys()
 """Reads whose answer is in the replicated state, whichever server has it."""
@@ -231,7 +236,7 @@ class Server:
         random: Random | None = None,
         resolver: Resolver | None = None,
         forwarder: Forwarder | None = None,
-        times: CallTimes | None = None,
+        times: RpcTimeouts | None = None,
     ) -> None:
         random = random or Random()
         self.log = log
@@ -251,40 +256,40 @@ class Server:
         """Answers requests for other datacenters; may be set at any time."""
         self.address = join_host_port(options.address, options.server_port)
         hold_s = options.rpc_hold_timeout_s
-        times = times or CallTimes(
+        times = times or RpcTimeouts(
             options.default_query_time_s, options.max_query_time_s
         )
-        self.routed = RoutedCalls(_LeaderTarget(self), random, hold_s, times)
+        self.routed = ForwardedCalls(_LeaderTarget(self), random, hold_s, times)
         self.limiter = RequestLimiter(options.request_limits)
-        self.shared = SharedReads(self._start_read, random, hold_s, times)
-        self.follower_reads = FollowerReads(
+        self.shared = ReadCoalescer(self._start_read, random, hold_s, times)
+        self.follower_reads = ReadIndexBatcher(
             self.ask_leader, self._answer, self.shared.call, self._applied_index
         )
         self.lock_delays = LockDelays(self.now)
-        self.key_sets = KeySets()
+        self.key_sets = JwksCache()
         self.session_timers = SessionTimers(self)
         self.tombstones = TombstoneReaper(self)
-        self.cluster = ClusterDuties(self)
+        self.cluster = ClusterTasks(self)
         self.coordinates = CoordinateBatches(self)
-        self.authority = Authority(self)
-        self.signing = Signing(self, self.authority)
-        self.intentions = IntentionFormat(self)
+        self.authority = CAManager(self)
+        self.signing = LeafSigner(self, self.authority)
+        self.intentions = IntentionMigration(self)
         self.replication = Replication(self, self._copied())
-        self.gateways = OwnGateways(self)
-        self.duties: list[Duty] = [
+        self.gateways = GatewaySync(self)
+        self.duties: list[LeaderRoutine] = [
             self.tombstones,
             self.cluster,
             self.replication,
-            acl_founding.Founding(self),
+            acl_founding.AclInitializer(self),
             self.authority,
             self.intentions,
             self.gateways,
         ]
         """What only the leader does; more may be added before the log starts."""
         self.history = History(state, time.time_ns)
-        state.on_news = self.history.take
+        state.on_changes = self.history.take
         state.on_session_invalidated = self._on_session_invalidated
-        state.at_leisure = by_turns
+        state.run_deferred = run_sliced
         log.on_leader_change.append(self._on_leader_change)
         log.on_leader_known.append(self._on_leader_known)
 
@@ -294,26 +299,28 @@ class Server:
             return OpenResolver()
         if self._primary != datacenter:
             settings = replace(acl.asked, opens=acl.opens)
-            asked = AskedRights(self, datacenter, settings, self._primary)
+            asked = CachingAclResolver(self, datacenter, settings, self._primary)
             if not acl.copies_tokens:
                 return asked
             own = TokenResolver(self.state, datacenter, opens=acl.opens)
-            return acl_secondary.CopiedRights(self.state, own, asked)
+            return acl_secondary.SecondaryAclResolver(self.state, own, asked)
         resolver = TokenResolver(self.state, datacenter, opens=acl.opens)
-        resolver.ask = NewTokens(self.state, resolver, self.ask_leader).find
+        resolver.ask = LeaderTokenLookup(self.state, resolver, self.ask_leader).find
         return resolver
 
-    def _copied(self) -> list[list[Copied]]:
+    def _copied(self) -> list[list[Replicator]]:
         """Return what is copied from the primary datacenter."""
         acl = self.options.acl
-        copied: list[list[Copied]] = [[config_entry.CopiedEntries(self.intentions)]]
+        copied: list[list[Replicator]] = [
+            [config_entry.ConfigEntryReplicator(self.intentions)]
+        ]
         if self.options.connect.enabled:
-            copied.append([CopiedAuthority(self.authority)])
-            copied.append([federation_state.CopiedStates()])
+            copied.append([CAReplicator(self.authority)])
+            copied.append([federation_state.FederationStateReplicator()])
         if acl.enabled:
-            copied.append([CopiedPolicies(), CopiedRoles()])
+            copied.append([PolicyReplicator(), RoleReplicator()])
             if acl.copies_tokens:
-                copied[-1].append(CopiedTokens())
+                copied[-1].append(TokenReplicator())
         return copied
 
     def now(self) -> float:
@@ -373,7 +380,7 @@ class Server:
         try:
             return handler(self, args, who)
         except PermissionDeniedError:
-            refusals.tell(who, f"method={method}", accessor_of(self.state, token))
+            denial_log.tell(who, f"method={method}", accessor_of(self.state, token))
             raise
 
     def stale_contact_ms(self) -> int:
@@ -401,7 +408,7 @@ class Server:
             if self.log.has_lease():
                 return self._write(method, write, args)
             confirmed = self.log.verify_leader()
-            return committed(confirmed, lambda _: self._write(method, write, args))
+            return then_shielded(confirmed, lambda _: self._write(method, write, args))
         if args.require_consistent or not self.log.has_lease():
             confirmed = self.log.verify_leader()
             return then(confirmed, lambda _: self._answer(method, args))
@@ -532,7 +539,7 @@ class Server:
 
 def _finished(reply: Reply) -> Reply | Future[Reply]:
     """Return the reply once its value is made."""
-    if reply.value.__class__ is not Unfinished:
+    if reply.value.__class__ is not LazyValue:
         return reply
 
     def made(value: Any) -> Reply:
@@ -543,7 +550,7 @@ def _finished(reply: Reply) -> Reply | Future[Reply]:
     if not isinstance(value, Future):
         return made(value)
     # Others may wait for the same reply when this one gives up.
-    return committed(cast("Future[Any]", value), made)
+    return then_shielded(cast("Future[Any]", value), made)
 
 
 class _Waiting:
@@ -564,7 +571,7 @@ class _Waiting:
         return self._server.evaluate(self._method, self._read, self._args)
 
     def may_answer(self) -> bool:
-        """Nobody else can lead."""
+        """Return whether this server holds the leader lease."""
         return self._server.log.has_lease()
 
     def ask_again(self, min_index: int, left_s: float) -> Future[Reply]:
@@ -583,7 +590,7 @@ class _LeaderTarget:
     def __init__(self, server: Server) -> None:
         self._server = server
 
-    def send(self, call: RoutedCall) -> Reply | Future[Reply] | None:
+    def send(self, call: ForwardedCall) -> Reply | Future[Reply] | None:
         """Ask the leader; ``None`` while none is known or ready."""
         server = self._server
         if server.log.is_leader:
@@ -592,6 +599,6 @@ class _LeaderTarget:
         call.address = server.log.leader_address
         return server.ask_leader(call.method, call.args)
 
-    def lost(self, call: RoutedCall) -> bool:
+    def lost(self, call: ForwardedCall) -> bool:
         """There is one leader: nobody else to ask."""
         return False

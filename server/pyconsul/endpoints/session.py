@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.session_timers import TimesSessions
+from pyconsul.endpoints.leader.session_ttl import SessionContext
+from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
-from pyconsul.state.watch import Read
+from pyconsul.state.memdb.watch import Read
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.futures import committed
 from pyconsul.types.messages import (
     DCSpecificRequest,
     NodeSpecificRequest,
@@ -50,7 +50,7 @@ def node_sessions(server: Context, args: NodeSpecificRequest, who: Authorizer) -
 
 
 def apply(
-    server: TimesSessions, args: SessionRequest, who: Authorizer
+    server: SessionContext, args: SessionRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
     """``Session.Apply``: create answers the new id, destroy ``True``."""
     if args.op == "destroy":
@@ -68,7 +68,7 @@ def apply(
         server.session_timers.arm(session)
         return Reply(session.id)
 
-    return committed(server.log.propose(command), created, refusal=_REFUSAL)
+    return then_shielded(server.log.propose(command), created, refusal=_REFUSAL)
 
 
 def _checked(server: Context, session: Session) -> Session:
@@ -100,11 +100,11 @@ def _destroy(
         if found is not None and not who.session_write(found.node):
             raise PermissionDeniedError
     proposed = server.log.propose(commands.encode_session(args))
-    return committed(proposed, lambda _: Reply(True), refusal=_REFUSAL)
+    return then_shielded(proposed, lambda _: Reply(True), refusal=_REFUSAL)
 
 
 def renew(
-    server: TimesSessions, args: SessionSpecificRequest, who: Authorizer
+    server: SessionContext, args: SessionSpecificRequest, who: Authorizer
 ) -> Reply:
     """``Session.Renew``: start the TTL anew; an empty list when unknown."""
     found: list[Session] = server.state.session_get(args.session_id).value

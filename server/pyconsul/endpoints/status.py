@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints import autopilot
+from pyconsul.calls.read_index import LEADS
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.follower_reads import LEADS
+from pyconsul.endpoints.leader import autopilot
 from pyconsul.types.messages import EmptyRequest, Reply
 
 

@@ -11,11 +11,11 @@ from collections.abc import Iterable
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.catalog import may_see
 from pyconsul.endpoints.context import Context
-from pyconsul.mesh.chain import ChainError, Question
+from pyconsul.mesh.chain import ChainError, CompileRequest
 from pyconsul.mesh.entries import TCP
 from pyconsul.mesh.intentions import Default, decide
-from pyconsul.state.watch import Cell, Read
-from pyconsul.types.discovery import CompiledDiscoveryChain
+from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.types.discovery_chain import CompiledDiscoveryChain
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.intentions import WILDCARD as ANY
 from pyconsul.types.intentions import Intention
@@ -186,7 +186,7 @@ class _Neighbours:
     # -- what is read
 
     def _chain(self, name: str) -> CompiledDiscoveryChain | None:
-        question = Question(service=name, datacenter=self._datacenter)
+        question = CompileRequest(service=name, datacenter=self._datacenter)
         try:
             read = self._state.discovery_chain(question)
         except ChainError:

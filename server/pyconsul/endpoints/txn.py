@@ -17,9 +17,9 @@ from pyconsul.endpoints.catalog import (
     with_defaults,
 )
 from pyconsul.endpoints.context import Context
+from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.futures import committed
 from pyconsul.types.messages import (
     Reply,
     TxnKVOp,
@@ -42,7 +42,9 @@ def apply(server: Context, args: TxnRequest, who: Authorizer) -> Reply | Future[
     if errors:
         return Reply(TxnResponse(errors=errors))
     trees = [op.kv for op in ops if op.kv and op.kv.verb == "delete-tree"]
-    spared = [one for tree in trees for one in spare(server, tree.dir_ent.key)]
+    spared = [
+        one for tree in trees for one in preserve_hidden_keys(server, tree.dir_ent.key)
+    ]
     command = commands.encode_txn(replace(args, ops=ops + spared))
 
     def applied(result: Any) -> Reply:
@@ -52,10 +54,10 @@ def apply(server: Context, args: TxnRequest, who: Authorizer) -> Reply | Future[
             result = replace(result, results=result.results[: -len(spared)])
         return Reply(_readable(result, who))
 
-    return committed(server.log.propose(command), applied)
+    return then_shielded(server.log.propose(command), applied)
 
 
-def spare(server: Context, prefix: str) -> list[TxnOp]:
+def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
     """Return what writes the hidden keys again that go with a tree."""
     return [
         TxnOp(kv=TxnKVOp(verb="set", dir_ent=entry))

@@ -22,7 +22,7 @@ from pyconsul.filter.schema import (
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.filter.compiler import Predicate, compile_tree
 from pyconsul_client.filter.parser import ExpressionError, parse
-from pyconsul_client.goregex import Regex, RegexError, compile_regex
+from pyconsul_client.formats.goregex import Regex, RegexError, compile_regex
 
 __all__ = [
     "CHECK_SERVICE_NODE",

@@ -52,7 +52,7 @@ from pyconsul.gossip.rules import StateRules
 from pyconsul.gossip.stream import StreamReader
 from pyconsul.gossip.table import NodeTable
 from pyconsul.gossip.timers import Timers
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 _PING = MessageType.PING.value
 _INDIRECT_PING = MessageType.INDIRECT_PING.value

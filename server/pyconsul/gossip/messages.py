@@ -12,7 +12,7 @@ from typing import Protocol, TypeAlias
 import msgspec
 
 from pyconsul.types.errors import ConsulError
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 Address: TypeAlias = tuple[str, int]
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 DEFAULT_HEAD_BYTES = Limit(1 << 20, "http_head_bytes")
 """A request's line and headers (`http_config.max_header_bytes`); a 431."""

@@ -14,18 +14,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.http.bodies.encoding import body_response, encode
-from pyconsul.http.bodies.listing import Listing, list_listing
+from pyconsul.http.bodies.json_stream import JsonStream, list_listing
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.errors import error_response
-from pyconsul.http.kept import ANY_CONTACT
+from pyconsul.http.response_cache import ANY_CONTACT
 from pyconsul.http.routing import Answer, Request, Response
+from pyconsul.lib.futures import then
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import (
     BadRequestError,
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.futures import then
 from pyconsul.types.messages import NOWHERE, QueryOptions, QuerySource, Reply, Row
 
 _MS = 1_000_000
@@ -65,7 +65,7 @@ def token_of(request: Request) -> str:
         words = request.header(b"authorization").split()
         if len(words) > 1 and words[0].lower() == "bearer":
             return words[1]
-    return request.face.default_token
+    return request.app.default_token
 
 
 def check_edition(request: Request) -> None:
@@ -108,7 +108,7 @@ def read_options(
     query = request.query
     if b"cache-control" in request.headers:
         cache_control(request)
-    max_stale = request.face.options.discovery_max_stale if discovery else 0
+    max_stale = request.app.options.discovery_max_stale if discovery else 0
     if not query:
         if max_stale:
             options["allow_stale"] = True
@@ -116,7 +116,7 @@ def read_options(
         return options
     options["datacenter"] = query.get("dc")
     stale, consistent = "stale" in query, "consistent" in query
-    cached = "cached" in query and request.face.options.use_cache
+    cached = "cached" in query and request.app.options.use_cache
     given = _max_stale(query.get("max_stale"))
     if given <= 0 and not (stale or consistent or cached or "leader" in query):
         given = max_stale
@@ -196,7 +196,7 @@ def source_of(request: Request) -> QuerySource:
     near = request.query.get("near") if request.query else ""
     if not near:
         return NOWHERE
-    options = request.face.options
+    options = request.app.options
     return QuerySource(
         datacenter=request.query.get("dc") or options.datacenter,
         segment=options.segment,
@@ -244,13 +244,13 @@ def read(
 
     ``discovery`` adds the consistency header; ``cacheable`` heeds ``?cached``.
     """
-    if cacheable and "cached" in request.query and request.face.options.use_cache:
+    if cacheable and "cached" in request.query and request.app.options.use_cache:
         return read_cached(request, method, args, view, discovery)
     if args.max_stale_duration and (discovery or method.startswith(_QUERY)):
         return _read_bounded(request, method, args, view, discovery)
     failed = _failed if method.startswith(_TELLING) else None
     try:
-        reply = request.face.caller.call(method, args)
+        reply = request.app.caller.call(method, args)
     except ConsulError as error:
         if failed is None:
             raise
@@ -275,7 +275,7 @@ def _refusal(error: ConsulError) -> Response:
 def _let_share(request: Request, args: QueryOptions) -> None:
     """Say how long equal requests may wait along with a blocking read."""
     if not (args.allow_stale or args.require_consistent):
-        options = request.face.options
+        options = request.app.options
         wait = args.max_query_time or options.default_query_time
         request.shares_s = min(wait, options.max_query_time) / 1e9
 
@@ -291,7 +291,7 @@ def _read_bounded(
         anew = replace(args, allow_stale=False, max_stale_duration=0)
         return read(request, method, anew, view, discovery=discovery)
 
-    return then(request.face.caller.call(method, args), judge)
+    return then(request.app.caller.call(method, args), judge)
 
 
 def _finish(
@@ -324,7 +324,7 @@ def read_cached(
     discovery: bool = False,
 ) -> Answer:
     """Answer from the agent cache: true replies, or the last when a call fails."""
-    recent = request.face.recent
+    recent = request.app.recent
     # A waiting read and its plain form share one view of the data.
     asked = request.query.encode(("index", "wait"))
     key = (method, request.path, asked, token_of(request))
@@ -349,7 +349,7 @@ def read_cached(
     if known is not None and not recent.may_fetch(known):
         return finish(known.reply, recent.age(known))
     try:
-        reply = request.face.caller.call(method, args)
+        reply = request.app.caller.call(method, args)
     except (BadRequestError, PermissionDeniedError):
         raise
     except ConsulError:
@@ -379,7 +379,7 @@ def by_datacenter(near: View, far: View) -> View:
     """
 
     def view(request: Request, reply: Reply, headers: bytes) -> Answer:
-        options = request.face.options
+        options = request.app.options
         if options.translate_wan_addrs and request.query:
             datacenter = request.query.get("dc")
             if datacenter and datacenter != options.datacenter:
@@ -389,11 +389,11 @@ def by_datacenter(near: View, far: View) -> View:
     return view
 
 
-def listing_view(make: Callable[[Any], Listing[Any]]) -> View:
+def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
     """Return the view of a long value; equal waiters share what ``make`` returns."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Answer:
-        encoded: tuple[object, Listing[Any]] | None = reply.encoded
+        encoded: tuple[object, JsonStream[Any]] | None = reply.encoded
         if encoded is None or encoded[0] is not make:
             encoded = (make, make(reply.value))
             reply.encoded = encoded
@@ -408,7 +408,7 @@ def rows_view(encoder: Callable[[Any], bytes]) -> View:
     def write(rows: Sequence[Row]) -> bytes:
         return b",".join([row.json(encoder) for row in rows])
 
-    return listing_view(lambda rows: Listing(rows, write))
+    return listing_view(lambda rows: JsonStream(rows, write))
 
 
 def list_view(convert: Callable[[Any], Any]) -> View:

@@ -18,11 +18,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO, Protocol, TypeAlias, TypeVar
 from urllib.parse import quote, quote_plus, unquote_to_bytes
 
-from pyconsul.http.kept import RecentReplies
 from pyconsul.http.options import HttpOptions
-from pyconsul.types.gomsgpack import shown
+from pyconsul.http.response_cache import AgentCache
+from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Caller, Cell
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 JSON = b"Content-Type: application/json\r\n"
 TEXT = b"Content-Type: text/plain; charset=utf-8\r\n"
@@ -64,8 +64,8 @@ class Response:
     """An answer: status, body, the content type line, further header lines.
 
     ``headers`` is ready-made lines, each ended by CRLF. ``cells`` (a read's,
-    when its answer may be kept) is for ``hot.py``; ``max_contact_ms`` is how old
-    the last contact with the leader may be for a kept stale answer, -1 for an
+    when its answer may be kept) is for ``response_cache.py``; ``max_contact_ms`` is how
+    old the last contact with the leader may be for a kept stale answer, -1 for an
     answer that only the leader may give. A ``packed`` body is compressed already.
     With ``stream`` the body is ignored and the function is given the ``StreamSink``
     after the head is sent; it may be called for several clients.
@@ -107,7 +107,7 @@ Handler: TypeAlias = "Callable[[Request], Answer]"
 
 def text_response(status: int, text: str) -> Response:
     """Return a plain text answer, as errors are sent."""
-    return Response(status, shown(text).encode(), TEXT)
+    return Response(status, replace_invalid_utf8(text).encode(), TEXT)
 
 
 def header_line(name: str, value: str) -> bytes:
@@ -350,12 +350,12 @@ def _noun(path: str) -> str:
     return path[4:] if end < 0 else path[4:end]
 
 
-class FaceApi(Protocol):
-    """What handlers use of the ``Face``."""
+class AppContext(Protocol):
+    """What handlers use of the ``HttpApp``."""
 
     caller: Caller
     options: HttpOptions
-    recent: RecentReplies
+    recent: AgentCache
 
     @property
     def default_token(self) -> str:
@@ -372,12 +372,12 @@ class Request:
     """
 
     __slots__ = (
+        "app",
         "argument",
         "body",
         "body_length",
         "chunked",
         "early",
-        "face",
         "headers",
         "left_s",
         "method",
@@ -391,14 +391,14 @@ class Request:
 
     def __init__(
         self,
-        face: FaceApi,
+        app: AppContext,
         method: str,
         path: str,
         query: Query,
         headers: Mapping[bytes, bytes],
         remote: str = "",
     ) -> None:
-        self.face = face
+        self.app = app
         self.method = method
         self.path = path
         self.query = query

@@ -5,8 +5,8 @@ leads to the splitters and resolvers of its destinations; splitters of splitters
 one; resolvers follow redirects and end at targets: instances of a service, or of a
 subset of it, in one datacenter, and those to try when they fail.
 
-Pure: equal entries and an equal ``Question`` give an equal ``Chain``. Everything that
-users can make long is followed by lists of work, never by recursion.
+Pure: equal entries and an equal ``CompileRequest`` give an equal ``Chain``. Everything
+that users can make long is followed by lists of work, never by recursion.
 Observed: Consul 1.7.3 and 1.10.11 ``GET /v1/discovery-chain/NAME``.
 """
 
@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from pyconsul.mesh.entries import HTTP_FAMILY, NAMESPACE, Entries, Fields, Find
-from pyconsul.types.discovery import (
+from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
     DiscoveryFailover,
     DiscoveryGraphNode,
@@ -51,12 +51,12 @@ class ChainError(ConsulError):
     """The entries do not fit together."""
 
 
-class TangledError(ChainError):
+class StrictChainError(ChainError):
     """They do not, in a way that earlier versions have accepted: logs have such."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Question:
+class CompileRequest:
     """Which chain, seen from where; overrides that are zero override nothing.
 
     ``trust_domain`` is part of the names that TLS connections ask for.
@@ -86,7 +86,7 @@ class Chain:
         return [f"{kind}/{name}" for (kind, name), found in self.seen.items() if found]
 
 
-def compile_chain(find: Find, question: Question) -> Chain:
+def compile_chain(find: Find, question: CompileRequest) -> Chain:
     """Return a service's chain; raises ``ChainError``."""
     entries = Entries(find)
     return Chain(_Compiler(entries, question).chain(), entries.seen)
@@ -104,7 +104,7 @@ class _Target(NamedTuple):
 
 
 class _Compiler:
-    def __init__(self, entries: Entries, question: Question) -> None:
+    def __init__(self, entries: Entries, question: CompileRequest) -> None:
         self._entries = entries
         self._question = question
         self._protocol = ""
@@ -228,7 +228,7 @@ class _Compiler:
                 continue
             self._taken += 1
             if self._taken > _SPLITS:
-                raise TangledError(
+                raise StrictChainError(
                     f'discovery chain "{self._question.service}" splits requests more'
                     f" than {_SPLITS} times"
                 )
@@ -237,7 +237,7 @@ class _Compiler:
             further = self._further(current, split)
             if further in path:
                 names = (f"splitter:{name}.{NAMESPACE}" for name in (*path, further))
-                raise TangledError(
+                raise StrictChainError(
                     f"detected circular reference: [{' -> '.join(names)}]"
                 )
             if further:
@@ -299,7 +299,7 @@ class _Compiler:
                 self._ends[target] = (target, resolver)
             elif onward in path:
                 ids = " -> ".join(one.id for one in (*path, onward))
-                raise TangledError(f"detected circular resolver redirect: [{ids}]")
+                raise StrictChainError(f"detected circular resolver redirect: [{ids}]")
             target = onward
         end = self._ends[target]
         self._ends |= dict.fromkeys(path, end)
@@ -313,7 +313,7 @@ class _Compiler:
             self._refuse_external(target.service, resolver)
         subsets: Fields = (resolver or {}).get("Subsets") or {}
         if target.subset and target.subset not in subsets:
-            kind = TangledError if is_carried else ChainError
+            kind = StrictChainError if is_carried else ChainError
             raise kind(
                 f'service "{target.service}" does not have a subset named'
                 f' "{target.subset}"'
@@ -329,7 +329,7 @@ class _Compiler:
             ("Failover", "failover"),
         ):
             if resolver[field]:
-                raise TangledError(
+                raise StrictChainError(
                     f'service "{service}" has an external SNI set; cannot define'
                     f" {what} for external services"
                 )

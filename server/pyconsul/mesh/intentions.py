@@ -18,13 +18,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.types.intentions import (
     WILDCARD,
     Intention,
     IntentionHTTPPermission,
     IntentionPermission,
 )
-from pyconsul.types.patterns import pattern_problem
 from pyconsul_client.mesh import intentions as deciding
 from pyconsul_client.mesh.intentions import (
     ALLOW,

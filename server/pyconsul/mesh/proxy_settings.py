@@ -18,9 +18,9 @@ from pyconsul.types.mesh import (
     ServiceConfigRequest,
     ServiceID,
 )
-from pyconsul.types.proxies import PROXY, reduce_block
-from pyconsul.types.proxy_rules import GATEWAY_KINDS
+from pyconsul.types.proxy_config import PROXY, reduce_block
 from pyconsul.types.records import NodeService
+from pyconsul.types.service_validation import GATEWAY_KINDS
 
 Plain = dict[str, Any]
 _GATEWAY = "mesh_gateway"

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
-from pyconsul_client.made_certificates import load_certificate
 from pyconsul_client.options import authorities
+from pyconsul_client.system.memory_certs import load_certificate
 
 TAG_TLS = 3
 TAG_NEWCOMER = 7

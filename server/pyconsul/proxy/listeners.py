@@ -11,12 +11,12 @@ from asyncio import Task
 from collections.abc import Callable
 from contextlib import suppress
 
-from pyconsul.proxy.counts import Counts
-from pyconsul.proxy.plan import Entrance, Public
-from pyconsul.proxy.tunnel import Secured, Tunnel, handshake
+from pyconsul.proxy.config import Public, UpstreamListener
+from pyconsul.proxy.metrics import Counts
+from pyconsul.proxy.tunnel import TlsSocket, Tunnel, handshake
 from pyconsul.types.errors import os_reason
-from pyconsul_client.host_port import join_host_port
-from pyconsul_client.mesh.guard import Guard
+from pyconsul_client.formats.host_port import join_host_port
+from pyconsul_client.mesh.authorizer import IntentionAuthorizer
 from pyconsul_client.mesh.identity import Identity, PeerError, check_peer, peer_uri
 from pyconsul_client.mesh.intentions import NotAServiceError, caller
 from pyconsul_client.mesh.upstream import Place, Upstream
@@ -90,7 +90,12 @@ class PublicPort(Port):
     """Takes connections of other services' proxies, and asks the guard for each."""
 
     def __init__(
-        self, host: str, plan: Public, identity: Identity, guard: Guard, counts: Counts
+        self,
+        host: str,
+        plan: Public,
+        identity: Identity,
+        guard: IntentionAuthorizer,
+        counts: Counts,
     ) -> None:
         super().__init__(host, plan.port)
         self.plan = plan
@@ -185,7 +190,11 @@ class UpstreamPort(Port):
     """Takes connections of the service to another one."""
 
     def __init__(
-        self, plan: Entrance, identity: Identity, upstream: Upstream, counts: Counts
+        self,
+        plan: UpstreamListener,
+        identity: Identity,
+        upstream: Upstream,
+        counts: Counts,
     ) -> None:
         super().__init__(plan.host, plan.port)
         self.plan = plan
@@ -219,7 +228,7 @@ class UpstreamPort(Port):
         _log.error('failed to dial: service=%s error="%s"', upstream.service, problem)
         sock.close()
 
-    async def _connect(self, place: Place) -> Secured:
+    async def _connect(self, place: Place) -> TlsSocket:
         target = place.target
         async with asyncio.timeout(self.plan.connect_s or target.connect_s):
             sock = await dial(place.host, place.port)
@@ -237,7 +246,7 @@ class UpstreamPort(Port):
 
 def begin(
     plain: socket.socket,
-    secured: Secured,
+    secured: TlsSocket,
     counts: Counts,
     pair: tuple[str, str],
     on_end: Callable[[Tunnel], None],

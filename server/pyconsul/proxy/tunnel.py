@@ -22,7 +22,7 @@ _received = memoryview(bytearray(READ))
 _decrypted = memoryview(bytearray(READ + 2 * RECORD))
 
 
-class Secured:
+class TlsSocket:
     """A socket with TLS over it; make it by ``await handshake(...)``."""
 
     __slots__ = ("incoming", "outgoing", "sock", "tls")
@@ -47,10 +47,10 @@ class Secured:
 
 async def handshake(
     sock: socket.socket, context: ssl.SSLContext, *, is_server: bool, sni: str = ""
-) -> Secured:
+) -> TlsSocket:
     """Return a socket that does not block with TLS; raises ``OSError``."""
     loop = asyncio.get_running_loop()
-    made = Secured(sock, context, is_server=is_server, sni=sni)
+    made = TlsSocket(sock, context, is_server=is_server, sni=sni)
     while True:
         try:
             made.tls.do_handshake()
@@ -93,7 +93,7 @@ class Tunnel:
     )
 
     def __init__(
-        self, plain: socket.socket, secured: Secured, on_end: Callable[[Tunnel], None]
+        self, plain: socket.socket, secured: TlsSocket, on_end: Callable[[Tunnel], None]
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._plain = plain

@@ -10,7 +10,7 @@ transfer, non-voters, single-server membership change.
 
 from __future__ import annotations
 
-from pyconsul.raft import elections, following
+from pyconsul.raft import elections, follower
 from pyconsul.raft.codec import encode_configuration
 from pyconsul.raft.messages import (
     CONFIGURATION,
@@ -27,7 +27,7 @@ from pyconsul.raft.messages import (
     Ready,
     SnapshotMeta,
     SnapshotRequest,
-    Standing,
+    SoftState,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
@@ -48,7 +48,7 @@ class Raft(Node):
     stalled = False
     """The disk takes nothing: nobody stands for election who could not keep its
     own vote."""
-    _standing = Standing()
+    _standing = SoftState()
     """What the shell knows."""
 
     # --- what the shell may ask -------------------------------------------
@@ -258,21 +258,21 @@ class Raft(Node):
             if isinstance(message, VoteRequest):
                 elections.answer_vote(self, message, granted=False)
             elif isinstance(message, _OF_LEADERS):
-                following.refuse(self, message)
+                follower.refuse(self, message)
             return
         match message:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 if self.leadership is not None:
                     # Only a server that lost its memory can lead this term too.
-                    following.refuse(self, message)
+                    follower.refuse(self, message)
                     return
-                following.follow(self, message)
+                follower.follow(self, message)
                 if isinstance(message, AppendRequest):
-                    following.on_append(self, message)
+                    follower.on_append(self, message)
                 elif isinstance(message, HeartbeatRequest):
-                    following.on_heartbeat(self, message)
+                    follower.on_heartbeat(self, message)
                 else:
-                    following.on_snapshot(self, message)
+                    follower.on_snapshot(self, message)
             case VoteRequest():
                 elections.on_vote_request(self, message)
             case VoteResponse():
@@ -319,7 +319,7 @@ class Raft(Node):
             ready.lost_after, self.lost_term = last, 0
         leads = self.caught_up()
         if leads != known.leads or self.leader_id != known.leader:
-            self._standing = Standing(
+            self._standing = SoftState(
                 term=self.term, leads=leads, leader=self.leader_id
             )
             ready.standing = self._standing

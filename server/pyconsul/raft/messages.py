@@ -172,7 +172,7 @@ class ReadState(msgspec.Struct, frozen=True, gc=False):
     index: int
 
 
-class Standing(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class SoftState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Who leads, as far as this server knows."""
 
     term: int = 0
@@ -204,7 +204,7 @@ class Ready(msgspec.Struct, kw_only=True):
     committed: list[Entry] = msgspec.field(default_factory=list[Entry])
     reads: list[ReadState] = msgspec.field(default_factory=list[ReadState])
     lost_after: int | None = None
-    standing: Standing | None = None
+    standing: SoftState | None = None
 
     def must_persist(self) -> bool:
         """Tell whether anything here needs the disk."""

@@ -1,6 +1,6 @@
 """The state of one server of a Raft cluster, whatever its role.
 
-What becomes of it at a message is in ``elections.py``, ``following.py`` and
+What becomes of it at a message is in ``elections.py``, ``follower.py`` and
 ``replication.py``; ``core.py`` is what a shell calls.
 """
 

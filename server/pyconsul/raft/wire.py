@@ -3,7 +3,7 @@
 A request is a type byte and one msgpack map, an answer a msgpack string (the
 error's text, empty for none) and one map; both of the old dialect (raw, no
 bin), keys sorted. Answers come in the order of the requests and say less than
-the core's records do, so who asks keeps an ``Asked`` of each request. Pure.
+the core's records do, so who asks keeps an ``RequestContext`` of each request. Pure.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pyconsul.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 APPEND = 0
 VOTE = 1
@@ -62,12 +62,12 @@ class WireError(Exception):
     """The bytes are no valid message; the text is fit for the answer."""
 
 
-class StrangerError(WireError):
+class WrongPeerError(WireError):
     """Another server is at the address now: it must not vote or acknowledge
     in the place of the one asked, which may have promised otherwise."""
 
 
-class Asked(msgspec.Struct, frozen=True, gc=False):
+class RequestContext(msgspec.Struct, frozen=True, gc=False):
     """What the answer to a request is about and does not say itself."""
 
     kind: int
@@ -289,24 +289,26 @@ class Encoder:
         return packed if kind is None else bytes((kind,)) + packed
 
 
-def ask(message: Message) -> Asked:
+def ask(message: Message) -> RequestContext:
     """Return what must be kept of a request until its answer comes."""
     me, peer, term = message.sender, message.target, message.term
     if isinstance(message, AppendRequest):
         last = message.prev_index + len(message.entries)
-        return Asked(
+        return RequestContext(
             APPEND, me, peer, term, message.prev_index, last, min(message.commit, last)
         )
     if isinstance(message, HeartbeatRequest):
-        return Asked(APPEND, me, peer, term, round=message.round, heartbeat=True)
+        return RequestContext(
+            APPEND, me, peer, term, round=message.round, heartbeat=True
+        )
     if isinstance(message, SnapshotRequest):
-        return Asked(SNAPSHOT, me, peer, term, last=message.meta.index)
+        return RequestContext(SNAPSHOT, me, peer, term, last=message.meta.index)
     if isinstance(message, VoteRequest):
-        return Asked(PRE_VOTE if message.pre else VOTE, me, peer, term)
-    return Asked(TIMEOUT_NOW, me, peer, term)
+        return RequestContext(PRE_VOTE if message.pre else VOTE, me, peer, term)
+    return RequestContext(TIMEOUT_NOW, me, peer, term)
 
 
-def granted_unasked(asked: Asked) -> VoteResponse:
+def granted_unasked(asked: RequestContext) -> VoteResponse:
     """Return the answer to a pre-vote of a peer that knows only real votes.
 
     Its consent means nothing: it will say at the vote what it thinks.
@@ -321,13 +323,13 @@ def is_unknown_request(error: str) -> bool:
     return "unknown rpc type" in error or "unexpected command" in error
 
 
-def decode_response(asked: Asked, plain: object) -> Message:
-    """Return the answer's record; raises ``StrangerError``, ``WireError``."""
+def decode_response(asked: RequestContext, plain: object) -> Message:
+    """Return the answer's record; raises ``WrongPeerError``, ``WireError``."""
     fields = _fields(plain)
     me, peer = asked.peer, asked.me
     answered_by = _string(fields, b"ID")
     if answered_by and answered_by != me:
-        raise StrangerError(f"{answered_by!r} answered for {me!r}")
+        raise WrongPeerError(f"{answered_by!r} answered for {me!r}")
     if asked.kind == TIMEOUT_NOW:
         return TimeoutNowResponse(sender=me, target=peer, term=asked.term)
     term = _number(fields, b"Term")

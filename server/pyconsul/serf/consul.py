@@ -13,7 +13,7 @@ from pyconsul.serf.member import Member, Status
 from pyconsul.serf.member import UserEvent as SerfEvent
 from pyconsul.types import gomsgpack
 from pyconsul.types.records import UserEvent
-from pyconsul_client.host_port import split_host_port
+from pyconsul_client.formats.host_port import split_host_port
 
 EVENT_PREFIX: Final = "consul:event:"
 NEW_LEADER_EVENT: Final = "consul:new-leader"

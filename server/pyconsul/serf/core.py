@@ -3,7 +3,7 @@
 A ``Serf`` owns a memberlist and is its delegate. Bytes, ends of streams and
 ``now`` go in; outputs (``take_outputs``) come out in the order they must take
 effect. Nothing here does I/O; randomness comes from the ``rng`` given. The
-query side is in ``asking.py``, the leave in ``leaving.py``.
+query side is in ``query_manager.py``, the leave in ``leave.py``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pyconsul.gossip.core import Memberlist
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.serf import codec
 from pyconsul.serf.delegate import MergeCheck, PoolDelegate
-from pyconsul.serf.leaving import Leaving
+from pyconsul.serf.leave import Leaving
 from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.serf.members import MemberTable
 from pyconsul.serf.messages import (
@@ -28,7 +28,7 @@ from pyconsul.serf.messages import (
 )
 from pyconsul.serf.outputs import OwnOutput, QueryEvent
 from pyconsul.serf.queries import QueryParams
-from pyconsul.serf.rejoining import Rejoining
+from pyconsul.serf.rejoin import Rejoining
 from pyconsul.serf.settings import USER_EVENT_BYTES_MAX, Settings
 from pyconsul.serf.snapshot import SnapshotState
 from pyconsul.serf.tags import encode_tags

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from pyconsul.gossip import messages as gossip
 from pyconsul.gossip.queue import sure_limit
 from pyconsul.serf import codec, coordinate
-from pyconsul.serf.asking import Asking
 from pyconsul.serf.broadcasts import BroadcastQueue
 from pyconsul.serf.clock import LamportClock
 from pyconsul.serf.events import EventBuffer
@@ -29,7 +28,8 @@ from pyconsul.serf.messages import (
     Query,
 )
 from pyconsul.serf.outputs import NameConflict
-from pyconsul.serf.rejoining import Rejoining
+from pyconsul.serf.query_manager import QueryManager
+from pyconsul.serf.rejoin import Rejoining
 from pyconsul.serf.round_trips import RoundTrips
 from pyconsul.types.gomsgpack import MsgpackError
 
@@ -65,7 +65,7 @@ class PoolDelegate:
         self.intents = BroadcastQueue()
         self.queries = BroadcastQueue()
         self.user_events = BroadcastQueue()
-        self.asking = Asking(host, table, self.queries)
+        self.asking = QueryManager(host, table, self.queries)
         self.coordinates = coordinate.CoordinateClient(host.rng)
         self.round_trips = RoundTrips()
         self._host = host

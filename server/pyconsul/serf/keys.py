@@ -13,7 +13,7 @@ from pyconsul.serf import codec
 from pyconsul.serf.messages import KeyAnswer, KeyRequest, Kind
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import MsgpackError
-from pyconsul_client.gobase64 import decode
+from pyconsul_client.formats.gobase64 import decode
 
 Operation = Literal["list", "install", "use", "remove"]
 

@@ -14,7 +14,7 @@ from pyconsul.serf.member import Member
 from pyconsul.serf.messages import Kind, Query, WireMember
 from pyconsul.types.errors import BadRequestError, TooLargeError
 from pyconsul.types.gomsgpack import MsgpackError
-from pyconsul_client.goregex import compile_regex
+from pyconsul_client.formats.goregex import compile_regex
 
 INTERNAL_PREFIX: Final = "_serf_"
 PING: Final = "_serf_ping"

@@ -1,6 +1,6 @@
 """Commands that a leader cut into chunks, put together again.
 
-Leaders cut commands of more than 512 KiB, ours (``net/raft/waiting.py``) as
+Leaders cut commands of more than 512 KiB, ours (``net/raft/pending.py``) as
 Consul's; each chunk is a log entry with ``Extensions``: protobuf of 1 operation,
 2 position, 3 how many there are. The command is applied with the last chunk. A
 new term ends what was unfinished: who proposed it has been told so. What is held

@@ -22,6 +22,7 @@ from pyconsul.types.gomsgpack import (
     to_plain,
     unpack,
 )
+from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
 from pyconsul.types.messages import (
     DeregisterRequest,
     KVSRequest,
@@ -32,9 +33,8 @@ from pyconsul.types.messages import (
     TxnOp,
     TxnRequest,
 )
-from pyconsul.types.operations import AutopilotSetConfigRequest
-from pyconsul.types.plain_entries import entry_from_plain, entry_to_plain
-from pyconsul.types.queries import PreparedQueryRequest
+from pyconsul.types.operator import AutopilotSetConfigRequest
+from pyconsul.types.prepared_queries import PreparedQueryRequest
 from pyconsul.types.records import DirEntry
 
 REGISTER = 0

@@ -11,10 +11,10 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul.state.catalog import CONNECT
 from pyconsul.state.commands import KVS, REGISTER, TOMBSTONE
-from pyconsul.state.schema import IN_MEMORY, dated, plain_map
-from pyconsul.state.tables import Tables
+from pyconsul.state.memdb.schema import IN_MEMORY, dated, plain_map
+from pyconsul.state.tables.all import Tables
+from pyconsul.state.tables.catalog import CONNECT
 from pyconsul.types.gomsgpack import (
     MsgpackError,
     Plain,
@@ -23,8 +23,8 @@ from pyconsul.types.gomsgpack import (
     to_plain,
     unpack_stream,
 )
+from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
 from pyconsul.types.messages import Row
-from pyconsul.types.plain_entries import entry_from_plain, entry_to_plain
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 
 INDEX, CHUNKING = 16, 29

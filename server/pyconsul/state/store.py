@@ -10,14 +10,15 @@ from collections.abc import Callable, Collection, Generator, Iterable, Mapping, 
 from functools import partial
 from typing import Any, TypeVar
 
-from pyconsul.mesh.chain import Question
-from pyconsul.state import autopilot, commands, foreign
-from pyconsul.state.journal import News
-from pyconsul.state.kinds import KINDS
-from pyconsul.state.schema import Schema, Table, plain_map
+from pyconsul.mesh.chain import CompileRequest
+from pyconsul.state import apply_acl_mesh, commands
+from pyconsul.state.memdb.journal import News
+from pyconsul.state.memdb.schema import Schema, Table, plain_map
+from pyconsul.state.memdb.watch import Cell, Read, WatchSet
 from pyconsul.state.snapshot import Snapshot, read_state
-from pyconsul.state.tables import Tables
-from pyconsul.state.watch import Cell, Read, WatchSet
+from pyconsul.state.tables import autopilot
+from pyconsul.state.tables.all import Tables
+from pyconsul.state.tables.declared import KINDS
 from pyconsul.types.config_entries import ConfigEntry, entry_key
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -30,8 +31,8 @@ from pyconsul.types.messages import (
     TxnOp,
     TxnResponse,
 )
-from pyconsul.types.operations import AutopilotConfig
-from pyconsul.types.queries import PreparedQuery
+from pyconsul.types.operator import AutopilotConfig
+from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService, Session
 
 Meta = Mapping[str, str] | None
@@ -49,9 +50,9 @@ class StateStore:
         self._kinds = tuple(kinds)
         self.on_session_invalidated: Callable[[Session, Sequence[str]], None] | None
         self.on_session_invalidated = None
-        self.on_news: Callable[[int, Sequence[News]], None] | None = None
+        self.on_changes: Callable[[int, Sequence[News]], None] | None = None
         """Told, with the index, what a command changed once it is applied."""
-        self.at_leisure: Callable[[Leisure], object] = _at_once
+        self.run_deferred: Callable[[Leisure], object] = _at_once
         """Does work that nothing depends on, step by step, between commands."""
         self._handlers: dict[int, Handler] = {
             commands.REGISTER: self._register,
@@ -61,7 +62,7 @@ class StateStore:
             commands.TXN: self._transaction,
             **{
                 n: partial(self._foreign, apply)
-                for n, apply in foreign.COMMANDS.items()
+                for n, apply in apply_acl_mesh.COMMANDS.items()
             },
         }
         self._use(Tables(self.watch, self._kinds))
@@ -117,11 +118,11 @@ class StateStore:
         journal.commit()
         if journal.news:
             news, journal.news = journal.news, []
-            if self.on_news is not None:
-                self.on_news(index, news)
+            if self.on_changes is not None:
+                self.on_changes(index, news)
         if journal.discarded:
             discarded, journal.discarded = journal.discarded, []
-            self.at_leisure(_free(discarded))
+            self.run_deferred(_free(discarded))
         return result
 
     def apply_chunk(
@@ -177,7 +178,9 @@ class StateStore:
         self._journal.begin()
         return apply(table, index, plain)
 
-    def _foreign(self, apply: foreign.Apply, index: int, body: memoryview) -> object:
+    def _foreign(
+        self, apply: apply_acl_mesh.Apply, index: int, body: memoryview
+    ) -> object:
         """Apply a command that a real server wrote, which had no doubts about it."""
         try:
             plain = plain_map(unpack(body))
@@ -190,7 +193,7 @@ class StateStore:
         request = decode(body, TombstoneRequest)
         if request.op != "reap":
             raise CommandError(f"Invalid Tombstone operation '{request.op}'")
-        self.at_leisure(self._kv.reap(request.reap_index))
+        self.run_deferred(self._kv.reap(request.reap_index))
         return True
 
     def _transaction(self, index: int, body: memoryview) -> object:
@@ -400,7 +403,7 @@ class StateStore:
         """``list[Intention]``, the most precise first: to these services, or all."""
         return self._tables.known_intentions.read(destinations)
 
-    def discovery_chain(self, question: Question) -> Read:
+    def discovery_chain(self, question: CompileRequest) -> Read:
         """``Chain``; raises ``ChainError``."""
         return self._config.chain(question)
 

@@ -24,7 +24,7 @@ from pyconsul.types.config_entries import Field
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gotime import Time, read_time, write_time
 from pyconsul.types.messages import RegisterRequest
-from pyconsul.types.proxies import (
+from pyconsul.types.proxy_config import (
     CONNECT,
     PROXY,
     BlockError,
@@ -158,7 +158,7 @@ def raw_bytes(text: str | bytes | None) -> bytes:
 _NOT_UTF8 = re.compile("[\udc80-\udcff]")
 
 
-def shown(text: str) -> str:
+def replace_invalid_utf8(text: str) -> str:
     """Return text as Go shows it: with U+FFFD for each byte that is no UTF-8."""
     return text if text.isascii() else _NOT_UTF8.sub("\ufffd", text)
 

@@ -81,7 +81,7 @@ def precedence(source: str, destination: str) -> int:
     return exact - 1 if source == WILDCARD else exact
 
 
-def place(intention: Intention) -> tuple[int, str, str]:
+def precedence_key(intention: Intention) -> tuple[int, str, str]:
     """Return what lists of intentions are sorted by: the first that fits decides."""
     return -intention.precedence, intention.source_name, intention.destination_name
 

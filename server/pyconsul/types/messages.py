@@ -266,7 +266,7 @@ class Row(msgspec.Struct, eq=False, gc=False):
 
 
 class Cell(Protocol):
-    """Something a read touched and can wait on (``state/watch.py``)."""
+    """Something a read touched and can wait on (``state/memdb/watch.py``)."""
 
     def subscribe(self, waiter: Any) -> None:
         """Call ``waiter.fire()`` once at the next change."""

@@ -17,9 +17,9 @@ from pyconsul.types.messages import (
     Reply,
     WriteOptions,
 )
-from pyconsul.ui.addresses import query as query_text
-from pyconsul.ui.addresses import segment, tail, up
 from pyconsul.ui.forms import Form
+from pyconsul.ui.urls import query as query_text
+from pyconsul.ui.urls import segment, tail, up
 
 T = TypeVar("T")
 PATIENCE_S = 1.0
@@ -37,7 +37,7 @@ class DeniedError(PermissionDeniedError):
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class TemplateResponse:
     """A template and what it is given, which ``make`` returns beside the event loop."""
 
     template: str
@@ -46,7 +46,7 @@ class Shown:
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
+class Redirect:
     """On to another page; ``address`` is relative to this one.
 
     An empty cookie is taken away.
@@ -64,7 +64,7 @@ class Download:
     data: bytes
 
 
-Outcome = Shown | Moved | Download
+Outcome = TemplateResponse | Redirect | Download
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,21 +72,21 @@ class Page:
     """A page below ``/ui/DATACENTER/``.
 
     In ``path`` a part ``{}`` stands for any name, and ``*`` at the end for all that
-    follows; ``Visit.names`` has them. With ``menu`` it is in the navigation, at
+    follows; ``PageRequest.names`` has them. With ``menu`` it is in the navigation, at
     ``place``. ``act`` takes its forms. Where ``live`` is false the page stays as it
     was loaded, which forms need.
     """
 
     path: str
-    view: Callable[[Visit], Awaitable[Outcome]]
+    view: Callable[[PageRequest], Awaitable[Outcome]]
     menu: str = ""
     place: int = 50
-    act: Callable[[Visit, Form], Awaitable[Outcome]] | None = None
+    act: Callable[[PageRequest, Form], Awaitable[Outcome]] | None = None
     live: bool = True
 
 
 @dataclass(slots=True)
-class Visit:
+class PageRequest:
     """One look at a page: whose it is, what it asks for, and what it has read."""
 
     caller: Caller

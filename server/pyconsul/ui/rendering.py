@@ -17,9 +17,9 @@ from typing import Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from pyconsul.ui import pages as pages_room
-from pyconsul.ui.addresses import named
-from pyconsul.ui.page import Page, Shown, Visit
-from pyconsul.ui.words import FILTERS
+from pyconsul.ui.filters import FILTERS
+from pyconsul.ui.page import Page, PageRequest, TemplateResponse
+from pyconsul.ui.urls import named
 
 HERE = Path(__file__).parent
 THREAD = ThreadPoolExecutor(1, "ui")
@@ -107,7 +107,9 @@ class Library:
                 return page, names
         return None
 
-    def render(self, page: Page | None, visit: Visit, shown: Shown) -> Rendered:
+    def render(
+        self, page: Page | None, visit: PageRequest, shown: TemplateResponse
+    ) -> Rendered:
         """Make a page; in ``THREAD``, nothing else is there for it."""
 
         def file(name: str) -> str:

@@ -11,8 +11,8 @@ from secrets import token_urlsafe
 from typing import Any
 from urllib.parse import quote
 
+from pyconsul.http.app import accepts_gzip
 from pyconsul.http.errors import status_of
-from pyconsul.http.face import accepts_gzip
 from pyconsul.http.reads import token_of
 from pyconsul.http.routing import HTML, Request, Response, header_line
 from pyconsul.types.errors import (
@@ -26,14 +26,14 @@ from pyconsul.ui.forms import TOKEN_FIELD, read_form
 from pyconsul.ui.page import (
     DeniedError,
     Download,
-    Moved,
     Outcome,
     Page,
-    Shown,
-    Visit,
+    PageRequest,
+    Redirect,
+    TemplateResponse,
 )
+from pyconsul.ui.page_cache import Made, PageCache
 from pyconsul.ui.rendering import FORM_MARK, THREAD, Library
-from pyconsul.ui.views import Made, Views
 
 _POLICY = (
     b"Content-Security-Policy: default-src 'none'; style-src 'self'; img-src 'self'; "
@@ -53,7 +53,7 @@ class Site:
 
     def __init__(self) -> None:
         self._library = Library()
-        self.views = Views()
+        self.views = PageCache()
 
     def answer(self, request: Request) -> Coroutine[Any, Any, Response]:
         """Answer a look at a page or a file, or take a form."""
@@ -68,7 +68,7 @@ class Site:
                 return Response(200, file.data, kind, _FILE_HEADERS)
             return _packed(Response(200, file.packed, kind, _FILE_HEADERS))
         page, visit = self._visit(request)
-        if isinstance(visit, Moved):
+        if isinstance(visit, Redirect):
             return _redirect(request, visit)
         make = partial(self._make, page, visit)
         if page is None or not page.live:
@@ -84,16 +84,16 @@ class Site:
 
     async def _post(self, request: Request) -> Response:
         page, visit = self._visit(request)
-        if isinstance(visit, Moved):
+        if isinstance(visit, Redirect):
             return _redirect(request, visit)
         visit.strict = True
 
-        async def act(_: Visit) -> Outcome:
+        async def act(_: PageRequest) -> Outcome:
             form = read_form(request.header(b"content-type"), request.body)
             given = form.get(TOKEN_FIELD).encode()
             own = cookies(request).get(FORM, [])
             if not any(hmac.compare_digest(given, one.encode()) for one in own):
-                return Shown("stale_form.html", dict[str, Any], 403)
+                return TemplateResponse("stale_form.html", dict[str, Any], 403)
             if page is None or page.act is None:
                 raise NotFoundError("This page takes no forms")
             return await page.act(visit, form)
@@ -102,24 +102,24 @@ class Site:
             _, made = await self._make(page, visit, True, act)
         finally:
             self.views.outdate()
-        if isinstance(made, Moved):
+        if isinstance(made, Redirect):
             return _redirect(request, made)
         return _answer(request, made, visit)
 
-    def _visit(self, request: Request) -> tuple[Page | None, Visit | Moved]:
+    def _visit(self, request: Request) -> tuple[Page | None, PageRequest | Redirect]:
         """Return the page of an address, and the visit or where to go instead."""
-        options, path = request.face.options, request.argument
+        options, path = request.app.options, request.argument
         datacenter, _, rest = path.partition("/")
         if not rest and "." not in datacenter:
             here = "" if path.endswith("/") else f"{datacenter or options.datacenter}/"
-            return None, Moved(f"./{quote(here)}overview")
+            return None, Redirect(f"./{quote(here)}overview")
         is_common = "." in datacenter  # a datacenter's name has no dots
         found = self._library.find(path if is_common else rest)
         page, names = found or (None, ())
         given = cookies(request)
         token, theme = (next(iter(given.get(one, ())), "") for one in (TOKEN, THEME))
-        return page, Visit(
-            request.face.caller,
+        return page, PageRequest(
+            request.app.caller,
             options,
             path,
             options.datacenter if is_common else datacenter,
@@ -133,10 +133,10 @@ class Site:
     async def _make(
         self,
         page: Page | None,
-        visit: Visit,
+        visit: PageRequest,
         strict: bool,
-        view: Callable[[Visit], Awaitable[Outcome]] | None = None,
-    ) -> tuple[Visit, Made]:
+        view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
+    ) -> tuple[PageRequest, Made]:
         """Read what a page needs and render it; errors have pages, too."""
         visit.replies = []
         visit.has_leader = True
@@ -145,7 +145,7 @@ class Site:
             if page is None and view is None:
                 raise NotFoundError("There is no page at this address")
             outcome = await (view or page.view)(visit)  # type: ignore[union-attr]
-            if not isinstance(outcome, Shown):
+            if not isinstance(outcome, TemplateResponse):
                 return visit, outcome
         except ConsulError as error:
             visit.replies = []  # nothing to wait for: who looks again asks again
@@ -155,7 +155,9 @@ class Site:
         return visit, await loop.run_in_executor(THREAD, render)
 
 
-def _sorry(error: ConsulError, visit: Visit, *, is_form: bool) -> Shown:
+def _sorry(
+    error: ConsulError, visit: PageRequest, *, is_form: bool
+) -> TemplateResponse:
     """Return the page of an error: what did not work, and what to do."""
     context: dict[str, Any] = {
         "error": str(error),
@@ -166,13 +168,15 @@ def _sorry(error: ConsulError, visit: Visit, *, is_form: bool) -> Shown:
     if isinstance(error, DeniedError):
         context["rule"] = error.rule
     if isinstance(error, PermissionDeniedError) or status_of(error) == 403:
-        return Shown("denied.html", lambda: context, 403)
+        return TemplateResponse("denied.html", lambda: context, 403)
     is_missing = isinstance(error, NoPathToDatacenterError)
-    return Shown("error.html", lambda: context, 404 if is_missing else status_of(error))
+    return TemplateResponse(
+        "error.html", lambda: context, 404 if is_missing else status_of(error)
+    )
 
 
-def _answer(request: Request, made: Made, visit: Visit) -> Response:
-    if isinstance(made, Moved):
+def _answer(request: Request, made: Made, visit: PageRequest) -> Response:
+    if isinstance(made, Redirect):
         return _redirect(request, made)
     if isinstance(made, Download):
         name = f"attachment; filename*=UTF-8''{quote(made.name, safe='')}"
@@ -199,7 +203,7 @@ def _packed(response: Response) -> Response:
     return response
 
 
-def _redirect(request: Request, moved: Moved) -> Response:
+def _redirect(request: Request, moved: Redirect) -> Response:
     headers = header_line("Location", moved.address) + b"Cache-Control: no-store\r\n"
     for name, value in moved.cookies.items():
         headers += set_cookie(request, name, value)

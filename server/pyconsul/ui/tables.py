@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from pyconsul.http.routing import Query
-from pyconsul.ui.words import STATES
+from pyconsul.ui.filters import STATES
 
 ROWS = 200
 """Rows of one page: browsers need seconds for thousands."""

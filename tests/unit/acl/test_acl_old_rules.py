@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from pyconsul.acl.old_rules import translate
+from pyconsul.acl.legacy_rules import translate
 from pyconsul.acl.rules import parse, parse_old
 from pyconsul.types.errors import ConsulError
 

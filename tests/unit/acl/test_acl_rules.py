@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.old_rules import translate
+from pyconsul.acl.legacy_rules import translate
 from pyconsul.acl.rules import Level, Rule, parse
 from pyconsul.types.errors import ConsulError
 

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from pyconsul.agent.api.agent import Agent
 from pyconsul.agent.api.events import EventLog, is_for, validate_event
+from pyconsul.agent.local.anti_entropy import AntiEntropy
 from pyconsul.agent.local.from_files import refuse_definitions
-from pyconsul.agent.local.push import AntiEntropy
 from pyconsul.config.definitions import (
     CheckDefinition,
     ConnectDefinition,

@@ -13,7 +13,7 @@ import pytest
 
 from pyconsul.agent.checks.docker import DockerProbe
 from pyconsul.agent.checks.runner import OverdueError
-from pyconsul.cli.certificates import (
+from pyconsul.cli.commands.tls.certificates import (
     make_authority,
     make_certificate,
     read_authority,

@@ -154,7 +154,7 @@ def test_datacenters_are_connected_by_gateways() -> None:
 def test_an_agent_without_the_extra_starts_and_names_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("pyconsul.agent.xds.port.find_spec", lambda name: None)
+    monkeypatch.setattr("pyconsul.agent.xds.server.find_spec", lambda name: None)
     (port,) = free_ports(1)
     with run_agent(settings={"ports": {"grpc": port}}) as agent:
         assert "that needs pyconsul-suite[mesh]" in agent.log

@@ -11,9 +11,9 @@ from typing import Any, cast
 import pytest
 from running_agent import free_port
 
+from pyconsul.agent.components import Components
 from pyconsul.agent.lifecycle import Lifecycle
 from pyconsul.agent.metrics.telemetry import Telemetry
-from pyconsul.agent.parts import Parts
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
@@ -40,11 +40,11 @@ def test_a_signal_that_comes_as_the_start_ends_is_heeded(
     leaves: bool, status: int
 ) -> None:
     class Signalled(Lifecycle):
-        async def _start(self, closing: contextlib.AsyncExitStack) -> Parts:
+        async def _start(self, closing: contextlib.AsyncExitStack) -> Components:
             self.parts = Started(self)
             # The loop hears of it when this task is done.
             os.kill(os.getpid(), signal.SIGTERM)
-            return cast(Parts, self.parts)
+            return cast(Components, self.parts)
 
     flags = ["-dev", "-hcl", f"leave_on_terminate = {str(leaves).lower()}"]
     config = build(parse_flags(flags, AGENT_FLAGS), HOST)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from pyconsul.agent.metrics.calls import MeteredCaller
+from pyconsul.agent.metrics.collectors import RequestTimes
 from pyconsul.agent.metrics.exposition import json_view
 from pyconsul.agent.metrics.registry import (
     INTERVAL_S,
@@ -22,7 +23,6 @@ from pyconsul.agent.metrics.registry import (
     Filter,
     Metrics,
 )
-from pyconsul.agent.metrics.rooms import RequestTimes
 from pyconsul.agent.metrics.settings import TelemetrySettings, telemetry_settings
 from pyconsul.agent.metrics.telemetry import Telemetry, limit
 from pyconsul.http.bodies.encoding import encode
@@ -30,7 +30,7 @@ from pyconsul.http.routing import NO_QUERY, Request, Response, Routes
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 from pyconsul_client.tool.prometheus import flat, number
 
 

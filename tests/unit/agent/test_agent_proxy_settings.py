@@ -9,7 +9,7 @@ from typing import Any
 
 from jumping_time import run
 
-from pyconsul.agent.mesh.proxy_settings import ProxySettings
+from pyconsul.agent.mesh.service_config import ProxySettings
 from pyconsul.types.errors import NoLeaderError
 from pyconsul.types.mesh import ServiceConfig
 from pyconsul.types.messages import Reply

@@ -13,22 +13,22 @@ import pytest
 
 from pyconsul.agent.api.debug_config import debug_config
 from pyconsul.agent.cluster.pools import Pools, pause_s
-from pyconsul.agent.face_options import dns_options, http_options, own_socket
 from pyconsul.agent.host import host_node_id
+from pyconsul.agent.listener_options import dns_options, http_options, own_socket
 from pyconsul.agent.reload import needs_restart, reloaded
 from pyconsul.agent.secrets import hidden
-from pyconsul.agent.watches.inner_http import InnerHttp
+from pyconsul.agent.watches.local_transport import InnerHttp
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.model import AgentConfig
 from pyconsul.gossip.messages import MergeRefusedError
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.routing import Request, Response, Routes
 from pyconsul.net.gossip.options import PoolOptions
 from pyconsul.serf.member import Member
 from pyconsul.types.errors import NotFoundError, StartError
-from pyconsul_client.interfaces import interfaces
+from pyconsul_client.system.interfaces import interfaces
 
 HOST = HostFacts("box", lambda: ["10.0.0.7"])
 
@@ -156,8 +156,8 @@ def test_the_agent_asks_itself_without_a_socket() -> None:
         routes = Routes()
         routes.add("hello", GET=hello)
         routes.add("later", GET=later)
-        face = Face(_NoCaller(), routes, http_options(config()))
-        inner = InnerHttp(face, lambda: "t")
+        app = HttpApp(_NoCaller(), routes, http_options(config()))
+        inner = InnerHttp(app, lambda: "t")
         answer = await inner.get("/v1/hello?x=1", 1.0)
         assert (answer.status, answer.body) == (200, b"t")
         assert answer.headers == {"x-consul-index": "7", "a": "b"}

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from pyconsul.agent.watches.plans import read_watches
-from pyconsul.agent.watches.running import ConfiguredWatches
-from pyconsul.http.face import Face
+from pyconsul.agent.watches.runner import ConfiguredWatches
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Request, Response, Routes
 from pyconsul.types.errors import StartError
+from pyconsul_client.watches.change_filter import Call
 from pyconsul_client.watches.handlers import Done, RequestHandler
-from pyconsul_client.watches.news import Call
 from pyconsul_client.watches.plans import HttpHandler, WatchPlan
 
 
@@ -172,7 +172,7 @@ class Store:
         routes = Routes()
         routes.add("kv/", GET=self._answer)
         routes.add("agent/service/", GET=self._answer)
-        self.face = Face(_NoCaller(), routes, HttpOptions())
+        self.app = HttpApp(_NoCaller(), routes, HttpOptions())
 
     async def _answer(self, request: Request) -> Response:
         token = request.headers.get(b"x-consul-token", b"").decode()
@@ -227,7 +227,7 @@ def pair(value: str) -> list[dict[str, Any]]:
 @in_loop
 async def test_a_handler_is_called_for_changed_content_only(tmp_path: Path) -> None:
     store, seen = Store(), Seen(tmp_path)
-    watches = ConfiguredWatches(store.face, lambda: "agent-token")
+    watches = ConfiguredWatches(store.app, lambda: "agent-token")
     watches.configure([plan(type="key", key="a", args=seen.args)])
     running = asyncio.ensure_future(watches.run())
     assert await store.asked.get() == "a agent-token "
@@ -250,7 +250,7 @@ async def test_a_handler_is_called_for_changed_content_only(tmp_path: Path) -> N
 @in_loop
 async def test_a_service_of_the_agent_is_waited_for_by_its_hash(tmp_path: Path) -> None:
     store, seen = Store(), Seen(tmp_path)
-    watches = ConfiguredWatches(store.face, lambda: "")
+    watches = ConfiguredWatches(store.app, lambda: "")
     watches.configure([plan(type="agent_service", service_id="w", args=seen.args)])
     running = asyncio.ensure_future(watches.run())
     store.give({"ID": "w", "Extra": {}}, ContentHash="h1")
@@ -267,7 +267,7 @@ async def test_equal_watches_go_on_across_a_reload() -> None:
     store = Store()
     first = plan(type="key", key="a", token="own")
     second = plan(type="key", key="b")
-    watches = ConfiguredWatches(store.face, lambda: "")
+    watches = ConfiguredWatches(store.app, lambda: "")
     watches.configure([first])
     running = asyncio.ensure_future(watches.run())
     assert await store.asked.get() == "a own "
@@ -284,7 +284,7 @@ async def test_equal_watches_go_on_across_a_reload() -> None:
 async def test_what_fails_is_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("DEBUG")
     store = Store()
-    watches = ConfiguredWatches(store.face, lambda: "")
+    watches = ConfiguredWatches(store.app, lambda: "")
     args = ["/bin/sh", "-c", "seq 2000; exit 3"]
     watches.configure([plan(type="key", key="a", args=args)])
     running = asyncio.ensure_future(watches.run())
@@ -304,7 +304,7 @@ async def test_the_end_of_a_watch_ends_its_program(tmp_path: Path) -> None:
     started = tmp_path / "started"
     store = Store()
     args = ["/bin/sh", "-c", f"echo $$ > {started}; sleep 60"]
-    watches = ConfiguredWatches(store.face, lambda: "")
+    watches = ConfiguredWatches(store.app, lambda: "")
     watches.configure([plan(type="key", key="a", args=args)])
     running = asyncio.ensure_future(watches.run())
     store.give(None, 404, Index=3)

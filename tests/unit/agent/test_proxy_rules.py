@@ -17,8 +17,8 @@ from pyconsul.config.definitions import (
     ServiceDefinition,
 )
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.proxy_rules import proxy_problems, weights_problem
 from pyconsul.types.records import Weights
+from pyconsul.types.service_validation import proxy_problems, weights_problem
 
 PORTS = range(21000, 21256)
 

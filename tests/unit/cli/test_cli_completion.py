@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from pyconsul.cli.main import COMMANDS
-from pyconsul_client import suggestions
+from pyconsul_client import completion
 
 BIN = Path(sys.executable).parent
 TOP = sorted({one.split()[0] for one in COMMANDS})
@@ -174,7 +174,7 @@ def test_values_are_those_of_the_agent(agent: Any, monkeypatch: Any, run: Any) -
     def request(*asked: Any, options: Any, timeout: float) -> Any:
         return agent.request(*asked, options=options)
 
-    monkeypatch.setattr(suggestions, "request", request)
+    monkeypatch.setattr(completion, "request", request)
     agent.answer("GET /v1/kv/a?keys&separator=/", ["app/"])
     agent.answer("GET /v1/kv/app/?keys&separator=/", ["app/x", "app/y/"])
     assert offered(monkeypatch, run, "kv get a") == ["plain,app/x", "plain,app/y/"]

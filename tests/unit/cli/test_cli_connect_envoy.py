@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from certificates import server_files
 
-from pyconsul.cli.envoy_bootstrap import Start, bootstrap
+from pyconsul.cli.commands.connect.envoy_bootstrap import Start, bootstrap
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.main import main
 from pyconsul.testing import Agent, run_agent

@@ -24,7 +24,7 @@ from pyconsul_client.commandline import CLIENT_FLAGS, SERVER_FLAGS, Command
 
 TESTS = Path(__file__).parents[2]
 CASES = TESTS / "conformance" / "cases"
-TLS = TESTS / "e2e" / "test_cli_every_command.py"
+TLS = TESTS / "e2e" / "cli" / "test_cli_every_command.py"
 GROUPS = {name.rpartition(" ")[0] for name in COMMANDS} - {""} | {"operator", "tls"}
 CLUSTER = {
     "debug": "test_cli_cluster.py::test_debug",
@@ -133,7 +133,7 @@ def flags_typed() -> dict[str, set[str]]:
 
 
 def functions(file: str) -> dict[str, ast.AST]:
-    tree = ast.parse((TESTS / "e2e" / file).read_text())
+    tree = parsed(next((TESTS / "e2e").rglob(file)))
     return {one.name: one for one in tree.body if isinstance(one, ast.FunctionDef)}
 
 
@@ -150,7 +150,11 @@ def strings(tree: ast.AST) -> list[str]:
 def flags_in_tests_of(tool: str) -> set[str]:
     """Return the flags that the tests of a tool type."""
     tool = tool.replace("-", "_")
-    globs = (f"e2e/test_*{tool}*.py", f"unit/{tool}/*.py", f"unit/cli/test_*{tool}*.py")
+    globs = (
+        f"e2e/*/test_*{tool}*.py",
+        f"unit/{tool}/*.py",
+        f"unit/cli/test_*{tool}*.py",
+    )
     files = [file for glob in globs for file in TESTS.glob(glob)]
     texts = " ".join(text for file in files for text in strings(parsed(file)))
     return set(re.findall(r"(?<![\w-])--?([a-z][a-z0-9-]*)", texts))

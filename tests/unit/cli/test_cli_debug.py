@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pyconsul.cli import debug
+from pyconsul.cli.commands import debug
 
 SELF = {"Config": {"Version": "1.10.11"}}
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from pyconsul.cli.help import ALSO
 from pyconsul.cli.main import COMMANDS, PYCONSUL
-from pyconsul.cli.overview import ALSO
 
 
 @pytest.mark.parametrize("arguments", [(), ("nope",), ("--nope",), ("nope", "-h")])
@@ -169,7 +169,7 @@ def test_who_has_no_reader_ends_by_the_signal_for_that() -> None:
 def test_reading_a_key_imports_nothing_slow() -> None:
     heavy = "asyncio dataclasses datetime httpx inspect json msgspec ssl uuid"
     code = (
-        "import sys, pyconsul.cli.main, pyconsul.cli.kv_read\n"
+        "import sys, pyconsul.cli.main, pyconsul.cli.commands.kv.get\n"
         f"print(sorted(set({heavy.split()}) & set(sys.modules)))"
     )
     done = subprocess.run(

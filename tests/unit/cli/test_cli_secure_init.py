@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from pyconsul.agent.cluster.server_side import acl_options
+from pyconsul.agent.cluster.server import acl_options
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from pyconsul.cli.snapshot import size_text
-from pyconsul.state.archive import SnapshotMeta, write_archive
+from pyconsul.cli.commands.snapshot import size_text
+from pyconsul.state.snapshot_archive import SnapshotMeta, write_archive
 from pyconsul.types.gomsgpack import pack
 
 DATA = Path(__file__).parents[2] / "data" / "state" / "snapshot.json"

@@ -6,7 +6,6 @@ import anyio
 import pytest
 from anyio.abc import ByteStream
 
-from pyconsul_client.connection import Connection
 from pyconsul_client.errors import (
     ConnectionRefusedByLimitError,
     ProtocolError,
@@ -14,6 +13,7 @@ from pyconsul_client.errors import (
     UnansweredError,
     reason_of,
 )
+from pyconsul_client.http.anyio_connection import Connection
 
 HEADERS = b"Host: x\r\n"
 

@@ -9,7 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyconsul_client import goflags
-from pyconsul_client.durations import format_duration, parse_duration, parse_seconds
+from pyconsul_client.formats.durations import (
+    format_duration,
+    parse_duration,
+    parse_seconds,
+)
 
 NANOSECONDS_MAX = (1 << 63) - 1
 

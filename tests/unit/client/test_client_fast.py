@@ -16,7 +16,7 @@ from pyconsul_client.errors import (
     TransportError,
     UnansweredError,
 )
-from pyconsul_client.fast import FastConnection
+from pyconsul_client.http.asyncio_connection import FastConnection
 
 OK = b"HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nContent-Length: 2\r\n\r\nhi"
 CHUNKED = (

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from pyconsul_client import goregex
-from pyconsul_client.goregex import RegexError, compile_regex, replaced
-from pyconsul_client.pyregex import PythonRegex
+from pyconsul_client.formats import goregex
+from pyconsul_client.formats.goregex import RegexError, compile_regex, replaced
+from pyconsul_client.formats.pyregex import PythonRegex
 
 ATOMS = st.sampled_from(
     ["a", "b", ".", "[ab]", "[^a]", r"\d", r"\w", r"\b", r"\B", "^", r"\s", "(?:a|b)"]

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from pyconsul_client.host_port import divide, join_host_port, split_host_port
+from pyconsul_client.formats.host_port import (
+    join_host_port,
+    partition_host_port,
+    split_host_port,
+)
 
 
 @pytest.mark.parametrize(
@@ -59,10 +63,10 @@ def test_brackets() -> None:
 def test_a_port_is_divided_from_its_host(
     address: str, host: str, port: str | None
 ) -> None:
-    assert divide(address) == (host, port)
+    assert partition_host_port(address) == (host, port)
 
 
 @pytest.mark.parametrize("address", ["[::1", "[::1]80"])
 def test_a_bracket_that_is_not_closed_is_refused(address: str) -> None:
     with pytest.raises(ValueError, match=r"missing '\]' in address"):
-        divide(address)
+        partition_host_port(address)

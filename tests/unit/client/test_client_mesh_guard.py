@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from pyconsul_client.mesh.guard import Guard
+from pyconsul_client.mesh.authorizer import IntentionAuthorizer
 
 
 def test_rules_that_change_while_a_guard_starts_do_not_stop_it():
@@ -38,7 +38,7 @@ async def decided_after_a_change():
         follow=lambda query, changed: (told.append(changed), changed()),
     )
     client = SimpleNamespace(transport=SimpleNamespace(request=request))
-    guard = Guard(client, followed, "web")
+    guard = IntentionAuthorizer(client, followed, "web")
     async with asyncio.timeout(5), asyncio.TaskGroup() as tasks:
         tasks.create_task(guard.start())
         await asked[0].wait()

@@ -13,9 +13,9 @@ import pytest
 from pyconsul.mesh import certificates
 from pyconsul.mesh.names import ServiceName
 from pyconsul.mesh.settings import Settings
-from pyconsul_client.made_certificates import load_certificate
 from pyconsul_client.mesh.identity import settle
 from pyconsul_client.mesh.server_context import FreshContext
+from pyconsul_client.system.memory_certs import load_certificate
 
 DOMAIN = "05247733-a512-4814-caf1-f5318425cbf5.consul"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from pyconsul_client.terminal import printable
-from pyconsul_client.tool.journal import Journal
+from pyconsul_client.system.terminal import printable
+from pyconsul_client.tool.logger import ToolLogger
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ def test_nothing_steers_a_terminal(
     text: str, shown: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert printable(text) == shown
-    Journal().error(text)
+    ToolLogger().error(text)
     assert capfd.readouterr().err.endswith(f" [ERR] (cli) {shown}\n")
 
 

@@ -12,9 +12,9 @@ import pytest
 
 from pyconsul_client.tool.addresses import split_address
 from pyconsul_client.tool.exits import ToolError
-from pyconsul_client.tool.page import Answer, respond
 from pyconsul_client.tool.prometheus import Metric, exposition
 from pyconsul_client.tool.status import StatusServer, ask
+from pyconsul_client.tool.status_http import Answer, respond
 
 
 def find(path: str, host: str) -> Answer:

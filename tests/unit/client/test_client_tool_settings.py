@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyconsul_client.errors import FlagError, SettingsError
-from pyconsul_client.hcl import loads
+from pyconsul_client.formats.hcl import loads
 from pyconsul_client.tool import common, schema
 from pyconsul_client.tool.commandline import Tool, setting_flags
-from pyconsul_client.tool.journal import Journal, level_of
+from pyconsul_client.tool.logger import ToolLogger, level_of
 
 SCHEMA = common.Common.keys | {"prefix": schema.Many({"path": schema.text})}
 TOOL = Tool("", lambda _: 0, setting_flags(SCHEMA), version="{}", verbs={})
@@ -168,7 +168,7 @@ def test_levels_by_name() -> None:
 
 
 def test_a_line_of_the_journal(capfd: pytest.CaptureFixture[str]) -> None:
-    journal = Journal(level_of("info"))
+    journal = ToolLogger(level_of("info"))
     journal.debug("not shown")
     journal.warn("two\nlines")
     text = capfd.readouterr().err

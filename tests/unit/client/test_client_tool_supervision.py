@@ -9,7 +9,7 @@ import pytest
 from pyconsul_client.tool.backoff import Backoff
 from pyconsul_client.tool.exits import STOPPED
 from pyconsul_client.tool.signals import forwarded, parse_signal
-from pyconsul_client.tool.supervision import (
+from pyconsul_client.tool.supervisor_rules import (
     LEAVE,
     RUN,
     SEND,

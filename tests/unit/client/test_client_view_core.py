@@ -5,8 +5,8 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pyconsul_client.http.responses import Freshness
 from pyconsul_client.queries import Kind, Queries, Query
-from pyconsul_client.responses import Freshness
 from pyconsul_client.view import Mode, Rules, Verdict, ViewCore
 
 RULES = Rules(rate=10.0, burst=5)

@@ -9,8 +9,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from pyconsul_client import watched_files
-from pyconsul_client.watched_files import WatchedFiles
+from pyconsul_client.system import file_watcher
+from pyconsul_client.system.file_watcher import WatchedFiles
 
 pytestmark = pytest.mark.anyio
 
@@ -53,7 +53,7 @@ async def told(file: Path, steps: Sequence[Callable[[], object]]) -> None:
 
 @pytest.fixture
 def rare_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watched_files, "LOOK_S", 600.0)
+    monkeypatch.setattr(file_watcher, "LOOK_S", 600.0)
 
 
 async def test_an_edit_and_a_rename(tmp_path: Path, rare_looks: None) -> None:
@@ -104,6 +104,6 @@ async def test_without_the_system_there_are_looks(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(watchfiles, "awatch", refuse)
-    monkeypatch.setattr(watched_files, "LOOK_S", 0.01)
+    monkeypatch.setattr(file_watcher, "LOOK_S", 0.01)
     file = tmp_path / "file"
     await told(file, [lambda: file.write_text("1")])

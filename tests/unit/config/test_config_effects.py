@@ -18,23 +18,19 @@ import pytest
 
 import pyconsul
 from pyconsul.agent.checks.factory import check_tls
-from pyconsul.agent.cluster.client_side import call_times
-from pyconsul.agent.cluster.introductions import auto_config_options
+from pyconsul.agent.cluster.auto_config import auto_config_options
+from pyconsul.agent.cluster.client import call_times
 from pyconsul.agent.cluster.pools import Pools
-from pyconsul.agent.cluster.server_side import (
-    acl_options,
-    connect_options,
-    request_limits,
-)
-from pyconsul.agent.face_options import dns_options, http_options, ui_path
+from pyconsul.agent.cluster.server import acl_options, connect_options, request_limits
+from pyconsul.agent.listener_options import dns_options, http_options, ui_path
 from pyconsul.agent.metrics.settings import telemetry_settings
 from pyconsul.agent.tls_files import RPC, server_names, tls_files
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.key_table import leaves
+from pyconsul.config.key_types import WORKS, ListOf, S, Scalar
 from pyconsul.config.model import AgentConfig
-from pyconsul.config.specs import WORKS, ListOf, S, Scalar
 from pyconsul.config.tls import alternative_names
 
 ROOT = Path(__file__).parents[3]

@@ -15,15 +15,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyconsul.dns import codec, recursor
-from pyconsul.dns.answers import Resolver
 from pyconsul.dns.codec import FormatError, Packing, parse_query
 from pyconsul.dns.names import Lookup, parse_name, parse_reverse
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.recursor import Recursor
-from pyconsul.dns.server import DnsServer, HotAnswers
+from pyconsul.dns.resolver import Resolver
+from pyconsul.dns.server import DnsResponseCache, DnsServer
 from pyconsul.types.errors import NoPathToDatacenterError
 from pyconsul.types.messages import QuerySource, Reply, Row
-from pyconsul.types.queries import QueryDns, QueryResult
+from pyconsul.types.prepared_queries import QueryDns, QueryResult
 from pyconsul.types.records import (
     CheckServiceNode,
     HealthCheck,
@@ -505,7 +505,7 @@ def test_a_kept_answer_falls_with_its_cell_and_orders_vary(catalog: Catalog) -> 
     resolver = Resolver(catalog, OPTIONS, Recursor((), 1.0), lambda: 0.0)
     resolved = asyncio.run(resolver.resolve(query))
     assert resolved is not None
-    hot = HotAnswers(Packing(), Random(2))
+    hot = DnsResponseCache(Packing(), Random(2))
     hot.put(wire, query, resolved, 0.0)
     replies = [hot.get(b"%02d" % i + wire[2:], 0.0) for i in range(40)]
     assert all(r is not None and r[:2] == b"%02d" % i for i, r in enumerate(replies))
@@ -739,7 +739,7 @@ def test_an_answer_with_a_clock_expires(catalog: Catalog) -> None:
     resolver = Resolver(catalog, OPTIONS, Recursor((), 1.0), lambda: 0.0)
     resolved = asyncio.run(resolver.resolve(query))
     assert resolved is not None
-    hot = HotAnswers(Packing(), Random(2))
+    hot = DnsResponseCache(Packing(), Random(2))
     hot.put(wire, query, resolved, 10.0)
     assert hot.get(wire, 10.5) is not None
     assert hot.get(wire, 11.5) is None
@@ -777,7 +777,7 @@ def test_kept_stale_answers_do_not_outlive_max_stale(catalog: Catalog) -> None:
     resolved = asyncio.run(resolver.resolve(query))
     assert resolved is not None
     resolved.contact_s = 2.0
-    hot = HotAnswers(Packing(), Random(2), max_stale_s=5.0)
+    hot = DnsResponseCache(Packing(), Random(2), max_stale_s=5.0)
     hot.put(wire, query, resolved, 100.0)
     assert hot.get(wire, 102.9) is not None
     assert hot.get(wire, 103.1) is None

@@ -9,14 +9,14 @@ from typing import Any
 
 from endpoints_fakes import Cluster
 
-from pyconsul.endpoints.pool import join_host_port
+from pyconsul.endpoints.leader.gossip_pools import join_host_port
 from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
-from pyconsul.types.operations import RaftStats
+from pyconsul.types.operator import RaftStats
 
 
 def node_id(number: int) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from pyconsul.endpoints.config_entry import normalise
+from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError

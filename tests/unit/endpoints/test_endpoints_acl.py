@@ -12,16 +12,13 @@ from endpoints_fakes import Cluster, run, settle, waits
 from routing_fakes import FakePool
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.acl.founding import Founding
-from pyconsul.endpoints.acl.old_tokens import give_accessors
-from pyconsul.endpoints.acl.records import propose
+from pyconsul.endpoints.acl.bootstrap import AclInitializer
+from pyconsul.endpoints.acl.common import propose
+from pyconsul.endpoints.acl.legacy import give_accessors
 from pyconsul.endpoints.acl.resolver import TokenResolver
 from pyconsul.endpoints.context import AclOptions, FirstToken
-from pyconsul.state.kinds import TOKENS
-from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
-from pyconsul.types.messages import KeyRequest, KVSRequest, Reply
-from pyconsul.types.records import DirEntry
-from pyconsul.types.tokens import (
+from pyconsul.state.tables.declared import TOKENS
+from pyconsul.types.acl import (
     ACL,
     ACLAuthorizationRequest,
     ACLExplainRequest,
@@ -41,6 +38,9 @@ from pyconsul.types.tokens import (
     ACLTokenSetRequest,
     TokenAnswer,
 )
+from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
+from pyconsul.types.messages import KeyRequest, KVSRequest, Reply
+from pyconsul.types.records import DirEntry
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 
@@ -48,7 +48,7 @@ ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 async def founded(**acl: Any) -> Cluster:
     options = AclOptions(enabled=True, opens=False, initial_management=ROOT, **acl)
     cluster = Cluster(acl=options)
-    Founding(cluster.server).start()
+    AclInitializer(cluster.server).start()
     await settle()
     return cluster
 
@@ -165,7 +165,7 @@ def test_first_tokens_are_made_once() -> None:
         found = (await cluster.ask("ACL.TokenRead", args)).value.token
         gone = ACLTokenDeleteRequest(token_id=found.accessor_id, token=ROOT)
         await cluster.ask("ACL.TokenDelete", gone)
-        Founding(cluster.server).start()
+        AclInitializer(cluster.server).start()
         await settle()
         with pytest.raises(AclNotFoundError):
             await put(cluster, "a", first.secret)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from endpoints_fakes import Cluster, run
 
-from pyconsul.endpoints.areas import PREFIX
+from pyconsul.endpoints.federation.areas import PREFIX
 from pyconsul.types.areas import Area, AreaQuery, AreaRequest
 from pyconsul.types.errors import ConsulError, NotFoundError
 from pyconsul.types.messages import (

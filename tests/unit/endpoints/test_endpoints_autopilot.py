@@ -8,13 +8,13 @@ import pytest
 from endpoints_fakes import run, settle
 from endpoints_pool import FakePool, Fleet, node_id, peer, peers, server
 
-from pyconsul.endpoints import autopilot_rules as rules
-from pyconsul.endpoints.pool import server_of
+from pyconsul.endpoints.leader import autopilot_rules as rules
+from pyconsul.endpoints.leader.gossip_pools import server_of
 from pyconsul.raft.messages import VOTER, Configuration
 from pyconsul.serf.member import Status
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     DEFAULT_AUTOPILOT,
     AutopilotConfig,
     AutopilotHealth,

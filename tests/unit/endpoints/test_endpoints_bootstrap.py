@@ -8,7 +8,7 @@ import pytest
 from endpoints_fakes import run, settle
 from endpoints_pool import FakePool, FakeRemote, client, node_id, peer, peers, server
 
-from pyconsul.endpoints.bootstrap import (
+from pyconsul.endpoints.leader.bootstrap import (
     Bootstrap,
     Verdict,
     decide,

@@ -6,7 +6,7 @@ import pytest
 from endpoints_fakes import Cluster, run
 from msgspec.structs import replace
 
-from pyconsul.endpoints.config_entry import normalise
+from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import ConsulError
 

@@ -15,15 +15,15 @@ from cryptography import x509
 from endpoints_fakes import Cluster
 
 from pyconsul.endpoints.context import ConnectOptions
+from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
-from pyconsul.http.face import Face
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Response
 from pyconsul.mesh.certificates import make_key, make_request, make_root
 from pyconsul.mesh.settings import Settings
 from pyconsul.net.rpc.codec.methods import METHODS, RpcMethod
-from pyconsul.state.kinds import CA_CONFIG, CA_PROVIDER_STATES, CA_ROOTS
+from pyconsul.state.tables.declared import CA_CONFIG, CA_PROVIDER_STATES, CA_ROOTS
 from pyconsul.types.durations import HOUR
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack, unpack
@@ -42,11 +42,11 @@ async def ask(cluster: Cluster, line: str, body: Any = None) -> tuple[int, Any]:
     """Return status and body of a request, JSON where it is."""
     method, _, path = line.partition(" ")
     options = HttpOptions(node_name="n1", datacenter="dc1")
-    face = Face(cluster.server, build_routes(options), options)
-    request = face.open(method, f"/v1/connect/ca/{path}".encode(), {}, "127.0.0.1")
+    app = HttpApp(cluster.server, build_routes(options), options)
+    request = app.open(method, f"/v1/connect/ca/{path}".encode(), {}, "127.0.0.1")
     request.body = b"" if body is None else json.dumps(body).encode()
     request.body_length = len(request.body)
-    answer = face.answer(request)
+    answer = app.answer(request)
     try:
         response = answer if isinstance(answer, Response) else await answer
     except ConsulError as error:

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from endpoints_fakes import Cluster, run, settle
 
-from pyconsul.endpoints.datacenters import known_datacenters
-from pyconsul.endpoints.pool import LonePool
-from pyconsul.endpoints.query_failover import targets
+from pyconsul.endpoints.federation.datacenters import known_datacenters
+from pyconsul.endpoints.leader.gossip_pools import LonePool
+from pyconsul.endpoints.prepared_query_failover import targets
 from pyconsul.serf.member import Member, Status
 from pyconsul.types.config_entries import (
     ConfigEntry,
@@ -22,8 +22,8 @@ from pyconsul.types.config_entries import (
 from pyconsul.types.coordinates import Coord, RoundTripsRequest
 from pyconsul.types.errors import ConsulError, NoPathToDatacenterError, NotFoundError
 from pyconsul.types.messages import EmptyRequest, RegisterRequest, Reply
-from pyconsul.types.operations import KeyringRequest, ReplicatedCopy
-from pyconsul.types.queries import (
+from pyconsul.types.operator import KeyringRequest, ReplicatedCopy
+from pyconsul.types.prepared_queries import (
     PreparedQuery,
     PreparedQueryExecuteRequest,
     PreparedQueryRequest,

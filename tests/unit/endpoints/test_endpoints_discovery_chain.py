@@ -9,12 +9,12 @@ import pytest
 from endpoints_fakes import Cluster, run, settle, waits
 
 from pyconsul.endpoints.context import ConnectOptions
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Response
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
-from pyconsul.types.discovery import DiscoveryChainRequest
+from pyconsul.types.discovery_chain import DiscoveryChainRequest
 from pyconsul.types.errors import ConsulError
 
 ON = ConnectOptions(enabled=True)
@@ -52,9 +52,9 @@ def test_http_names_the_entries_that_decided_in_a_header():
     async def main() -> None:
         cluster = Cluster(connect=ON)
         await write(cluster, "service-resolver", "old web", Redirect={"Service": "web"})
-        face = Face(cluster.server, build_routes(HttpOptions()), HttpOptions())
+        app = HttpApp(cluster.server, build_routes(HttpOptions()), HttpOptions())
         path = b"/v1/discovery-chain/old%20web"
-        answer = face.answer(face.open("GET", path, {}, "127.0.0.1"))
+        answer = app.answer(app.open("GET", path, {}, "127.0.0.1"))
         assert isinstance(answer, Response)
         assert b"X-Consul-Config-Entries: service-resolver/old%20web\r\n" in (
             answer.headers

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul.endpoints.history import CHANGES, History
+from pyconsul.endpoints.change_history import CHANGES, History
 from pyconsul.state.store import StateStore
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 

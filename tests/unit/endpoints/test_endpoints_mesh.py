@@ -10,11 +10,11 @@ import pytest
 from endpoints_fakes import Cluster, run, settle, waits
 
 from pyconsul.endpoints.context import ConnectOptions
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Response
-from pyconsul.state.config_entries import record_body
+from pyconsul.state.tables.config_entries import record_body
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import ConsulError, NotFoundError
 from pyconsul.types.gomsgpack import encode, pack, to_plain
@@ -43,7 +43,7 @@ from pyconsul.types.messages import (
     RegisterRequest,
     ServiceSpecificRequest,
 )
-from pyconsul.types.queries import (
+from pyconsul.types.prepared_queries import (
     PreparedQuery,
     PreparedQueryExecuteRemoteRequest,
     QueryDns,
@@ -609,9 +609,9 @@ def test_federation_states_come_by_archives():
 
 def fetch(cluster: Cluster, path: str, method: str = "GET") -> tuple[int, Any]:
     options = HttpOptions(node_name="n1", datacenter="dc1")
-    face = Face(cluster.server, build_routes(options), options)
-    request = face.open(method, f"/v1/{path}".encode(), {}, "127.0.0.1")
-    response = face.answer(request)
+    app = HttpApp(cluster.server, build_routes(options), options)
+    request = app.open(method, f"/v1/{path}".encode(), {}, "127.0.0.1")
+    response = app.answer(request)
     assert isinstance(response, Response)
     try:
         return response.status, json.loads(response.body)

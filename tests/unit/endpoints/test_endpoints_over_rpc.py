@@ -23,10 +23,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from endpoints_fakes import Cluster, run
 
 from pyconsul.endpoints import prepared_query
-from pyconsul.endpoints.acl.founding import Founding
+from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.context import AclOptions
+from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
-from pyconsul.http.face import Face
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Response
@@ -35,7 +35,7 @@ from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import Reply
-from pyconsul.types.passed import PASSED
+from pyconsul.types.passthrough import PASSED
 
 Line = tuple[str, Any]
 Outcome = tuple[int, bytes, bytes, bytes]
@@ -691,11 +691,11 @@ async def play(
     monkeypatch.setattr(time, "time_ns", lambda: 1_800_000_000 * 10**9)
     monkeypatch.setattr(prepared_query, "_shuffle", list[Any])
     cluster = Cluster(acl=acl)
-    Founding(cluster.server).start()
+    AclInitializer(cluster.server).start()
     await asyncio.sleep(0)
     options = HttpOptions(node_name="n1", datacenter="dc1", acl_enabled=acl.enabled)
-    face = Face(caller_of(cluster.server), build_routes(options), options)
-    face.default_token = acl.initial_management
+    app = HttpApp(caller_of(cluster.server), build_routes(options), options)
+    app.default_token = acl.initial_management
     outcomes: list[Any] = []
     for line, given in script:
         if line == "sleep":
@@ -703,9 +703,9 @@ async def play(
             continue
         body = given if isinstance(given, bytes) else json.dumps(given).encode()
         method, _, target = line.partition(" ")
-        request = face.open(method, target.format(*ids).encode(), {}, "10.0.0.3")
+        request = app.open(method, target.format(*ids).encode(), {}, "10.0.0.3")
         request.body, request.body_length = body, len(body)
-        answer = face.answer(request)
+        answer = app.answer(request)
         try:
             response = answer if isinstance(answer, Response) else await answer
         except ConsulError as error:

@@ -5,7 +5,11 @@ from endpoints_fakes import Cluster, run
 
 from pyconsul.endpoints.prepared_query import selects
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.queries import PreparedQuery, PreparedQueryRequest, ServiceQuery
+from pyconsul.types.prepared_queries import (
+    PreparedQuery,
+    PreparedQueryRequest,
+    ServiceQuery,
+)
 from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
 
 

@@ -20,7 +20,7 @@ from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import PairReader, encode_pair
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
-from pyconsul.state.config_entries import record_body
+from pyconsul.state.tables.config_entries import record_body
 from pyconsul.types.config_entries import (
     KINDS,
     ConfigEntry,
@@ -28,7 +28,7 @@ from pyconsul.types.config_entries import (
     complete,
 )
 from pyconsul.types.gomsgpack import pack
-from pyconsul.types.passed import PASSED
+from pyconsul.types.passthrough import PASSED
 
 DATA = Path(__file__).parents[2] / "data" / "rpc" / "rpc.json"
 CALLS: dict[str, dict[str, Any]] = {

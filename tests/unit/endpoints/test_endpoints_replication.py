@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from pyconsul.endpoints.federation_state import CopiedStates
-from pyconsul.endpoints.replication import Replication
+from pyconsul.endpoints.federation.federation_state import FederationStateReplicator
+from pyconsul.endpoints.federation.replication import Replication
 from pyconsul.types.errors import NO_METHOD, ConsulError
 
 
@@ -22,7 +22,7 @@ def test_an_older_primary_is_named_once(caplog):
     server = SimpleNamespace(options=options, call=call)
 
     async def run():
-        copies = Replication(server, [[CopiedStates()]])
+        copies = Replication(server, [[FederationStateReplicator()]])
         copies.start()
         async with asyncio.timeout(5):
             while len(calls) < 3:

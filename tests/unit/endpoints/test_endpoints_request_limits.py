@@ -6,11 +6,7 @@ import logging
 
 import pytest
 
-from pyconsul.endpoints.request_limits import (
-    BURST_S,
-    RequestLimiter,
-    RequestLimits,
-)
+from pyconsul.calls.rate_limit import BURST_S, RequestLimiter, RequestLimits
 from pyconsul.types.errors import TooManyRequestsError, TryLaterError
 
 

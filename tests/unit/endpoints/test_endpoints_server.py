@@ -9,7 +9,9 @@ import pytest
 from endpoints_fakes import Cluster, blocked, run, settle, waits
 from msgspec.structs import replace
 
-from pyconsul.state import commands, kv, ordered
+from pyconsul.state import commands
+from pyconsul.state.memdb import ordered
+from pyconsul.state.tables import kv
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import (
     ConsulError,

@@ -15,8 +15,8 @@ import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster
 
-from pyconsul.endpoints import vault as vault_provider
-from pyconsul.endpoints.authority import command
+from pyconsul.endpoints.connect import ca_vault as vault_provider
+from pyconsul.endpoints.connect.ca_manager import command
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.mesh import certificates
 from pyconsul.mesh.settings import HIDDEN, Settings
@@ -177,12 +177,12 @@ def test_a_root_does_not_vouch_for_one_of_its_name(address):
 
 def test_a_token_is_renewed_at_half_of_its_time(address):
     vault = provider(address)
-    assert vault.stay_welcome() == inf
+    assert vault.renew_token() == inf
     Vault.token = {"ttl": 50, "renewable": True}
-    assert vault.stay_welcome() == 30
+    assert vault.renew_token() == 30
     Vault.token = {"ttl": 50, "renewable": False}
     with pytest.raises(ValueError, match="ends in 50s"):
-        vault.stay_welcome()
+        vault.renew_token()
 
 
 def test_files_that_are_not_there_are_named(address):

@@ -8,11 +8,11 @@ import pytest
 from endpoints_fakes import Cluster
 from support.jumping_time import run
 
+from pyconsul.endpoints.connect.intention_migration import ENTRIES, command_of
 from pyconsul.endpoints.context import ConnectOptions
-from pyconsul.endpoints.intention_format import ENTRIES, command_of
 from pyconsul.serf.member import Member, Status
-from pyconsul.state.config_entries import WILDCARD
-from pyconsul.state.kinds import INTENTIONS
+from pyconsul.state.tables.config_entries import WILDCARD
+from pyconsul.state.tables.declared import INTENTIONS
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import (
@@ -25,7 +25,7 @@ from pyconsul.types.intentions import (
     IntentionQueryRequest,
     IntentionRequest,
 )
-from pyconsul.types.operations import ReplicatedCopy
+from pyconsul.types.operator import ReplicatedCopy
 
 GET = IntentionPermission(action="allow", http=IntentionHTTPPermission(methods=["get"]))
 

@@ -19,9 +19,9 @@ from pyconsul_client.tool.exits import ToolError
 from pyconsul_envconsul.cache import Cache, default_path
 from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import SCHEMA, CommandLine, Config
+from pyconsul_envconsul.json_flatten import flattened
 from pyconsul_envconsul.output import difference, write_private
 from pyconsul_envconsul.sources import Key, Prefix
-from pyconsul_envconsul.tree import flattened
 
 
 def config(*argv: str, environ: dict[str, str] | None = None) -> Config:

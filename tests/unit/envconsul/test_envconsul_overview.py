@@ -11,8 +11,8 @@ import pytest
 
 from pyconsul_client.tool.exits import FAILED, ToolError
 from pyconsul_client.tool.status import StatusServer, ask
-from pyconsul_envconsul.overview import fetch
-from pyconsul_replicate.overview import fetch as fetch_replicate
+from pyconsul_envconsul.status import fetch
+from pyconsul_replicate.status import fetch as fetch_replicate
 
 GOOD: dict[str, Any] = {
     "child": {"pid": 7, "restarts": 2, "running": True},

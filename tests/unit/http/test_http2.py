@@ -29,7 +29,7 @@ from pyconsul.http.wire import http2
 from pyconsul.http.wire.server import HttpServer
 from pyconsul.net.tls import TlsFiles
 from pyconsul.types.messages import Reply
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ class Room:
         self.caller = FakeCaller()
         settings = HttpOptions(node_name="n", datacenter="dc1")
         self.server = HttpServer(self.caller, build_routes(settings), settings)
-        self.server.face.leads = lambda: True
+        self.server.app.leads = lambda: True
         self.files = files
         self.port = 0
         self.writers: list[asyncio.StreamWriter] = []
@@ -210,7 +210,7 @@ def test_a_stream_waits_for_its_reader_and_ends_with_either_side(
         def monitor(request: Request) -> Response:
             return Response(200, content_type=PLAIN, stream=begin)
 
-        room.server.face.routes.add("agent/monitor", GET=monitor)
+        room.server.app.routes.add("agent/monitor", GET=monitor)
         client = Streams()
         await client.connect(room)
         client.ask("/v1/agent/monitor")

@@ -9,7 +9,7 @@ import pytest
 from http_fakes import FakeCaller, ask
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.agent import checks as agent_checks
 from pyconsul.http.routes.agent import services as agent_services
@@ -43,13 +43,13 @@ class FakeAgent:
         return {}
 
 
-def agent_face() -> Face:
+def agent_face() -> HttpApp:
     options = HttpOptions(node_name="node1", datacenter="dc1")
     routes = build_routes(options, ui_path="/ui/")
     agent = cast("AgentApi", FakeAgent())
     agent_services.add_routes(routes, agent)
     agent_checks.add_routes(routes, agent)
-    return Face(FakeCaller(), routes, options)
+    return HttpApp(FakeCaller(), routes, options)
 
 
 @pytest.mark.parametrize(

@@ -171,10 +171,10 @@ def test_reading_answers_lists_entries_and_404_with_the_index():
         "ConfigEntry.List": Reply([row], 9),
         "ConfigEntry.Get": Reply(None, 9),
     }
-    face = make_face(caller)
-    listed = ask(face, "GET /v1/config/terminating-gateway")
+    app = make_face(caller)
+    listed = ask(app, "GET /v1/config/terminating-gateway")
     assert json.loads(listed.body)[0]["Name"] == "t"
-    missing = ask(face, "GET /v1/config/terminating-gateway/x")
+    missing = ask(app, "GET /v1/config/terminating-gateway/x")
     assert missing.status == 404
     assert b"X-Consul-Index: 9" in missing.headers
     assert missing.body == (b'Config entry not found for "terminating-gateway" / "x"')
@@ -183,19 +183,19 @@ def test_reading_answers_lists_entries_and_404_with_the_index():
 def test_deleting_wants_a_known_kind_and_a_name():
     caller = FakeCaller()
     caller.answers = {"ConfigEntry.Delete": True}
-    face = make_face(caller)
-    assert ask(face, "DELETE /v1/config/mesh").status == 404
-    assert ask(face, "DELETE /v1/config/zz/x").status == 400
+    app = make_face(caller)
+    assert ask(app, "DELETE /v1/config/mesh").status == 404
+    assert ask(app, "DELETE /v1/config/zz/x").status == 400
     assert caller.calls == []
-    assert ask(face, "DELETE /v1/config/mesh/mesh").body == b"{}"
+    assert ask(app, "DELETE /v1/config/mesh/mesh").body == b"{}"
 
 
 def test_gateway_services_are_a_list_or_null():
     caller = FakeCaller()
     service = GatewayService(gateway="g", service="a", gateway_kind="k", port=3)
     caller.answers = {"Catalog.GatewayServices": Reply([service], 4)}
-    face = make_face(caller)
-    assert json.loads(ask(face, "GET /v1/catalog/gateway-services/g").body) == [
+    app = make_face(caller)
+    assert json.loads(ask(app, "GET /v1/catalog/gateway-services/g").body) == [
         {
             "Gateway": {"Name": "g"},
             "Service": {"Name": "a"},
@@ -206,8 +206,8 @@ def test_gateway_services_are_a_list_or_null():
         }
     ]
     caller.answers = {"Catalog.GatewayServices": Reply([], 4)}
-    assert ask(face, "GET /v1/catalog/gateway-services/g").body == b"null"
-    nameless = ask(face, "GET /v1/catalog/gateway-services/")
+    assert ask(app, "GET /v1/catalog/gateway-services/g").body == b"null"
+    nameless = ask(app, "GET /v1/catalog/gateway-services/")
     assert (nameless.status, nameless.body) == (400, b"Missing gateway name")
 
 
@@ -215,9 +215,9 @@ def test_a_slash_after_the_kind_begins_an_empty_name():
     caller = FakeCaller()
     caller.answers["ConfigEntry.Get"] = Reply(None, 7)
     caller.answers["ConfigEntry.Delete"] = True
-    face = make_face(caller)
-    missing = ask(face, "GET /v1/config/service-defaults/")
+    app = make_face(caller)
+    missing = ask(app, "GET /v1/config/service-defaults/")
     assert missing.status == 404
     assert missing.body == b'Config entry not found for "service-defaults" / ""'
-    assert ask(face, "DELETE /v1/config/service-defaults/").body == b"{}"
-    assert ask(face, "DELETE /v1/config/service-defaults").status == 404
+    assert ask(app, "DELETE /v1/config/service-defaults/").body == b"{}"
+    assert ask(app, "DELETE /v1/config/service-defaults").status == 404

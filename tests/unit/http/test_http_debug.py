@@ -13,7 +13,7 @@ import pytest
 from http_fakes import FakeCaller
 
 from pyconsul.acl.authorizer import ALLOW_ALL
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes import debug
 from pyconsul.http.routing import Response, Routes
@@ -24,10 +24,10 @@ def get() -> Callable[[str], Any]:
     routes = Routes()
     agent: Any = SimpleNamespace(rights=lambda _: ALLOW_ALL)
     debug.add_routes(routes, agent)
-    face = Face(FakeCaller(), routes, HttpOptions())
+    app = HttpApp(FakeCaller(), routes, HttpOptions())
 
     def get(path: str) -> Any:
-        return face.answer(face.open("GET", f"/debug/pprof/{path}".encode(), {}))
+        return app.answer(app.open("GET", f"/debug/pprof/{path}".encode(), {}))
 
     return get
 

@@ -13,7 +13,7 @@ from pyconsul.http.bodies.decoding import (
     decode_list,
     list_of,
 )
-from pyconsul.http.bodies.shapes import NODE_SERVICE, REGISTER, TXN_OP
+from pyconsul.http.bodies.schemas import NODE_SERVICE, REGISTER, TXN_OP
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import RegisterRequest
 from pyconsul.types.records import NodeService

@@ -13,10 +13,15 @@ from pyconsul.http.routes.ui.data import summaries
 from pyconsul.http.routing import Response
 from pyconsul.types.coordinates import Coordinate, DatacenterMap, MeasuredTrips, origin
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
+from pyconsul.types.internal import NodeInfo, RaftConfiguration, RaftServer
 from pyconsul.types.messages import QuerySource, Reply, Row
-from pyconsul.types.queries import PreparedQuery, QueryDns, QueryResult, ServiceQuery
+from pyconsul.types.prepared_queries import (
+    PreparedQuery,
+    QueryDns,
+    QueryResult,
+    ServiceQuery,
+)
 from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
-from pyconsul.types.ui import NodeInfo, RaftConfiguration, RaftServer
 
 
 def instance(service_id: str, status: str) -> Row:
@@ -38,20 +43,20 @@ def test_coordinates() -> None:
         [DatacenterMap(datacenter="dc1", coordinates=found[:1])]
     )
     caller.answers["Coordinate.Update"] = Reply(True)
-    face = make_face(caller)
-    answer = ask(face, "GET /v1/coordinate/nodes?segment=")
+    app = make_face(caller)
+    answer = ask(app, "GET /v1/coordinate/nodes?segment=")
     assert [one["Segment"] for one in json.loads(answer.body)] == [""]
     assert b"X-Consul-Index: 7\r\n" in answer.headers
-    assert len(json.loads(ask(face, "GET /v1/coordinate/nodes").body)) == 2
-    unknown = ask(face, "GET /v1/coordinate/node/b")
+    assert len(json.loads(ask(app, "GET /v1/coordinate/nodes").body)) == 2
+    unknown = ask(app, "GET /v1/coordinate/node/b")
     assert (unknown.status, unknown.body) == (404, b"")
-    (area,) = json.loads(ask(face, "GET /v1/coordinate/datacenters").body)
+    (area,) = json.loads(ask(app, "GET /v1/coordinate/datacenters").body)
     assert (area["AreaID"], area["Coordinates"][0]["Coord"]["Error"]) == ("wan", 1.5)
     body = b'{"Node": "a", "Coord": {"Vec": [1, 0.5], "Height": 2}}'
-    assert ask(face, "PUT /v1/coordinate/update", body).status == 200
+    assert ask(app, "PUT /v1/coordinate/update", body).status == 200
     sent = caller.calls[-1][1]
     assert (sent.coord.vec, sent.coord.height) == ([1.0, 0.5], 2.0)
-    bad = ask(face, "PUT /v1/coordinate/update", b'{"Coord": {"Vec": ["x"]}}')
+    bad = ask(app, "PUT /v1/coordinate/update", b'{"Coord": {"Vec": ["x"]}}')
     assert bad.status == 400
 
 
@@ -64,11 +69,11 @@ def test_the_round_trip_of_two_servers_is_that_of_whoever_measured_it() -> None:
     caller.answers["Coordinate.ListDatacenters"] = Reply(servers)
     trips = MeasuredTrips(samples=100, median=0.02, p99=0.05)
     caller.answers["Coordinate.RoundTrips"] = Reply(trips)
-    face = make_face(caller)
+    app = make_face(caller)
 
     async def asked(query: str) -> Response:
         path = f"GET /v1/coordinate/round-trip?{query}"
-        answer = face.answer(opened(face, path))
+        answer = app.answer(opened(app, path))
         return answer if isinstance(answer, Response) else await answer
 
     async def main() -> None:
@@ -151,13 +156,13 @@ def test_tags_that_were_not_given_are_null_in_queries_and_the_ui() -> None:
     info = NodeInfo(node="n1", services=[service], checks=[check])
     caller.answers["Internal.NodeDump"] = Reply([info], 1)
     caller.answers["Health.ServiceNodes"] = Reply([Row(found)], 1)
-    face = make_face(caller)
-    (row,) = json.loads(ask(face, "GET /v1/query/web/execute").body)["Nodes"]
+    app = make_face(caller)
+    (row,) = json.loads(ask(app, "GET /v1/query/web/execute").body)["Nodes"]
     assert (row["Service"]["Tags"], row["Checks"][0]["ServiceTags"]) == (None, None)
-    (node,) = json.loads(ask(face, "GET /v1/internal/ui/nodes").body)
+    (node,) = json.loads(ask(app, "GET /v1/internal/ui/nodes").body)
     assert node["Services"][0]["Tags"] is None
     assert node["Checks"][0]["ServiceTags"] is None
-    (row,) = json.loads(ask(face, "GET /v1/health/service/web").body)
+    (row,) = json.loads(ask(app, "GET /v1/health/service/web").body)
     assert (row["Service"]["Tags"], row["Checks"][0]["ServiceTags"]) == ([], [])
 
 
@@ -166,11 +171,11 @@ def test_ui_nodes() -> None:
     info = NodeInfo(node="n1", services=[NodeService(id="w", service="web")])
     caller.answers["Internal.NodeDump"] = Reply([info], 3)
     caller.answers["Internal.NodeInfo"] = Reply([], 3)
-    face = make_face(caller)
-    (view,) = json.loads(ask(face, "GET /v1/internal/ui/nodes").body)
+    app = make_face(caller)
+    (view,) = json.loads(ask(app, "GET /v1/internal/ui/nodes").body)
     assert (view["Node"], view["Services"][0]["ID"]) == ("n1", "w")
-    assert ask(face, "GET /v1/internal/ui/node/n2").status == 404
-    assert ask(face, "GET /v1/internal/ui/node/").status == 400
+    assert ask(app, "GET /v1/internal/ui/node/n2").status == 404
+    assert ask(app, "GET /v1/internal/ui/node/").status == 400
 
 
 def test_queries() -> None:
@@ -179,28 +184,28 @@ def test_queries() -> None:
     caller.answers["PreparedQuery.Apply"] = Reply("q")
     caller.answers["PreparedQuery.Get"] = Reply([], 4)
     caller.answers["PreparedQuery.List"] = Reply([query], 4)
-    face = make_face(caller)
+    app = make_face(caller)
     body = b'{"Name": "web", "Service": {"Service": "web", "Tags": ["!a"]}}'
-    assert json.loads(ask(face, "POST /v1/query", body).body) == {"ID": "q"}
+    assert json.loads(ask(app, "POST /v1/query", body).body) == {"ID": "q"}
     assert caller.calls[-1][1].query.service.tags == ["!a"]
-    assert ask(face, "PUT /v1/query/id1", body).body == b""
+    assert ask(app, "PUT /v1/query/id1", body).body == b""
     assert caller.calls[-1][1].query.id == "id1"
-    bad = ask(face, "POST /v1/query", b'{"name": "x", "snake_case": 1}')
+    bad = ask(app, "POST /v1/query", b'{"name": "x", "snake_case": 1}')
     assert (bad.status, bad.body[:22]) == (400, b"Request decode failed:")
-    missing = ask(face, "GET /v1/query/id1")
+    missing = ask(app, "GET /v1/query/id1")
     assert (missing.status, missing.body) == (404, b"Query not found")
-    (view,) = json.loads(ask(face, "GET /v1/query").body)
+    (view,) = json.loads(ask(app, "GET /v1/query").body)
     assert view["Service"]["Failover"] == {"NearestN": 0, "Datacenters": None}
-    refused = ask(face, "DELETE /v1/query/web/execute")
+    refused = ask(app, "DELETE /v1/query/web/execute")
     assert (refused.status, refused.headers) == (405, b"Allow: GET\r\n")
     caller.answers["PreparedQuery.Execute"] = Reply(None, 1)
     for line, name in (("web", "web"), ("a/b", "a/b"), ("", "execute")):
         path = f"{line}/execute" if line else "execute"
-        none = ask(face, f"GET /v1/query/{path}")
+        none = ask(app, f"GET /v1/query/{path}")
         assert (none.status, none.body) == (404, b"Query not found")
         assert b"X-Consul-Effective-Consistency: leader\r\n" in none.headers
         assert caller.calls[-1][1].query_id_or_name == name
-    limit = ask(face, "GET /v1/query/web/execute?limit=x")
+    limit = ask(app, "GET /v1/query/web/execute?limit=x")
     assert limit.status == 500
     assert limit.body.startswith(b"Bad limit: ")
 
@@ -220,9 +225,9 @@ def test_queries() -> None:
 def test_near_travels_in_the_request(path: str, method: str) -> None:
     caller = FakeCaller()
     caller.answers[method] = Reply([], 4)
-    face = make_face(caller, segment="alpha")
+    app = make_face(caller, segment="alpha")
     for near, node in (("?near=n9", "n9"), ("?near=_agent", "node1"), ("", "")):
-        assert ask(face, f"GET /v1/{path}{near}").status == 200
+        assert ask(app, f"GET /v1/{path}{near}").status == 200
         source = caller.calls[-1][1].source
         assert source.node == node
         assert (source.segment, source.datacenter) == (
@@ -233,7 +238,7 @@ def test_near_travels_in_the_request(path: str, method: str) -> None:
 def test_where_an_executed_query_comes_from() -> None:
     caller = FakeCaller()
     caller.answers["PreparedQuery.Execute"] = Reply(None, 1)
-    face = make_face(caller, segment="alpha")
+    app = make_face(caller, segment="alpha")
     for forwarded, remote, ip in (
         (b"", "10.0.0.9", "10.0.0.9"),
         (b"", "fe80::1%eth0", "fe80::1"),
@@ -242,7 +247,7 @@ def test_where_an_executed_query_comes_from() -> None:
     ):
         headers = {b"x-forwarded-for": forwarded} if forwarded else {}
         line = "GET /v1/query/q/execute?near=_ip&dc=dc1"
-        assert ask(face, line, headers=headers, remote=remote).status == 404
+        assert ask(app, line, headers=headers, remote=remote).status == 404
         args = caller.calls[-1][1]
         assert args.source == QuerySource(
             datacenter="dc1", segment="alpha", node="_ip", ip=ip
@@ -255,7 +260,7 @@ def test_where_an_executed_query_comes_from() -> None:
 @pytest.mark.parametrize("pretty", ["", "?pretty"])
 def test_nodes_of_the_ui_are_whole_however_many_services_they_have(pretty: str) -> None:
     caller = FakeCaller()
-    face = make_face(caller)
+    app = make_face(caller)
     many = [NodeService(id=f"s{number}", service="web") for number in range(40)]
     infos = [
         NodeInfo(node="empty"),
@@ -263,11 +268,11 @@ def test_nodes_of_the_ui_are_whole_however_many_services_they_have(pretty: str) 
         NodeInfo(node="many", services=many),
     ]
     caller.answers["Internal.NodeDump"] = Reply(infos, 7)
-    found = json.loads(ask(face, "GET /v1/internal/ui/nodes" + pretty).body)
+    found = json.loads(ask(app, "GET /v1/internal/ui/nodes" + pretty).body)
     assert [one["Node"] for one in found] == ["empty", "one", "many"]
     assert (found[0]["Services"], found[0]["Checks"]) == ([], [])
     assert found[1]["Services"] == [stored_service_view(many[0])]
     assert [check["CheckID"] for check in found[1]["Checks"]] == ["c"]
     assert [one["ID"] for one in found[2]["Services"]] == [one.id for one in many]
     caller.answers["Internal.NodeInfo"] = Reply(infos[1:2], 7)
-    assert json.loads(ask(face, "GET /v1/internal/ui/node/one").body) == found[1]
+    assert json.loads(ask(app, "GET /v1/internal/ui/node/one").body) == found[1]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from http_fakes import FakeCaller, ask, make_face
 
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import JSON, PLAIN, TEXT
@@ -37,38 +37,38 @@ def caller() -> FakeCaller:
 
 
 def test_kv_read_write_delete(caller: FakeCaller) -> None:
-    face = make_face(caller)
-    missing = ask(face, "GET /v1/kv/a")
+    app = make_face(caller)
+    missing = ask(app, "GET /v1/kv/a")
     assert (missing.status, missing.body, missing.content_type) == (404, b"", b"")
     assert b"X-Consul-Index: 1\r\n" in missing.headers
-    wrote = ask(face, "PUT /v1/kv/a?flags=7", b"first")
+    wrote = ask(app, "PUT /v1/kv/a?flags=7", b"first")
     assert (wrote.status, wrote.body, wrote.content_type) == (200, b"true", JSON)
-    got = ask(face, "GET /v1/kv/a")
+    got = ask(app, "GET /v1/kv/a")
     assert json.loads(got.body)[0]["Flags"] == 7
     assert got.headers == (
         b"X-Consul-Index: 2\r\n"
         b"X-Consul-Knownleader: true\r\nX-Consul-Lastcontact: 0\r\n"
         b"X-Consul-Query-Backend: blocking-query\r\n"
     )
-    raw = ask(face, "GET /v1/kv/a?raw")
+    raw = ask(app, "GET /v1/kv/a?raw")
     assert (raw.body, raw.content_type) == (b"first", PLAIN)
     assert b"Content-Security-Policy: sandbox\r\n" in raw.headers
-    assert ask(face, "PUT /v1/kv/a?cas=0", b"x").body == b"false"
-    assert ask(face, "DELETE /v1/kv/a").body == b"true"
-    assert ask(face, "GET /v1/kv/a?raw").status == 404
+    assert ask(app, "PUT /v1/kv/a?cas=0", b"x").body == b"false"
+    assert ask(app, "DELETE /v1/kv/a").body == b"true"
+    assert ask(app, "GET /v1/kv/a?raw").status == 404
 
 
 def test_kv_lists(caller: FakeCaller) -> None:
-    face = make_face(caller)
-    assert ask(face, "GET /v1/kv/d/?recurse").status == 404
-    assert ask(face, "GET /v1/kv/d/?keys").status == 404
-    assert ask(face, "GET /v1/kv/?keys").body == b"[]"
+    app = make_face(caller)
+    assert ask(app, "GET /v1/kv/d/?recurse").status == 404
+    assert ask(app, "GET /v1/kv/d/?keys").status == 404
+    assert ask(app, "GET /v1/kv/?keys").body == b"[]"
     caller.put("d/b", b"1")
     caller.put("d/a&", b"")
-    assert ask(face, "GET /v1/kv/d/?keys").body == b'["d/a\\u0026","d/b"]'
-    rows = json.loads(ask(face, "GET /v1/kv/d/?recurse").body)
+    assert ask(app, "GET /v1/kv/d/?keys").body == b'["d/a\\u0026","d/b"]'
+    rows = json.loads(ask(app, "GET /v1/kv/d/?recurse").body)
     assert [row["Key"] for row in rows] == ["d/a&", "d/b"]
-    ask(face, "GET /v1/kv/d/?keys&recurse&seperator=x&separator=/")
+    ask(app, "GET /v1/kv/d/?keys&recurse&seperator=x&separator=/")
     assert caller.calls[-1][1].seperator == "/"
 
 
@@ -197,16 +197,16 @@ def test_errors_of_the_catalog_have_index_headers(caller: FakeCaller) -> None:
 def test_token_precedence(
     caller: FakeCaller, target: str, headers: dict[bytes, bytes], token: str
 ) -> None:
-    face = make_face(caller)
-    face.default_token = "agent"
-    ask(face, "GET /v1/kv/" + target, headers=headers)
+    app = make_face(caller)
+    app.default_token = "agent"
+    ask(app, "GET /v1/kv/" + target, headers=headers)
     assert caller.calls[-1][1].token == token
 
 
 def test_read_options(caller: FakeCaller) -> None:
-    face = make_face(caller)
+    app = make_face(caller)
     caller.answers["Catalog.ListNodes"] = []
-    ask(face, "GET /v1/catalog/nodes?max_stale=10s&wait=1m&node-meta=a:b:c&node-meta=d")
+    ask(app, "GET /v1/catalog/nodes?max_stale=10s&wait=1m&node-meta=a:b:c&node-meta=d")
     args = caller.calls[-1][1]
     assert args.allow_stale
     assert args.max_stale_duration == 10_000_000_000
@@ -215,7 +215,7 @@ def test_read_options(caller: FakeCaller) -> None:
 
 
 def test_discovery_max_stale_is_the_default_mode(caller: FakeCaller) -> None:
-    face = make_face(caller, discovery_max_stale=5)
+    app = make_face(caller, discovery_max_stale=5)
     caller.answers["Catalog.ListNodes"] = []
     for line, stale in [
         ("", True),
@@ -225,11 +225,11 @@ def test_discovery_max_stale_is_the_default_mode(caller: FakeCaller) -> None:
         ("?consistent", False),
         ("?cached", False),
     ]:
-        ask(face, "GET /v1/catalog/nodes" + line)
+        ask(app, "GET /v1/catalog/nodes" + line)
         assert caller.calls[-1][1].allow_stale is stale
         if stale:
             assert caller.calls[-1][1].max_stale_duration == 5
-    ask(face, "GET /v1/kv/a")
+    ask(app, "GET /v1/kv/a")
     assert not caller.calls[-1][1].allow_stale
 
 
@@ -245,47 +245,47 @@ def test_consistency_header(caller: FakeCaller, query: str, mode: bytes) -> None
 
 def test_health_service_arguments(caller: FakeCaller) -> None:
     caller.answers["Health.ServiceNodes"] = []
-    face = make_face(caller)
-    ask(face, "GET /v1/health/service/web?tag=a&tag=b&passing&filter=x")
+    app = make_face(caller)
+    ask(app, "GET /v1/health/service/web?tag=a&tag=b&passing&filter=x")
     args = caller.calls[-1][1]
     assert args.service_tags == ["a", "b"]
     assert args.tag_filter
     assert args.passing_only
     assert args.filter == "x"
-    ask(face, "GET /v1/health/connect/web?passing=false")
+    ask(app, "GET /v1/health/connect/web?passing=false")
     args = caller.calls[-1][1]
     assert args.connect
     assert not args.passing_only
 
 
 def test_catalog_answers(caller: FakeCaller) -> None:
-    face = make_face(caller)
+    app = make_face(caller)
     caller.answers["Catalog.ListServices"] = {"web": ["b"], "db": []}
-    assert ask(face, "GET /v1/catalog/services").body == b'{"db":[],"web":["b"]}'
+    assert ask(app, "GET /v1/catalog/services").body == b'{"db":[],"web":["b"]}'
     caller.answers["Catalog.NodeServices"] = None
-    assert ask(face, "GET /v1/catalog/node/x").body == b"null"
+    assert ask(app, "GET /v1/catalog/node/x").body == b"null"
     caller.answers["Catalog.ListDatacenters"] = ["dc1"]
-    names = ask(face, "GET /v1/catalog/datacenters")
+    names = ask(app, "GET /v1/catalog/datacenters")
     assert (names.body, names.headers) == (b'["dc1"]', b"")
     instance = ServiceInstance(node=Node(node="n"), service=NodeService(service="web"))
     caller.answers["Catalog.ServiceNodes"] = [Row(instance)]
-    (row,) = json.loads(ask(face, "GET /v1/catalog/service/web").body)
+    (row,) = json.loads(ask(app, "GET /v1/catalog/service/web").body)
     assert row["ServiceName"] == "web"
     caller.answers["Health.NodeChecks"] = [Row(HealthCheck(check_id="c"))]
-    (row,) = json.loads(ask(face, "GET /v1/health/node/n").body)
+    (row,) = json.loads(ask(app, "GET /v1/health/node/n").body)
     assert row["CheckID"] == "c"
 
 
 def test_register_takes_the_datacenter_from_the_body(caller: FakeCaller) -> None:
     caller.answers["Catalog.Register"] = True
-    face = make_face(caller)
+    app = make_face(caller)
     body = b'{"Node":"n","Address":"a","Service":{"Service":"web"}}'
-    assert ask(face, "PUT /v1/catalog/register?dc=x&token=t", body).body == b"true"
+    assert ask(app, "PUT /v1/catalog/register?dc=x&token=t", body).body == b"true"
     args = caller.calls[-1][1]
     assert (args.datacenter, args.token) == ("dc1", "t")
     assert args.service.service == "web"
     del caller.answers["Catalog.Register"]
-    far = ask(face, "PUT /v1/catalog/register", b'{"Datacenter":"nowhere"}')
+    far = ask(app, "PUT /v1/catalog/register", b'{"Datacenter":"nowhere"}')
     assert far.body == b"No path to datacenter"
 
 
@@ -324,18 +324,18 @@ def test_session_ttl_must_be_text(caller: FakeCaller) -> None:
 
 
 def test_session_reads_and_renew(caller: FakeCaller) -> None:
-    face = make_face(caller)
+    app = make_face(caller)
     caller.answers["Session.Renew"] = []
-    gone = ask(face, "PUT /v1/session/renew/abc")
+    gone = ask(app, "PUT /v1/session/renew/abc")
     assert (gone.status, gone.body) == (404, b"Session id 'abc' not found")
     caller.answers["Session.Renew"] = caller.answers["Session.List"] = [Session(id="x")]
-    assert json.loads(ask(face, "PUT /v1/session/renew/x").body)[0]["ID"] == "x"
-    assert json.loads(ask(face, "GET /v1/session/list").body)[0]["ID"] == "x"
+    assert json.loads(ask(app, "PUT /v1/session/renew/x").body)[0]["ID"] == "x"
+    assert json.loads(ask(app, "GET /v1/session/list").body)[0]["ID"] == "x"
 
 
 def test_txn_of_reads_needs_no_raft(caller: FakeCaller) -> None:
-    face = make_face(caller)
-    response = ask(face, "PUT /v1/txn", b'[{},{"KV":{"Verb":"get","Key":"a"}}]')
+    app = make_face(caller)
+    response = ask(app, "PUT /v1/txn", b'[{},{"KV":{"Verb":"get","Key":"a"}}]')
     assert caller.calls[-1][0] == "Txn.Read"
     assert len(caller.calls[-1][1].ops) == 1
     assert json.loads(response.body) == {
@@ -352,19 +352,19 @@ def test_txn_of_reads_needs_no_raft(caller: FakeCaller) -> None:
 
 
 def test_txn_writes(caller: FakeCaller) -> None:
-    face = make_face(caller)
+    app = make_face(caller)
     body = b'[{"KV":{"Verb":"cas","Key":"a","Value":"YQ==","Index":5}}]'
-    response = ask(face, "PUT /v1/txn", body)
+    response = ask(app, "PUT /v1/txn", body)
     method, args = caller.calls[-1]
     assert method == "Txn.Apply"
     assert args.ops[0].kv.dir_ent == DirEntry(key="a", value=b"a", modify_index=5)
     assert list(json.loads(response.body)) == ["Results", "Errors"]
     node = b'[{"Node":{"Verb":"set","Node":{"Node":"n","Address":"a"}}}]'
     caller.answers["Txn.Apply"] = TxnResponse(results=[TxnResult(node=Node(node="n"))])
-    response = ask(face, "PUT /v1/txn", node)
+    response = ask(app, "PUT /v1/txn", node)
     assert caller.calls[-1][1].ops[0].node.node.datacenter == "dc1"
     assert json.loads(response.body)["Results"][0]["Node"]["Node"] == "n"
-    ask(face, "PUT /v1/txn?dc=dc2", node)
+    ask(app, "PUT /v1/txn?dc=dc2", node)
     assert caller.calls[-1][1].ops[0].node.node.datacenter == "dc2"
 
 
@@ -379,14 +379,14 @@ def test_txn_rolled_back(caller: FakeCaller) -> None:
 
 
 def test_txn_limits(caller: FakeCaller) -> None:
-    face = make_face(caller, kv_max_value_size=3)
+    app = make_face(caller, kv_max_value_size=3)
     many = b"[" + b",".join([b"{}"] * 65) + b"]"
-    response = ask(face, "PUT /v1/txn", many)
+    response = ask(app, "PUT /v1/txn", many)
     assert response.status == 413
     assert caller.calls == []
     assert response.body == b"Transaction contains too many operations (65 > 64)"
     big = b'[{"KV":{"Verb":"set","Key":"k","Value":"YWJjZA=="}}]'
-    response = ask(face, "PUT /v1/txn", big)
+    response = ask(app, "PUT /v1/txn", big)
     assert response.body == b'Value for key "k" is too large (4 > 3 bytes)'
 
 
@@ -412,30 +412,30 @@ def test_acls_are_off(line: str, status: int) -> None:
 
 def test_which_answers_may_be_kept(caller: FakeCaller) -> None:
     caller.put("a", b"1")
-    face = make_face(caller)
-    assert ask(face, "GET /v1/kv/a").cells == (caller.cell,)
-    assert ask(face, "GET /v1/kv/b").cells == (caller.cell,)
-    assert ask(face, "GET /v1/kv/a?consistent").cells is None
-    assert ask(face, "GET /v1/kv/a").max_contact_ms == -1
-    assert ask(face, "GET /v1/kv/a?stale").cells == (caller.cell,)
+    app = make_face(caller)
+    assert ask(app, "GET /v1/kv/a").cells == (caller.cell,)
+    assert ask(app, "GET /v1/kv/b").cells == (caller.cell,)
+    assert ask(app, "GET /v1/kv/a?consistent").cells is None
+    assert ask(app, "GET /v1/kv/a").max_contact_ms == -1
+    assert ask(app, "GET /v1/kv/a?stale").cells == (caller.cell,)
     caller.answers["KVS.Get"] = Reply(None, 1, (caller.cell,), last_contact_ms=3)
-    stale = ask(face, "GET /v1/kv/a?stale")
+    stale = ask(app, "GET /v1/kv/a?stale")
     assert stale.cells == (caller.cell,)
     assert stale.max_contact_ms > 1 << 40
-    assert ask(face, "GET /v1/kv/a?max_stale=2s").max_contact_ms == 2000
+    assert ask(app, "GET /v1/kv/a?max_stale=2s").max_contact_ms == 2000
     caller.answers["KVS.Get"] = Reply(None, 1, (caller.cell,), known_leader=False)
-    assert ask(face, "GET /v1/kv/a?stale").cells is None
+    assert ask(app, "GET /v1/kv/a?stale").cells is None
     caller.answers["KVS.Get"] = Reply(None, 1)  # it came from another process
-    assert ask(face, "GET /v1/kv/a").cells is None
+    assert ask(app, "GET /v1/kv/a").cells is None
 
 
 def test_equal_waiters_share_an_encoding(caller: FakeCaller) -> None:
     rows = [Row(HealthCheck(check_id="c"))]
     caller.answers["Health.ChecksInState"] = reply = Reply(rows, 4)
-    face = make_face(caller)
-    first = ask(face, "GET /v1/health/state/any")
+    app = make_face(caller)
+    first = ask(app, "GET /v1/health/state/any")
     reply.value = None  # a second evaluation of the rows would fail
-    assert ask(face, "GET /v1/health/state/any").body == first.body
+    assert ask(app, "GET /v1/health/state/any").body == first.body
 
 
 def test_cached_conflicts_with_consistent_only_where_there_is_a_cache(
@@ -449,12 +449,12 @@ def test_cached_conflicts_with_consistent_only_where_there_is_a_cache(
 @pytest.mark.parametrize(("ui_path", "status"), [("", 200), ("/ui/", 301)])
 def test_the_root_greets_where_there_is_no_ui(ui_path: str, status: int) -> None:
     settings = HttpOptions()
-    face = Face(FakeCaller(), build_routes(settings, ui_path=ui_path), settings)
-    root = ask(face, "GET /")
+    app = HttpApp(FakeCaller(), build_routes(settings, ui_path=ui_path), settings)
+    root = ask(app, "GET /")
     assert root.status == status
     if not ui_path:
         assert (root.body, root.content_type) == (b"Consul Agent", TEXT)
-        assert ask(face, "GET /robots.txt").status == 404
+        assert ask(app, "GET /robots.txt").status == 404
 
 
 @pytest.mark.parametrize(
@@ -508,20 +508,20 @@ def test_an_empty_max_stale_is_none(caller: FakeCaller) -> None:
 
 def test_a_node_with_its_services() -> None:
     caller = FakeCaller()
-    face = make_face(caller)
+    app = make_face(caller)
     services = [NodeService(id="b"), NodeService(id="a")]
     for method, path in (
         ("Catalog.NodeServices", "node"),
         ("Catalog.NodeServiceList", "node-services"),
     ):
         caller.answers[method] = Reply(NodeServices(node=Node(node="n"), services=[]))
-        empty = json.loads(ask(face, f"GET /v1/catalog/{path}/n").body)
+        empty = json.loads(ask(app, f"GET /v1/catalog/{path}/n").body)
         assert (empty["Node"]["Node"], len(empty["Services"])) == ("n", 0)
         found = NodeServices(node=Node(node="n"), services=services)
         caller.answers[method] = Reply(found)
-        view = json.loads(ask(face, f"GET /v1/catalog/{path}/n").body)["Services"]
+        view = json.loads(ask(app, f"GET /v1/catalog/{path}/n").body)["Services"]
         names = list(view) if path == "node" else [one["ID"] for one in view]
         assert names == (["a", "b"] if path == "node" else ["b", "a"])
         caller.answers[method] = Reply(None)
-        none = json.loads(ask(face, f"GET /v1/catalog/{path}/x").body)
+        none = json.loads(ask(app, f"GET /v1/catalog/{path}/x").body)
         assert none == (None if path == "node" else {"Node": None, "Services": None})

@@ -9,12 +9,12 @@ from typing import Any, cast
 import pytest
 from http_fakes import FakeCaller, ask, make_face, opened
 
-from pyconsul.http.kept import HotAnswers
 from pyconsul.http.options import HttpOptions
+from pyconsul.http.response_cache import ResponseCache
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Response
 from pyconsul.http.wire.server import HttpServer
-from pyconsul.types.futures import then
+from pyconsul.lib.futures import then
 from pyconsul.types.messages import Reply
 from pyconsul.types.records import DirEntry
 
@@ -28,8 +28,8 @@ class Node:
         self.contact = 0
         options = HttpOptions(node_name="n", datacenter="dc1")
         self.server = HttpServer(self.caller, build_routes(options), options)
-        self.server.face.leads = lambda: self.leads
-        self.server.face.contact_ms = lambda: self.contact
+        self.server.app.leads = lambda: self.leads
+        self.server.app.contact_ms = lambda: self.contact
         self.reader = cast("asyncio.StreamReader", None)
         self.writer = cast("asyncio.StreamWriter", None)
 
@@ -122,7 +122,7 @@ async def test_what_another_process_answered_is_never_kept(node: Node) -> None:
         for _ in range(4):
             await node.get(target)
     assert node.reads() == 8
-    assert not node.server.face.hot.answers
+    assert not node.server.app.hot.answers
 
 
 @on_node
@@ -134,7 +134,7 @@ async def test_kept_stale_answers_heed_their_bound(node: Node) -> None:
 
 
 def test_a_stale_answer_is_split_at_its_contact_only() -> None:
-    hot = HotAnswers()
+    hot = ResponseCache()
     head = b"X-Consul-Lastcontact: 12\r\nContent-Length: 4\r\n\r\n"
     body = b"X-Consul-Lastcontact: 5\r\n"
     for _ in range(2):
@@ -157,32 +157,32 @@ def test_answers_beyond_max_stale_are_asked_of_the_leader(
     path: str, method: str
 ) -> None:
     caller = FakeCaller()
-    face = make_face(caller)
+    app = make_face(caller)
     caller.answers[method] = Reply(None, 3, last_contact_ms=1500)
     if not path.startswith("query"):
         caller.answers[method].value = []
-    ask(face, f"GET /v1/{path}?max_stale=1500ms")
+    ask(app, f"GET /v1/{path}?max_stale=1500ms")
     assert [args.allow_stale for _, args in caller.calls] == [True]
     caller.calls.clear()
-    answer = ask(face, f"GET /v1/{path}?max_stale=1499ms")
+    answer = ask(app, f"GET /v1/{path}?max_stale=1499ms")
     assert [args.allow_stale for _, args in caller.calls] == [True, False]
     if path == "catalog/nodes":
         assert b"Effective-Consistency: leader\r\n" in answer.headers
     caller.calls.clear()
-    ask(face, "GET /v1/kv/k?max_stale=1ms")
+    ask(app, "GET /v1/kv/k?max_stale=1ms")
     assert len(caller.calls) == 1  # KV has no such bound
 
 
 def test_the_second_question_may_wait_as_well() -> None:
     async def main() -> None:
         caller = FakeCaller()
-        face = make_face(caller)
+        app = make_face(caller)
         loop = asyncio.get_running_loop()
         futures = [loop.create_future() for _ in "abc"]
         queue = list(futures)
         caller.call = lambda method, args: queue.pop(0)
-        request = opened(face, "GET /v1/catalog/nodes?max_stale=1s")
-        answer = face.answer(request)
+        request = opened(app, "GET /v1/catalog/nodes?max_stale=1s")
+        answer = app.answer(request)
         assert isinstance(answer, asyncio.Future)
         futures[0].set_result(Reply([], 3, last_contact_ms=5000))
         await asyncio.sleep(0)
@@ -193,7 +193,7 @@ def test_the_second_question_may_wait_as_well() -> None:
         # A client that leaves takes the question along that is under way.
         queue[:] = [loop.create_future(), futures[2]]
         first = queue[0]
-        answer = face.answer(opened(face, "GET /v1/catalog/nodes?max_stale=1s"))
+        answer = app.answer(opened(app, "GET /v1/catalog/nodes?max_stale=1s"))
         assert isinstance(answer, asyncio.Future)
         first.set_result(Reply([], 3, last_contact_ms=5000))
         await asyncio.sleep(0)

@@ -12,15 +12,15 @@ from http_fakes import FakeCaller, make_face, opened
 from pyconsul.http.bodies.encoding import time_text
 from pyconsul.http.routes.keyring import problems
 from pyconsul.http.routing import Response
+from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import Row
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     DEFAULT_AUTOPILOT,
     AutopilotHealth,
     KeyringResponse,
     ServerHealth,
 )
 from pyconsul.types.records import Node, NodeService, ServiceInstance
-from pyconsul.types.ui import NodeInfo
 
 SERVER = ServerHealth(
     id="a",
@@ -48,9 +48,9 @@ def ask(
     """Run one request over the routes."""
 
     async def main() -> Response:
-        face = make_face(caller, **options)
+        app = make_face(caller, **options)
         line = f"{method} {path}?{query}" if query else f"{method} {path}"
-        answer = face.answer(opened(face, line, body))
+        answer = app.answer(opened(app, line, body))
         return answer if isinstance(answer, Response) else await answer
 
     return asyncio.run(main())

@@ -24,11 +24,11 @@ HOST = b"127.0.0.1:8500"
 )
 def test_who_may_write(headers: dict[bytes, bytes], status: int) -> None:
     caller = FakeCaller()
-    face = make_face(caller)
-    answer = ask(face, "PUT /v1/kv/a", b"1", {b"host": HOST} | headers)
+    app = make_face(caller)
+    answer = ask(app, "PUT /v1/kv/a", b"1", {b"host": HOST} | headers)
     assert answer.status == status
     assert bool(caller.calls) == (status == 200)
-    assert ask(face, "GET /v1/kv/a", b"", {b"host": HOST} | headers).status != 403
+    assert ask(app, "GET /v1/kv/a", b"", {b"host": HOST} | headers).status != 403
 
 
 @pytest.mark.parametrize(
@@ -48,20 +48,20 @@ def test_who_may_write(headers: dict[bytes, bytes], status: int) -> None:
 def test_a_name_that_is_made_to_mean_this_machine(
     origin: str, remote: str, status: int
 ) -> None:
-    face = make_face(FakeCaller())
+    app = make_face(FakeCaller())
     headers = {b"origin": origin.encode(), b"host": origin.partition("://")[2].encode()}
-    request = face.open("PUT", b"/v1/kv/a", headers, remote)
-    answer = face.answer(request)
+    request = app.open("PUT", b"/v1/kv/a", headers, remote)
+    answer = app.answer(request)
     assert isinstance(answer, Response)
     assert answer.status == status
 
 
 def test_an_origin_that_answers_name_may_write() -> None:
     allowed = {"access-control-allow-origin": "http://tools.lan"}
-    face = make_face(FakeCaller(), response_headers=allowed)
+    app = make_face(FakeCaller(), response_headers=allowed)
     for origin, status in ((b"http://tools.lan", 200), (b"http://other.lan", 403)):
         headers = {b"host": HOST, b"origin": origin}
-        assert ask(face, "PUT /v1/kv/a", b"1", headers).status == status
+        assert ask(app, "PUT /v1/kv/a", b"1", headers).status == status
 
 
 @pytest.mark.parametrize(
@@ -79,11 +79,11 @@ def test_reads_by_a_name_that_is_made_to_mean_this_machine(
     host: bytes, more: dict[bytes, bytes], remote: str, status: int
 ) -> None:
     allowed = {"Access-Control-Allow-Origin": "http://tools.example"}
-    face = make_face(FakeCaller(), response_headers=allowed)
+    app = make_face(FakeCaller(), response_headers=allowed)
     program = {b"host": host, b"user-agent": b"Go-http-client/1.1"}
     browser = program | more | {b"accept-language": b"en"}
     for headers, expected in ((program, 404), (browser, status)):
-        answer = face.answer(face.open("GET", b"/v1/kv/a", headers, remote))
+        answer = app.answer(app.open("GET", b"/v1/kv/a", headers, remote))
         assert isinstance(answer, Response)
         assert answer.status == expected
 

@@ -15,7 +15,7 @@ from pyconsul.http.routing import (
     decode_path,
     parse_query,
 )
-from pyconsul.types.futures import then
+from pyconsul.lib.futures import then
 
 
 @pytest.mark.parametrize(
@@ -135,10 +135,10 @@ def test_answers_without_a_handler(
 
 
 def test_only_known_paths_have_the_v1_headers() -> None:
-    face = make_face(response_headers={"X-Mine": "yes"})
+    app = make_face(response_headers={"X-Mine": "yes"})
     for target, known in ((b"/v1/kv/a", True), (b"/v1/nope", False)):
-        request = face.open("GET", target, {})
-        head, _ = face.render(request, Response(404))
+        request = app.open("GET", target, {})
+        head, _ = app.render(request, Response(404))
         assert (b"Vary: Accept-Encoding\r\n" in head) is known
         assert (b"X-Consul-Default-Acl-Policy: allow\r\n" in head) is known
         assert b"X-Mine: yes\r\n" in head
@@ -148,18 +148,18 @@ def test_only_known_paths_have_the_v1_headers() -> None:
 def test_guards() -> None:
     from ipaddress import ip_network
 
-    face = make_face(
+    app = make_face(
         block_endpoints=("/v1/status",), allow_write_from=(ip_network("10.0.0.0/8"),)
     )
-    assert ask(face, "GET /v1/status/leader").status == 403
-    refused = ask(face, "PUT /v1/kv/a", b"x")
+    assert ask(app, "GET /v1/status/leader").status == 403
+    refused = ask(app, "PUT /v1/kv/a", b"x")
     assert (refused.status, refused.body) == (403, b"Access is restricted")
-    assert ask(face, "PUT /v1/kv/a", b"x", remote="10.1.2.3").status == 200
-    assert ask(face, "GET /v1/kv/a").status == 200
+    assert ask(app, "PUT /v1/kv/a", b"x", remote="10.1.2.3").status == 200
+    assert ask(app, "GET /v1/kv/a").status == 200
 
 
 def test_gzip_when_accepted_and_large() -> None:
-    face = make_face()
+    app = make_face()
     for accept, size, packed in [
         (b"gzip, deflate", 1400, True),
         (b"GZIP", 1400, True),
@@ -167,8 +167,8 @@ def test_gzip_when_accepted_and_large() -> None:
         (b"gzip", 1399, False),
         (b"br", 5000, False),
     ]:
-        request = face.open("GET", b"/v1/kv/a", {b"accept-encoding": accept})
-        head, body = face.render(request, Response(200, b"x" * size))
+        request = app.open("GET", b"/v1/kv/a", {b"accept-encoding": accept})
+        head, body = app.render(request, Response(200, b"x" * size))
         assert (b"Content-Encoding: gzip\r\n" in head) is packed
         assert (len(body) < size) is packed
 

@@ -52,7 +52,7 @@ class Room:
         self.caller = FakeCaller()
         settings = HttpOptions(node_name="n", datacenter="dc1", **options)
         self.server = HttpServer(self.caller, build_routes(settings), settings)
-        self.server.face.leads = lambda: True
+        self.server.app.leads = lambda: True
         self.port = 0
         self.clients: list[Client] = []
 
@@ -375,7 +375,7 @@ def test_requests_with_a_kept_answer_are_counted() -> None:
         client = await room.connect()
         for _ in range(10):
             await client.ask("GET /v1/kv/a?raw")
-        room.server.face.hot.tell()
+        room.server.app.hot.tell()
         assert times.alone == 2
         ((count, milliseconds),) = times.kept
         assert count == 8
@@ -446,7 +446,7 @@ def test_streams_are_chunked_and_end_with_either_side() -> None:
         def monitor(request: Request) -> Response:
             return Response(200, content_type=PLAIN, stream=begin)
 
-        room.server.face.routes.add("agent/monitor", GET=monitor)
+        room.server.app.routes.add("agent/monitor", GET=monitor)
         client = await room.connect()
         client.send(b"GET /v1/agent/monitor HTTP/1.1\r\nHost: h\r\n\r\n")
         _, headers = await client.head()

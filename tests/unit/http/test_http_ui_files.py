@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from http_fakes import FakeCaller
 
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routes.ui import files as ui_files
 from pyconsul.http.routing import Response
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 
 @pytest.fixture
@@ -30,10 +30,10 @@ def folder(tmp_path: Path) -> Path:
 def get(folder: Path, target: str) -> Response:
     options = HttpOptions()
     routes = build_routes(options, ui_path="/ui/", ui_folder=str(folder))
-    face = Face(FakeCaller(), routes, options)
+    app = HttpApp(FakeCaller(), routes, options)
 
     async def run() -> Response:
-        answer = face.answer(face.open("GET", target.encode(), {}))
+        answer = app.answer(app.open("GET", target.encode(), {}))
         return answer if isinstance(answer, Response) else await answer
 
     return asyncio.run(run())

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes.all import build_routes
 from pyconsul.http.routing import Response
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.queries import QueryDns, QueryResult
+from pyconsul.types.prepared_queries import QueryDns, QueryResult
 from pyconsul.types.records import (
     CheckServiceNode,
     Node,
@@ -63,11 +63,11 @@ class Far:
 
 def ask(target: str, *, translate: bool) -> tuple[Any, bytes]:
     options = HttpOptions(datacenter="dc1", translate_wan_addrs=translate)
-    face = Face(Far(), build_routes(options), options)
-    request = face.open("GET", target.encode(), {})
-    answer = face.answer(request)
+    app = HttpApp(Far(), build_routes(options), options)
+    request = app.open("GET", target.encode(), {})
+    answer = app.answer(request)
     assert isinstance(answer, Response)
-    return json.loads(answer.body), face.render(request, answer)[0]
+    return json.loads(answer.body), app.render(request, answer)[0]
 
 
 CASES: list[tuple[str, Callable[[Any], list[Any]], list[Any]]] = [

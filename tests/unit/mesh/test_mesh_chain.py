@@ -10,9 +10,9 @@ import pytest
 
 from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.http.routes.discovery_chain import shown_chain
-from pyconsul.mesh import kept_chains
-from pyconsul.mesh.chain import Chain, ChainError, Question, compile_chain
-from pyconsul.mesh.kept_chains import KeptChains
+from pyconsul.mesh import chain_cache
+from pyconsul.mesh.chain import Chain, ChainError, CompileRequest, compile_chain
+from pyconsul.mesh.chain_cache import ChainCache
 from pyconsul.types.config_entries import KINDS, complete
 from pyconsul.types.durations import parse_duration
 
@@ -28,7 +28,9 @@ def put(entries: Entries, **entry: Any) -> None:
 
 
 def ask(entries: Entries, service: str, **more: Any) -> Chain:
-    question = Question(service=service, datacenter="dc1", trust_domain="TD", **more)
+    question = CompileRequest(
+        service=service, datacenter="dc1", trust_domain="TD", **more
+    )
     return compile_chain(lambda *key: entries.get(key), question)
 
 
@@ -103,7 +105,7 @@ def test_gateways_stand_before_what_is_elsewhere_for_who_asks():
     entries: Entries = {}
     put(entries, Kind="proxy-defaults", Name="global", MeshGateway={"Mode": "remote"})
     for here, mode in (("dc1", "remote"), ("dc2", "")):
-        question = Question(service="api", datacenter="dc2", here=here)
+        question = CompileRequest(service="api", datacenter="dc2", here=here)
         chain = compile_chain(lambda *key: entries.get(key), question).compiled
         [target] = (chain.targets or {}).values()
         assert target.mesh_gateway.mode == mode
@@ -150,8 +152,8 @@ def test_a_chain_is_kept_until_an_entry_that_it_looked_for_changes():
         looked.append((kind, name))
         return entries.get((kind, name))
 
-    kept = KeptChains(find)
-    question = Question(service="api", datacenter="dc1")
+    kept = ChainCache(find)
+    question = CompileRequest(service="api", datacenter="dc1")
     first = kept.ask(question)
     put(entries, Kind="service-defaults", Name="db", Protocol="grpc")
     assert kept.ask(question) is first
@@ -161,9 +163,9 @@ def test_a_chain_is_kept_until_an_entry_that_it_looked_for_changes():
 
 
 def test_what_is_kept_has_a_bound(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(kept_chains, "_PARTS_MAX", 20)
-    kept = KeptChains(lambda kind, name: None)
-    questions = [Question(service=f"s{n}", datacenter="dc1") for n in range(9)]
+    monkeypatch.setattr(chain_cache, "_PARTS_MAX", 20)
+    kept = ChainCache(lambda kind, name: None)
+    questions = [CompileRequest(service=f"s{n}", datacenter="dc1") for n in range(9)]
     chains = [kept.ask(question) for question in questions]
     assert kept.ask(questions[8]) is chains[8]
     assert kept.ask(questions[0]) is not chains[0]

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul.mesh.envoy.assembly import (
-    CLUSTER,
-    ENDPOINTS,
-    LISTENER,
-    ROUTES,
-    Resource,
-)
+from pyconsul.mesh.envoy.builder import CLUSTER, ENDPOINTS, LISTENER, ROUTES, Resource
 from pyconsul.mesh.envoy.delta import DeltaStream, Request, Response
 
 SHORT = {CLUSTER: "C", ENDPOINTS: "E", LISTENER: "L", ROUTES: "R"}

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul.mesh.envoy.clusters import _balanced
 from pyconsul.mesh.envoy.settings import milliseconds, own_json, upstream
-from pyconsul.types.discovery import (
+from pyconsul.types.discovery_chain import (
     LeastRequestConfig,
     LoadBalancer,
     RingHashConfig,

@@ -16,8 +16,8 @@ from pyconsul.types.intentions import (
     Intention,
     IntentionHTTPPermission,
     IntentionPermission,
-    place,
     precedence,
+    precedence_key,
 )
 
 DENIES = Default(allows=False, has_acls=True)
@@ -36,7 +36,7 @@ def intentions(*given):
         )
         for source, destination, said in given
     ]
-    return sorted(found, key=place)
+    return sorted(found, key=precedence_key)
 
 
 def may(found, source, default=DENIES):

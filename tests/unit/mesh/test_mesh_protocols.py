@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pyconsul.mesh.chain import ChainError, Question, compile_chain
+from pyconsul.mesh.chain import ChainError, CompileRequest, compile_chain
 from pyconsul.mesh.protocols import Protocols
 from pyconsul.types.config_entries import KINDS, complete
 
@@ -47,7 +47,7 @@ worlds = st.fixed_dictionaries(
 def chain_speaks(find: Any, name: str) -> str | None:
     """Return what a chain speaks, ``None`` if there can be none."""
     try:
-        question = Question(service=name, datacenter="dc1")
+        question = CompileRequest(service=name, datacenter="dc1")
         return compile_chain(find, question).compiled.protocol
     except ChainError:
         return None

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from random import Random
 
-from pyconsul.net.rpc.servers import ServerList, TokenBucket
+from pyconsul.net.rpc.server_list import ServerList, TokenBucket
 
 
 def three(seed: int = 1) -> ServerList:

@@ -17,24 +17,24 @@ from pyconsul.net.rpc.codec.replies import ANSWERS
 from pyconsul.net.rpc.codec.requests import ARGUMENTS
 from pyconsul.net.rpc.framing import encode_pair
 from pyconsul.types import (
+    acl,
     config_entries,
     coordinates,
-    discovery,
+    discovery_chain,
     gomsgpack,
     intentions,
+    internal,
     mesh,
     messages,
-    operations,
-    queries,
+    operator,
+    prepared_queries,
     records,
-    tokens,
     topology,
-    ui,
 )
 from pyconsul.types.gomsgpack import pack, raw_bytes, unpack
 from pyconsul.types.gotime import write_time
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.passed import PASSED
+from pyconsul.types.passthrough import PASSED
 
 DATA = Path(__file__).parents[2] / "data" / "rpc"
 CALLS: list[dict[str, Any]] = json.loads((DATA / "rpc.json").read_text())["rpc"]
@@ -182,15 +182,15 @@ STRUCTS: dict[str, Any] = SCHEMA["structs"]
 MODULES = (
     messages,
     records,
-    queries,
-    ui,
-    operations,
+    prepared_queries,
+    internal,
+    operator,
     coordinates,
     config_entries,
-    discovery,
+    discovery_chain,
     intentions,
     mesh,
-    tokens,
+    acl,
     topology,
 )
 WIRE_NAMES = {
@@ -287,7 +287,7 @@ def test_every_structure_of_the_call_table_is_compared():
     assert used - compared - later == {
         "AutoConfigRequest",
         "ConfigEntryRequest",
-        "PassedRequest",
+        "PassthroughRequest",
     }
     assert len(compared) > 45
 
@@ -347,5 +347,5 @@ def test_a_transaction_without_results_has_none_rather_than_nil():
 def test_autopilot_settings_are_written_whatever_is_said_without_a_comparison():
     method = METHODS["Operator.AutopilotSetConfiguration"]
     for cas, answer, written in ((False, False, True), (True, False, False)):
-        args = operations.AutopilotSetConfigRequest(cas=cas)
+        args = operator.AutopilotSetConfigRequest(cas=cas)
         assert method.reply_from_plain(answer, args).value is written

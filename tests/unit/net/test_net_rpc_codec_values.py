@@ -9,17 +9,11 @@ import pytest
 
 from pyconsul.net.rpc.codec.methods import METHODS, is_read
 from pyconsul.net.rpc.codec.values import RowMemo, healthy_from_plain
-from pyconsul.types import (
-    config_entries,
-    messages,
-    operations,
-    queries,
-    records,
-)
+from pyconsul.types import config_entries, messages, operator, prepared_queries, records
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.operations import AutopilotHealth, ServerHealth
+from pyconsul.types.operator import AutopilotHealth, ServerHealth
 from pyconsul.types.records import Node, NodeService, ServiceInstance
 
 
@@ -127,7 +121,7 @@ def test_an_absent_query_is_an_error_on_the_wire_and_a_reply_again():
 
 
 def test_where_a_query_comes_from_crosses():
-    args = queries.PreparedQueryExecuteRequest(
+    args = prepared_queries.PreparedQueryExecuteRequest(
         query_id_or_name="q",
         limit=-1,
         connect=True,
@@ -138,7 +132,7 @@ def test_where_a_query_comes_from_crosses():
 
 
 def test_keyrings_autopilot_and_statistics_cross():
-    keyring = operations.KeyringResponse(
+    keyring = operator.KeyringResponse(
         wan=True,
         datacenter="dc1",
         messages={"n1": "no"},
@@ -149,22 +143,22 @@ def test_keyrings_autopilot_and_statistics_cross():
     )
     reply = crossed("Internal.KeyringOperation", Reply([keyring], 0))
     assert reply.value == [keyring]
-    request = operations.KeyringRequest(
+    request = operator.KeyringRequest(
         operation="use", key="k=", relay_factor=3, local_only=True, forwarded=True
     )
     assert sent("Internal.KeyringOperation", request) == request
-    fire = operations.EventFireRequest(name="e", payload=bytes(range(256)))
+    fire = operator.EventFireRequest(name="e", payload=bytes(range(256)))
     assert sent("Internal.EventFire", fire) == fire
     assert crossed("Internal.EventFire", Reply(True)).value is True
-    config = operations.DEFAULT_AUTOPILOT
+    config = operator.DEFAULT_AUTOPILOT
     assert crossed("Operator.AutopilotGetConfiguration", Reply(config)).value == config
-    change = operations.AutopilotSetConfigRequest(config=config, cas=True)
+    change = operator.AutopilotSetConfigRequest(config=config, cas=True)
     assert sent("Operator.AutopilotSetConfiguration", change) == change
-    gone = operations.RaftRemovePeerRequest(id="a", address="10.0.0.1:8300")
+    gone = operator.RaftRemovePeerRequest(id="a", address="10.0.0.1:8300")
     assert sent("Operator.RaftRemovePeerByID", gone) == gone
-    lead = operations.RaftTransferLeaderRequest(id="a")
+    lead = operator.RaftTransferLeaderRequest(id="a")
     assert sent("Operator.TransferLeader", lead) == lead
-    stats = operations.RaftStats(last_contact="5ms", last_term=2, last_index=9)
+    stats = operator.RaftStats(last_contact="5ms", last_term=2, last_index=9)
     assert crossed("Status.RaftStats", Reply(stats)).value == stats
     assert crossed("Status.Ping", Reply(True)).value is True
 
@@ -200,7 +194,7 @@ def test_the_state_of_the_servers_crosses():
         service=NodeService(meta={"non_voter": "true"}),
     )
     health = AutopilotHealth(healthy=True, failure_tolerance=1, servers=servers)
-    state = operations.autopilot_state(health, [instance])
+    state = operator.autopilot_state(health, [instance])
     assert state.servers[1].read_replica
     assert crossed("Operator.AutopilotState", Reply(state)).value == state
 

@@ -11,20 +11,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from net_rpc_fakes import FakeCaller
 
-from pyconsul.net.rpc import long_replies
+from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.net.rpc import large_replies
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import PairReader, encode_pair
-from pyconsul.net.rpc.long_replies import encode_long, is_long, read_long
+from pyconsul.net.rpc.large_replies import encode_long, is_long, read_long
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.server import RpcServer
 from pyconsul.types.messages import KeyListRequest, KeyRequest, Reply, Row
 from pyconsul.types.records import DirEntry, HealthCheck, Node
-from pyconsul.types.turns import Work
 
 HEADER = {"Error": "", "Seq": 7, "ServiceMethod": "KVS.List"}
 
 
-def result(work: Work[Any]) -> Any:
+def result(work: SlicedWork[Any]) -> Any:
     while True:
         try:
             next(work)
@@ -53,7 +53,7 @@ def test_the_bytes_are_those_of_any_reply(name: str, count: int, piece: int) -> 
     reply = Reply(values(name, count), 5, known_leader=False, last_contact_ms=3)
     usual = encode_pair(HEADER, method.reply_to_plain(reply, args))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(long_replies, "PIECE", piece)
+        patch.setattr(large_replies, "PIECE", piece)
         pieces = result(encode_long(HEADER, method, reply, args))
     assert b"".join(pieces) == usual
     reader = PairReader(1 << 30)
@@ -68,8 +68,8 @@ def test_the_bytes_are_those_of_any_reply(name: str, count: int, piece: int) -> 
 
 def test_what_is_short_or_no_list_is_dealt_with_at_once() -> None:
     method = METHODS["KVS.List"]
-    assert not is_long(method, [1] * long_replies.LONG)
-    assert is_long(method, [1] * (long_replies.LONG + 1))
+    assert not is_long(method, [1] * large_replies.LONG)
+    assert is_long(method, [1] * (large_replies.LONG + 1))
     assert not is_long(method, None)
     assert not is_long(METHODS["Status.Peers"], ["a"] * 1000)
 

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from net_rpc_fakes import METHODS, FakeCaller, loopback, run, until
 
-from pyconsul.net.rpc.conversation import Conversation, Service
+from pyconsul.net.rpc.dispatch import RpcDispatcher, Service
 from pyconsul.net.rpc.errors import ENDING, RpcConnectionError
 from pyconsul.net.rpc.framing import FramingError, PairReader, encode_pair
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
@@ -319,7 +319,7 @@ HEADERS = st.fixed_dictionaries(
 )
 def test_any_bytes_are_answered_or_refused(parts: list[bytes], step: int) -> None:
     channel = SilentChannel()
-    conversation = Conversation(Service(FakeCaller(), METHODS, 1000), channel)
+    conversation = RpcDispatcher(Service(FakeCaller(), METHODS, 1000), channel)
     data = b"".join(parts)
     fed = 0
     try:

@@ -13,12 +13,12 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.resolver import OpenResolver
 from pyconsul.endpoints.context import ServerOptions
 from pyconsul.endpoints.server import Server
-from pyconsul.net.archives import ServerSnapshots
 from pyconsul.net.disk.store import MemoryStore
 from pyconsul.net.raft.driver import RaftDriver
-from pyconsul.net.rpc.archives import SnapshotClient
 from pyconsul.net.rpc.errors import RpcConnectionError
-from pyconsul.state.archive import SnapshotMeta, read_archive, write_archive
+from pyconsul.net.rpc.snapshots import SnapshotClient
+from pyconsul.net.snapshot_routing import ServerSnapshots
+from pyconsul.state.snapshot_archive import SnapshotMeta, read_archive, write_archive
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
     ConsulError,

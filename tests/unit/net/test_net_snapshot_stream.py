@@ -10,15 +10,12 @@ from typing import BinaryIO
 
 import pytest
 
-from pyconsul.net.archives import ClientSnapshots
-from pyconsul.net.rpc.archives import (
-    FileSnapshot,
-    SnapshotClient,
-    serve_snapshots,
-)
+from pyconsul.lib.tempfiles import temporary
 from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.server import RpcServer
-from pyconsul.net.rpc.servers import ServerList
+from pyconsul.net.rpc.server_list import ServerList
+from pyconsul.net.rpc.snapshots import FileSnapshot, SnapshotClient, serve_snapshots
+from pyconsul.net.snapshot_routing import ClientSnapshots
 from pyconsul.types.errors import ConsulError, NoServersError, PermissionDeniedError
 from pyconsul.types.gomsgpack import from_plain, pack, to_plain, unpack
 from pyconsul.types.messages import Reply
@@ -28,7 +25,6 @@ from pyconsul.types.snapshots import (
     SnapshotReply,
     SnapshotRequest,
 )
-from pyconsul.types.temporary import temporary
 
 ARCHIVE = bytes(range(256)) * 9000  # 2.3 MB
 REPLY = SnapshotReply(index=75, known_leader=True, last_contact=3)

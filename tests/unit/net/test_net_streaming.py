@@ -16,9 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pyconsul.lib import protobuf
 from pyconsul.net.rpc.streaming import messages
 from pyconsul.testing import run_agent
-from pyconsul.types import protobuf
 from pyconsul.types.records import (
     CheckServiceNode,
     HealthCheck,

@@ -13,8 +13,8 @@ from certificates import server_files
 from net_rpc_fakes import METHODS, loopback, run
 from test_net_snapshot_stream import ARCHIVE, REPLY, Port, whole
 
-from pyconsul.net.rpc.archives import SnapshotClient, serve_snapshots
 from pyconsul.net.rpc.pool import RpcPool
+from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
 from pyconsul.net.tls import OutgoingTls, TlsFiles
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.snapshots import RESTORE, SnapshotRequest

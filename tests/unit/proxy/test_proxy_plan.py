@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from pyconsul.proxy.plan import Entrance, PlanError, Public, of_registration
+from pyconsul.proxy.config import PlanError, Public, UpstreamListener, of_registration
 
 
 def registered(**config):
@@ -23,7 +23,7 @@ def test_a_registration_is_a_plan():
     plan = of_registration(registered())
     assert plan.public == Public("", 21000, "127.0.0.1", 80)
     assert plan.entrances == (
-        Entrance("127.0.0.1", 9191, "db", datacenter="dc2", connect_s=0.25),
+        UpstreamListener("127.0.0.1", 9191, "db", datacenter="dc2", connect_s=0.25),
     )
     told = of_registration(
         registered(bind_address="::1", bind_port=1, local_service_address="h:2")

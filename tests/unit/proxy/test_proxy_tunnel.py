@@ -13,8 +13,8 @@ from pyconsul.mesh import certificates
 from pyconsul.mesh.names import ServiceName
 from pyconsul.mesh.settings import Settings
 from pyconsul.proxy.tunnel import Tunnel, handshake
-from pyconsul_client.made_certificates import load_certificate
 from pyconsul_client.mesh.identity import settle
+from pyconsul_client.system.memory_certs import load_certificate
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from pyconsul.net.disk import snapshots
 from pyconsul.net.disk.store import LogStore, MemoryStore
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.net.raft.driver import RaftDriver
-from pyconsul.net.raft.waiting import CHUNK_BYTES
+from pyconsul.net.raft.pending import CHUNK_BYTES
 from pyconsul.raft import wire, wire_readers
 from pyconsul.raft.messages import COMMAND, AppendRequest, Entry
 from pyconsul.state.chunks import Chunks

@@ -39,7 +39,7 @@ def read_request(data: bytes, tag: int = 0) -> tuple[int, wire.Incoming]:
     return found[0], wire.decode_request(found[0], found[1], "me", tag)
 
 
-def read_response(asked: wire.Asked, data: bytes) -> Message:
+def read_response(asked: wire.RequestContext, data: bytes) -> Message:
     reader = wire_readers.ResponseReader()
     reader.feed(data)
     found = reader.next()
@@ -57,7 +57,7 @@ def test_a_stranger_at_the_address_does_not_answer_for_the_server() -> None:
         if name == "lost":
             assert read_response(wire.ask(request), data)
             continue
-        with pytest.raises(wire.StrangerError, match="'new' answered for 'lost'"):
+        with pytest.raises(wire.WrongPeerError, match="'new' answered for 'lost'"):
             read_response(wire.ask(request), data)
 
 

@@ -11,12 +11,12 @@ from typing import Any
 from urllib.parse import parse_qsl, unquote
 
 from pyconsul_client.errors import ApiError, TransportError
-from pyconsul_client.responses import Response
-from pyconsul_client.tool.journal import Journal
+from pyconsul_client.http.responses import Response
+from pyconsul_client.tool.logger import ToolLogger
 from pyconsul_replicate.job import Job, Settings
 from pyconsul_replicate.model import Rules, parse_pair
 from pyconsul_replicate.store import Store
-from pyconsul_replicate.twoway import TwoWay
+from pyconsul_replicate.twoway.sync import TwoWay
 
 QUIET = 9
 """A level no line has."""
@@ -193,7 +193,7 @@ def make_job(
         Store(source),  # pyright: ignore[reportArgumentType]
         Store(destination),  # pyright: ignore[reportArgumentType]
         Settings(status_dir="status", addressed=True, **settings),
-        Journal(QUIET),
+        ToolLogger(QUIET),
     )
 
 
@@ -213,7 +213,7 @@ def make_two_way(
         Store(source),  # pyright: ignore[reportArgumentType]
         Store(destination),  # pyright: ignore[reportArgumentType]
         Settings(status_dir="status", addressed=True, **settings),
-        Journal(QUIET),
+        ToolLogger(QUIET),
         policy=policy,
         show=show,
     )

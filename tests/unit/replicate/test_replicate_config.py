@@ -8,11 +8,11 @@ import pytest
 from replicate_fakes import QUIET
 
 from pyconsul_client.errors import FlagError, SettingsError
-from pyconsul_client.tool.journal import Journal
+from pyconsul_client.tool.logger import ToolLogger
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import Config, load
-from pyconsul_replicate.page import answer
 from pyconsul_replicate.runner import Runner
+from pyconsul_replicate.status_page import answer
 
 
 def read(*argv: str, **environ: str) -> Config:
@@ -121,7 +121,7 @@ def test_a_daemon_tries_for_ever_unless_told() -> None:
 
 def test_the_status_page() -> None:
     config = read('-prefix=a"b@dc1', "-dest-addr=x:1", "-dest-addr=y:2")
-    runner = Runner(config, Journal(QUIET))
+    runner = Runner(config, ToolLogger(QUIET))
     status, _, body = answer(runner.jobs, "/metrics")
     assert status == 200
     line = (

@@ -15,9 +15,9 @@ from replicate_fakes import FakeAgent, make_job, two
 
 from pyconsul_client.errors import ClientError
 from pyconsul_replicate.errors import RefusedError, SetupError
-from pyconsul_replicate.follow import Follower
 from pyconsul_replicate.job import Job
 from pyconsul_replicate.model import Rules
+from pyconsul_replicate.watch import Follower
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:

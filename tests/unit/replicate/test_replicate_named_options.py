@@ -13,7 +13,7 @@ import pytest
 from pyconsul_client.tool.schema import Blocks
 from pyconsul_replicate.config import FLAGS, KEYS
 
-E2E = Path(__file__).parents[2] / "e2e"
+E2E = Path(__file__).parents[2] / "e2e" / "replicate"
 SIDES = ("source.", "destination.")
 
 

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from replicate_fakes import FakeAgent, make_job, two
 
 from pyconsul_replicate.errors import SetupError
-from pyconsul_replicate.follow import Follower
 from pyconsul_replicate.model import LOCK_FLAG, SEMAPHORE_FLAG, Rules
 from pyconsul_replicate.origin import PLAIN, SHIFT, Origin, mark_of
+from pyconsul_replicate.watch import Follower
 
 MARKED = Rules(own="status", origin=True, allow_mass_delete=True)
 

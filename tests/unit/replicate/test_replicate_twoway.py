@@ -10,11 +10,11 @@ import pytest
 from replicate_fakes import FakeAgent, make_job, make_two_way, two
 
 from pyconsul_client.errors import ClientError
-from pyconsul_client.responses import Response
+from pyconsul_client.http.responses import Response
 from pyconsul_replicate.errors import RefusedError, SetupError
-from pyconsul_replicate.merge import POLICIES
 from pyconsul_replicate.model import CONFLICT_DIR, LOCK_FLAG, Rules
-from pyconsul_replicate.twoway import TwoWay
+from pyconsul_replicate.twoway.merge import POLICIES
+from pyconsul_replicate.twoway.sync import TwoWay
 
 DECIDED = [policy for policy in POLICIES if policy != "refuse"]
 

@@ -20,11 +20,11 @@ from hypothesis import strategies as st
 from replicate_fakes import FakeAgent, make_two_way
 
 from pyconsul_client.errors import ClientError
-from pyconsul_client.responses import Response
-from pyconsul_replicate import merge
+from pyconsul_client.http.responses import Response
 from pyconsul_replicate.errors import RefusedError
 from pyconsul_replicate.model import CONFLICT_DIR, Rules
-from pyconsul_replicate.twoway import TwoWay
+from pyconsul_replicate.twoway import merge
+from pyconsul_replicate.twoway.sync import TwoWay
 
 RULES = Rules(own="status", allow_mass_delete=True)
 SEEDS = st.integers(0, 2**32)

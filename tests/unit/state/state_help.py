@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul.state import commands
+from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
-from pyconsul.state.watch import Read
 from pyconsul.types.messages import (
     DeregisterRequest,
     KVSRequest,

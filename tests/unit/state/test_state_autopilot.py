@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     DEFAULT_AUTOPILOT,
     AutopilotConfig,
     AutopilotSetConfigRequest,

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 from state_help import Counter, Log, image
 
-from pyconsul.mesh.chain import Question
-from pyconsul.state.config_entries import (
+from pyconsul.mesh.chain import CompileRequest
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables.config_entries import (
     SCHEMA,
     decode_record,
     encode_config_entry,
     entry_of,
     record_body,
 )
-from pyconsul.state.store import StateStore
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import unpack
@@ -82,7 +82,7 @@ def test_names_that_differ_by_case_alone_are_one_entry():
     assert [row.record.name for row in rows] == ["web"]
     resolver = {"Subsets": {"v1": {}}, "DefaultSubset": "v1"}
     write(log, "service-resolver", "WEB", **resolver)
-    question = Question(service="wEb", datacenter="dc1")
+    question = CompileRequest(service="wEb", datacenter="dc1")
     chain = log.store.discovery_chain(question).value.compiled
     assert (chain.protocol, chain.start_node) == ("grpc", "resolver:v1.wEb.default.dc1")
     delete(log, "service-defaults", "WEB")
@@ -333,7 +333,7 @@ def test_chains_that_lead_to_a_changed_service_are_not_made_anew(
     log = Log()
     http(log, "api", "backup", "web")
     write(log, "service-router", "web", Routes=[{"Destination": {"Service": "api"}}])
-    monkeypatch.setattr("pyconsul.state.discovery.compile_chain", None)
+    monkeypatch.setattr("pyconsul.state.tables.chain_validation.compile_chain", None)
     assert write(log, "service-resolver", "api", Redirect={"Service": "backup"}) is True
     failover = {"*": {"Service": "backup"}}
     assert write(log, "service-resolver", "api", Failover=failover) is True

@@ -7,9 +7,15 @@ from typing import Any
 import pytest
 from state_help import Log, image
 
-from pyconsul.state.kinds import CA_CONFIG, CA_ROOTS, INTENTIONS, KINDS, TOKENS
-from pyconsul.state.schema import Schema
+from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import (
+    CA_CONFIG,
+    CA_ROOTS,
+    INTENTIONS,
+    KINDS,
+    TOKENS,
+)
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import pack
 

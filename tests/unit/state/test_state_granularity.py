@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 from state_help import Counter, Log, uuid
 
+from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
-from pyconsul.state.watch import Read
 from pyconsul.types.messages import TxnKVOp, TxnOp
 from pyconsul.types.records import DirEntry, NodeService
 

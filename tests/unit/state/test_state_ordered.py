@@ -5,8 +5,8 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pyconsul.state import ordered
-from pyconsul.state.ordered import OrderedTable, cut_on
+from pyconsul.state.memdb import ordered
+from pyconsul.state.memdb.ordered import OrderedTable, cut_on
 
 KEYS = st.text(alphabet="ab/\U0010ffff", max_size=5)
 

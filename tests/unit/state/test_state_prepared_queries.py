@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 from state_help import Counter, Log, image, uuid
 
-from pyconsul.state import commands, query_templates
+from pyconsul.state import commands
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables import query_templates
 from pyconsul.types.errors import CommandError, ConsulError
-from pyconsul.types.queries import (
+from pyconsul.types.prepared_queries import (
     PreparedQuery,
     PreparedQueryRequest,
     QueryTemplate,

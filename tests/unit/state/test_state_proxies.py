@@ -12,7 +12,7 @@ from pyconsul.types.gomsgpack import (
     from_plain,
     to_plain,
 )
-from pyconsul.types.proxies import (
+from pyconsul.types.proxy_config import (
     CONNECT,
     MAX_DEPTH,
     PROXY,

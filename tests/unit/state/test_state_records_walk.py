@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
-from pyconsul.state.archive import (
+from pyconsul.state.snapshot_archive import (
     SnapshotMeta,
     read_archive,
     read_archive_file,
     write_archive_file,
 )
-from pyconsul.state.catalog import Catalog
-from pyconsul.state.catalog_rows import Group, Instance, NodeEntry
-from pyconsul.state.kv import KVTable
-from pyconsul.state.records_walk import Summary, by_size, check_state, records
+from pyconsul.state.snapshot_inspect import Summary, by_size, check_state, records
 from pyconsul.state.store import StateStore
-from pyconsul.state.tables import Tables
+from pyconsul.state.tables.all import Tables
+from pyconsul.state.tables.catalog import Catalog
+from pyconsul.state.tables.catalog_rows import Group, Instance, NodeEntry
+from pyconsul.state.tables.kv import KVTable
 from pyconsul.types.gomsgpack import MsgpackError, pack
 
 DATA = Path(__file__).parents[2] / "data" / "state" / "snapshot.json"

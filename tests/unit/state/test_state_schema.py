@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from state_help import Counter, image
 
-from pyconsul.state.kinds import FEDERATION_STATES, INTENTIONS, KINDS
-from pyconsul.state.schema import Schema, Table, reads
+from pyconsul.state.memdb.schema import Schema, Table, reads
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import FEDERATION_STATES, INTENTIONS, KINDS
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import MsgpackError, from_plain, pack, to_plain
 from pyconsul.types.intentions import Intention

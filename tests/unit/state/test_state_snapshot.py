@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from state_help import Log, image, uuid
 
-from pyconsul.state.archive import (
+from pyconsul.state.snapshot_archive import (
     ArchiveError,
     SnapshotMeta,
     read_archive,

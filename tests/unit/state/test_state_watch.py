@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from state_help import Counter
 
-from pyconsul.state.watch import Cell, Read, WatchSet
+from pyconsul.state.memdb.watch import Cell, Read, WatchSet
 
 KEYS = st.text(alphabet="ab", max_size=3)
 

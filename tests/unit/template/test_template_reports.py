@@ -12,7 +12,7 @@ from template_fakes import FakeViews, entry, pair
 from pyconsul_client.queries import Queries
 from pyconsul_template import cli
 from pyconsul_template.actions.child import child_environment
-from pyconsul_template.data.shared_views import SharedAnswer, is_shareable, pack, unpack
+from pyconsul_template.data.dedup import SharedAnswer, is_shareable, pack, unpack
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import OutputError, RunError
 from pyconsul_template.output import dry_run as dry

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pyconsul_template.actions.quiet import Quiet, limit_s
+from pyconsul_template.actions.quiescence import Quiescence, limit_s
 from pyconsul_template.data.result import Outcome, Output, Rendered
 from pyconsul_template.errors import ConfigError, OutputError
 from pyconsul_template.output import folder_swap as swapping
@@ -73,7 +73,7 @@ class Given:
 
 
 def test_changes_wait_for_one_another_but_not_for_ever() -> None:
-    timers, quiet = Timers(), Quiet([0, 1], 1.0, limit_s(1.0, [30.0]))
+    timers, quiet = Timers(), Quiescence([0, 1], 1.0, limit_s(1.0, [30.0]))
     assert quiet.at(timers) is None
     quiet.changed(100.0)
     assert quiet.at(timers) == 101.0

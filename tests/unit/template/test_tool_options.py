@@ -32,7 +32,7 @@ def texts_of(patterns: tuple[str, ...]) -> list[str]:
     """Return, for each test function, all strings in it, one a line."""
     found: list[str] = []
     for pattern in patterns:
-        for path in sorted(E2E.glob(pattern)):
+        for path in sorted(E2E.rglob(pattern)):
             module = ast.parse(path.read_text())
             shared = dict(shared_strings(module))
             for node in module.body:

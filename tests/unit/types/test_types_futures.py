@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from pyconsul.types.errors import CommandError
-from pyconsul.types.futures import (
-    Prompt,
-    committed,
+from pyconsul.lib.futures import (
+    EagerFuture,
+    copy_outcome,
     fail,
-    follow,
-    hand_on,
+    link_futures,
     succeed,
     then,
+    then_shielded,
     when_done,
 )
+from pyconsul.types.errors import CommandError
 
 New = Callable[[], "Future[int]"]
 
@@ -44,7 +44,7 @@ def test_a_command_goes_on_when_its_client_leaves() -> None:
             seen.append(result)
             return second
 
-        answer = committed(proposed, created)
+        answer = then_shielded(proposed, created)
         answer.cancel()
         assert not proposed.cancelled()
         proposed.set_result(7)
@@ -58,7 +58,9 @@ def test_a_command_goes_on_when_its_client_leaves() -> None:
 def test_a_refused_command_says_what_was_refused() -> None:
     async def main(new: New) -> None:
         refused, broken = new(), new()
-        answers = [committed(one, int, "apply failed: ") for one in (refused, broken)]
+        answers = [
+            then_shielded(one, int, "apply failed: ") for one in (refused, broken)
+        ]
         refused.set_exception(CommandError("no"))
         broken.set_exception(KeyError("k"))
         with pytest.raises(CommandError, match=r"^apply failed: no$"):
@@ -109,11 +111,11 @@ def test_what_a_function_raises_is_the_outcome() -> None:
 def test_a_follower_has_the_outcome_and_gives_its_cancellation() -> None:
     async def main(new: New) -> None:
         source, target = new(), new()
-        follow(source, target)
+        link_futures(source, target)
         source.set_result(3)
         assert await target == 3
         source, target = new(), new()
-        follow(source, target)
+        link_futures(source, target)
         target.cancel()
         await turns()
         assert source.cancelled()
@@ -126,7 +128,7 @@ def test_who_has_gone_is_not_told() -> None:
         done, gone, there = new(), new(), new()
         gone.cancel()
         done.set_exception(ValueError("x"))
-        hand_on((gone, there), done)
+        copy_outcome((gone, there), done)
         assert isinstance(there.exception(), ValueError)
         succeed(there, 1)
         fail(gone, KeyError())
@@ -137,9 +139,9 @@ def test_who_has_gone_is_not_told() -> None:
 
 def test_a_prompt_result_passes_a_chain_without_a_turn_of_the_loop() -> None:
     async def main(new: New) -> None:
-        source, seen = Prompt(loop=asyncio.get_running_loop()), list[int]()
+        source, seen = EagerFuture(loop=asyncio.get_running_loop()), list[int]()
         answer = then(
-            committed(source, lambda value: value + 1), lambda value: 2 * value
+            then_shielded(source, lambda value: value + 1), lambda value: 2 * value
         )
         when_done(answer, lambda done: seen.append(1 // 0))
         when_done(answer, lambda done: seen.append(done.result()))
@@ -154,7 +156,7 @@ def test_a_prompt_result_passes_a_chain_without_a_turn_of_the_loop() -> None:
 def test_errors_and_cancellations_are_told_a_turn_later() -> None:
     async def main(new: New) -> None:
         loop, seen = asyncio.get_running_loop(), list[object]()
-        refused, gone = Prompt(loop=loop), Prompt(loop=loop)
+        refused, gone = EagerFuture(loop=loop), EagerFuture(loop=loop)
         when_done(refused, lambda done: seen.append(type(done.exception())))
         when_done(gone, lambda done: seen.append(done.cancelled()))
         refused.set_exception(ValueError("x"))

@@ -8,11 +8,11 @@ from asyncio import Future
 
 import pytest
 
-from pyconsul.types import turns
-from pyconsul.types.turns import Work, by_turns, in_turns
+from pyconsul.lib import timeslice
+from pyconsul.lib.timeslice import SlicedWork, await_sliced, run_sliced
 
 
-def steps(count: int, done: list[int]) -> Work[str]:
+def steps(count: int, done: list[int]) -> SlicedWork[str]:
     for at in range(count):
         done.append(at)
         yield
@@ -30,9 +30,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_short_work_is_done_at_once_and_long_work_by_turns() -> None:
     async def main() -> None:
         done: list[int] = []
-        assert by_turns(steps(1, done)) == "done"
+        assert run_sliced(steps(1, done)) == "done"
         await asyncio.sleep(0)
-        long = by_turns(steps(30, done))
+        long = run_sliced(steps(30, done))
         assert isinstance(long, Future)
         seen: list[int] = []
         while not long.done():
@@ -48,27 +48,27 @@ def test_short_work_is_done_at_once_and_long_work_by_turns() -> None:
 def test_many_share_the_time_of_a_turn() -> None:
     async def main() -> None:
         done: list[int] = []
-        work = [in_turns(steps(10, done)) for _ in range(20)]
+        work = [await_sliced(steps(10, done)) for _ in range(20)]
         waiting = asyncio.gather(*work)
         most = before = 0
         while not waiting.done():
             await asyncio.sleep(0)
             most, before = max(most, len(done) - before), len(done)
         assert len(done) == 200
-        assert most <= turns.TURN_S * 1000 * 2
+        assert most <= timeslice.TURN_S * 1000 * 2
 
     asyncio.run(main())
 
 
 @pytest.mark.usefixtures("clock")
 def test_cancelled_work_ends_and_an_error_is_told() -> None:
-    def broken() -> Work[None]:
+    def broken() -> SlicedWork[None]:
         yield from steps(5, [])
         raise ValueError("so it is")
 
     async def main() -> None:
         done: list[int] = []
-        first, failing = by_turns(steps(1000, done)), by_turns(broken())
+        first, failing = run_sliced(steps(1000, done)), run_sliced(broken())
         assert isinstance(first, Future)
         assert isinstance(failing, Future)
         first.cancel()
@@ -80,4 +80,4 @@ def test_cancelled_work_ends_and_an_error_is_told() -> None:
 
 
 def test_without_a_loop_nobody_waits() -> None:
-    assert by_turns(steps(100, [])) == "done"
+    assert run_sliced(steps(100, [])) == "done"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 
 from pyconsul.types.coordinates import Coord, round_trip
+from pyconsul.types.internal import Change, Changes
 from pyconsul.types.messages import Row
 from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
-from pyconsul.types.ui import Change, Changes
-from pyconsul.ui.ages import Ages
-from pyconsul.ui.atlas import atlas
-from pyconsul.ui.causes import causes
-from pyconsul.ui.health import calls, services
+from pyconsul.ui.models.check_ages import Ages
+from pyconsul.ui.models.failure_causes import causes
+from pyconsul.ui.models.health import calls, services
+from pyconsul.ui.models.network_map import atlas
 from pyconsul.ui.pages.overview import folded
 
 

@@ -10,7 +10,7 @@ import pytest
 from http_fakes import FakeCaller, make_face, opened
 
 from pyconsul.state import commands
-from pyconsul.state.key_bytes import by_bytes
+from pyconsul.state.memdb.key_encoding import by_bytes
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import ConsulError, NoLeaderError
 from pyconsul.types.messages import TxnRequest
@@ -129,8 +129,8 @@ def test_a_step_that_fails_takes_the_others_back_or_says_how_far_it_came() -> No
 def test_a_text_outlives_servers_that_are_away() -> None:
     caller = FakeCaller()
     caller.answers |= {"Internal.Changes": None, "KVS.Get": NoLeaderError()}
-    face = make_face(caller)
-    add_routes(face.routes, "/ui/")
+    app = make_face(caller)
+    add_routes(app.routes, "/ui/")
     fields = b"form=f&index=7&base=&do=save&value=my+work"
     headers = {
         b"cookie": b"consul-ui-form=f",
@@ -139,7 +139,7 @@ def test_a_text_outlives_servers_that_are_away() -> None:
 
     async def save() -> Any:
         line = "POST /ui/dc1/kv/a/edit?do=edit"
-        return await face.answer(opened(face, line, fields, headers))  # type: ignore[misc]
+        return await app.answer(opened(app, line, fields, headers))  # type: ignore[misc]
 
     page = asyncio.run(save())
     assert page.status == 500

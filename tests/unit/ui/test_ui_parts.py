@@ -6,9 +6,9 @@ import pytest
 
 from pyconsul.http.routing import clean_path, decode_path, parse_query
 from pyconsul.types.errors import BadRequestError
-from pyconsul.ui.addresses import named, segment, tail, up
 from pyconsul.ui.forms import read_form
 from pyconsul.ui.tables import ROWS, table
+from pyconsul.ui.urls import named, segment, tail, up
 
 NAMES = [
     "web",

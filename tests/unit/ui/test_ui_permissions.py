@@ -10,7 +10,13 @@ from pyconsul.types.intentions import (
     IntentionHTTPPermission,
     IntentionPermission,
 )
-from pyconsul.ui.permissions import Fields, can_show, fields_of, permissions, requests
+from pyconsul.ui.editors.http_permissions import (
+    Fields,
+    can_show,
+    fields_of,
+    permissions,
+    requests,
+)
 
 
 def right(action: str = "allow", **http: object) -> IntentionPermission:

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 import pytest
 from http_fakes import FakeCaller, make_face, opened
 
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.intentions import Intention, Intentions
@@ -24,14 +24,14 @@ def anyio_backend() -> str:
     return "asyncio"
 
 
-async def ask(face: Face, line: str, body: bytes = b"", **headers: str) -> Any:
+async def ask(app: HttpApp, line: str, body: bytes = b"", **headers: str) -> Any:
     raw = {name.replace("_", "-").encode(): v.encode() for name, v in headers.items()}
-    return await face.answer(opened(face, line, body, raw))
+    return await app.answer(opened(app, line, body, raw))
 
 
-async def fill_in(face: Face, path: str, **fields: str) -> Any:
+async def fill_in(app: HttpApp, path: str, **fields: str) -> Any:
     """Open the form of a page; return what sends it."""
-    page = await ask(face, f"GET {path}")
+    page = await ask(app, f"GET {path}")
     (cookie,) = re.findall(r"Set-Cookie: ([^;]*)", page.headers.decode())
     hidden = dict(
         re.findall(r'name="(form|began)" value="([^"]*)"', page.body.decode())
@@ -40,7 +40,7 @@ async def fill_in(face: Face, path: str, **fields: str) -> Any:
     kind = "application/x-www-form-urlencoded"
 
     async def send() -> Any:
-        return await ask(face, f"POST {path}", body, cookie=cookie, content_type=kind)
+        return await ask(app, f"POST {path}", body, cookie=cookie, content_type=kind)
 
     return send
 
@@ -51,8 +51,8 @@ def written(caller: FakeCaller, method: str) -> list[Any]:
 
 async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
     caller = FakeCaller()
-    face = make_face(caller)
-    add_routes(face.routes, "/ui/")
+    app = make_face(caller)
+    add_routes(app.routes, "/ui/")
 
     def now(action: str) -> None:
         one = Intention(source_name="a/b", destination_name="db", action=action)
@@ -62,7 +62,7 @@ async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
     caller.answers["Catalog.ListServices"] = Reply({"db": []})
     caller.answers["Intention.Apply"] = Reply("")
     path = "/ui/dc1/intentions/a%252Fb/db"
-    send = await fill_in(face, path, action="deny", description="mine")
+    send = await fill_in(app, path, action="deny", description="mine")
     now("deny")
     refused = await send()
     assert refused.status == 409
@@ -79,15 +79,15 @@ async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
 
 async def test_an_intention_that_changed_is_not_deleted_and_the_page_says_why() -> None:
     caller = FakeCaller()
-    face = make_face(caller)
-    add_routes(face.routes, "/ui/")
+    app = make_face(caller)
+    add_routes(app.routes, "/ui/")
 
     def now(action: str) -> None:
         one = Intention(source_name="web", destination_name="db", action=action)
         caller.answers["Intention.List"] = Reply(Intentions(intentions=[one]), 7)
 
     now("allow")
-    send = await fill_in(face, "/ui/dc1/intentions/web/db/delete")
+    send = await fill_in(app, "/ui/dc1/intentions/web/db/delete")
     now("deny")
     again = await send()
     assert again.status == 409
@@ -102,8 +102,8 @@ async def test_an_intention_that_changed_is_not_deleted_and_the_page_says_why() 
 
 async def test_a_config_entry_is_written_by_check_and_set() -> None:
     caller = FakeCaller()
-    face = make_face(caller)
-    add_routes(face.routes, "/ui/")
+    app = make_face(caller)
+    add_routes(app.routes, "/ui/")
     fields = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
     entry = ConfigEntry(
         kind="service-defaults", name="web", fields=fields, modify_index=41
@@ -112,10 +112,10 @@ async def test_a_config_entry_is_written_by_check_and_set() -> None:
     caller.answers["ConfigEntry.Apply"] = Reply(False)
     text = '{"kind": "service-defaults", "name": "web", "protocol": "grpc"}'
     path = "/ui/dc1/config/service-defaults/web"
-    refused = await (await fill_in(face, path, text=text))()
+    refused = await (await fill_in(app, path, text=text))()
     assert (refused.status, b"grpc" in refused.body) == (409, True)
     (sent,) = written(caller, "ConfigEntry.Apply")
     assert (sent.op, sent.entry.modify_index) == ("upsert-cas", 41)
-    other = await (await fill_in(face, path, text=text.replace("web", "db")))()
+    other = await (await fill_in(app, path, text=text.replace("web", "db")))()
     assert b"Kind and Name have to stay" in other.body
     assert len(written(caller, "ConfigEntry.Apply")) == 1

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 import pytest
 from http_fakes import FakeCaller, FakeCell, make_face, opened
 
-from pyconsul.http.face import Face
+from pyconsul.http.app import HttpApp
 from pyconsul.http.routing import Response
 from pyconsul.types.coordinates import Coord, Coordinate, DatacenterMap
 from pyconsul.types.errors import (
@@ -19,10 +19,10 @@ from pyconsul.types.errors import (
     NoServersError,
     PermissionDeniedError,
 )
+from pyconsul.types.internal import ServiceDump
 from pyconsul.types.messages import Reply, Row
 from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
-from pyconsul.types.ui import ServiceDump
-from pyconsul.ui import views
+from pyconsul.ui import page_cache
 from pyconsul.ui.rendering import Library
 from pyconsul.ui.routes import add_routes
 
@@ -49,46 +49,44 @@ def caller() -> FakeCaller:
     return caller
 
 
-def site(caller: FakeCaller, path: str = "/ui/", **options: Any) -> Face:
-    face = make_face(caller, **options)
-    add_routes(face.routes, path)
-    return face
+def site(caller: FakeCaller, path: str = "/ui/", **options: Any) -> HttpApp:
+    app = make_face(caller, **options)
+    add_routes(app.routes, path)
+    return app
 
 
 def dumps(caller: FakeCaller) -> int:
     return [method for method, _ in caller.calls].count("Internal.ServiceDump")
 
 
-async def ask(face: Face, line: str, body: bytes = b"", **headers: str) -> Response:
+async def ask(app: HttpApp, line: str, body: bytes = b"", **headers: str) -> Response:
     raw = {name.replace("_", "-").encode(): v.encode() for name, v in headers.items()}
-    answer = face.answer(opened(face, line, body, raw))
+    answer = app.answer(opened(app, line, body, raw))
     return answer if isinstance(answer, Response) else await answer
 
 
 async def test_addresses_are_relative_and_lead_to_consuls_pages(caller) -> None:
-    face = site(caller)
+    app = site(caller)
     for path, location in [
         ("/ui/", b"./dc1/overview"),
         ("/ui/dc1", b"./dc1/overview"),
         ("/ui/dc2/", b"./overview"),
     ]:
-        assert (
-            b"Location: %b\r\n" % location in (await ask(face, f"GET {path}")).headers
-        )
-    page = await ask(face, "GET /ui/dc1/services")
+        assert b"Location: %b\r\n" % location in (await ask(app, f"GET {path}")).headers
+    page = await ask(app, "GET /ui/dc1/services")
     assert page.status == 200
     for link in re.findall(rb'(?:href|src|action)="([^"]*)"', page.body):
         assert link.startswith((b"../", b"?", b"#")), link
     (style,) = re.findall(rb'href="\.\./(ui\.[^"]*css)"', page.body)
-    file = await ask(face, f"GET /ui/{style.decode()}")
+    file = await ask(app, f"GET /ui/{style.decode()}")
     assert b"immutable" in file.headers
-    assert (await ask(face, "GET /ui/dc1/nothing")).status == 404
-    assert (await ask(face, "GET /ui/nowhere/services")).status == 404
+    assert (await ask(app, "GET /ui/dc1/nothing")).status == 404
+    assert (await ask(app, "GET /ui/nowhere/services")).status == 404
 
 
 async def test_what_the_menu_leads_to_is_there(caller) -> None:
-    face = site(caller)
-    page = await ask(face, "GET /ui/dc1/services")
+    app = site(caller)
+    page = await ask(app, "GET /ui/dc1/services")
     menu = page.body.partition(b"<nav")[2].partition(b"</nav>")[0]
     links = re.findall(r'href="\.\./([^"]*)"', menu.decode())
     assert len(links) > 5
@@ -101,22 +99,22 @@ async def test_text_stays_text(caller) -> None:
     evil = '<script>"&/%2F'
     answer = Reply(dump(evil, "critical"), 7)
     caller.answers["Internal.ServiceDump"] = answer
-    face = site(caller)
-    page = (await ask(face, "GET /ui/dc1/services?q=%3Cscript")).body.decode()
+    app = site(caller)
+    page = (await ask(app, "GET /ui/dc1/services?q=%3Cscript")).body.decode()
     assert "<script>" not in page
     assert "<b>ouch" not in page
     (link,) = re.findall(r'<th scope="row"><a href="\.\./dc1/services/([^"]*)"', page)
-    request = opened(face, f"GET /ui/dc1/services/{link}")
+    request = opened(app, f"GET /ui/dc1/services/{link}")
     assert request.route is not None
 
 
 async def test_a_page_waits_until_it_differs(caller, monkeypatch) -> None:
-    monkeypatch.setattr(views, "GAP_S", 0.0)
-    face = site(caller)
-    page = (await ask(face, "GET /ui/dc1/services")).body.decode()
+    monkeypatch.setattr(page_cache, "GAP_S", 0.0)
+    app = site(caller)
+    page = (await ask(app, "GET /ui/dc1/services")).body.decode()
     (index,) = re.findall(r'data-index="(\w+)"', page)
-    held = asyncio.ensure_future(ask(face, f"GET /ui/dc1/services?index={index}"))
-    also = asyncio.ensure_future(ask(face, f"GET /ui/dc1/services?index={index}"))
+    held = asyncio.ensure_future(ask(app, f"GET /ui/dc1/services?index={index}"))
+    also = asyncio.ensure_future(ask(app, f"GET /ui/dc1/services?index={index}"))
     await asyncio.sleep(0.01)
     caller.cell.fire()  # something else in there
     await asyncio.sleep(0.05)
@@ -133,23 +131,23 @@ async def test_a_page_waits_until_it_differs(caller, monkeypatch) -> None:
 async def test_a_reload_shows_what_is_true_now(caller) -> None:
     cell = FakeCell()
     caller.answers["Internal.ServiceDump"] = Reply(dump(), 7, (cell,))
-    face = site(caller)
+    app = site(caller)
     for _ in range(2):
-        assert b"1 passing" in (await ask(face, "GET /ui/dc1/services")).body
+        assert b"1 passing" in (await ask(app, "GET /ui/dc1/services")).body
     assert dumps(caller) == 1
     caller.answers["Internal.ServiceDump"] = Reply(dump(status="warning"), 8, (cell,))
     cell.fire()
-    assert b"1 of 1 warning" in (await ask(face, "GET /ui/dc1/services")).body
+    assert b"1 of 1 warning" in (await ask(app, "GET /ui/dc1/services")).body
 
 
 async def test_errors_say_what_to_do(caller) -> None:
-    face = site(caller)
+    app = site(caller)
     caller.answers["Internal.ServiceDump"] = PermissionDeniedError()
-    denied = await ask(face, "GET /ui/dc1/services")
+    denied = await ask(app, "GET /ui/dc1/services")
     assert (denied.status, b"service_prefix" in denied.body) == (403, True)
     assert b"You may not see this" in denied.body
     caller.answers["Internal.ServiceDump"] = NoServersError()
-    failed = await ask(face, "GET /ui/dc1/services")
+    failed = await ask(app, "GET /ui/dc1/services")
     assert (failed.status, b"No known Consul servers" in failed.body) == (500, True)
 
 
@@ -178,8 +176,8 @@ async def test_the_map_of_datacenters_shows_how_each_server_is(caller) -> None:
 
 
 async def test_a_token_is_kept_only_by_a_form_of_our_own(caller) -> None:
-    face = site(caller, acl_enabled=True)
-    page = await ask(face, "GET /ui/log-in.html?next=dc1/services")
+    app = site(caller, acl_enabled=True)
+    page = await ask(app, "GET /ui/log-in.html?next=dc1/services")
     (cookie,) = re.findall(rb"Set-Cookie: ([^;]*);([^\r]*)", page.headers)
     assert cookie[1] == b" HttpOnly; SameSite=Strict; Path=/"
     (form,) = set(re.findall(rb'name="form" value="([^"]*)"', page.body))
@@ -189,7 +187,7 @@ async def test_a_token_is_kept_only_by_a_form_of_our_own(caller) -> None:
         origin = "https://consul.example"  # a proxy has another Host
         line = "POST /ui/log-in.html"
         headers |= {"content_type": kind, "origin": origin}
-        return await ask(face, line, fields.encode(), **headers)
+        return await ask(app, line, fields.encode(), **headers)
 
     fields = "token=secret&next=//evil.example/a"
     own = cookie[0].decode()
@@ -203,7 +201,7 @@ async def test_a_token_is_kept_only_by_a_form_of_our_own(caller) -> None:
     assert done.status == 303
     assert b"Location: ./evil.example/a\r\n" in done.headers
     assert b"consul-ui-token=secret; HttpOnly; SameSite=Strict; Secure" in done.headers
-    await ask(face, "GET /ui/dc1/services", cookie="a=b; consul-ui-token=secret")
+    await ask(app, "GET /ui/dc1/services", cookie="a=b; consul-ui-token=secret")
     assert caller.calls[-1][1].token == "secret"
     caller.answers["ACL.TokenRead"] = AclNotFoundError()
     assert b"do not know" in (await post(fields, cookie=own)).body

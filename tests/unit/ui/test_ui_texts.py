@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from pyconsul.ui.kv.texts import (
+from pyconsul.ui.kv.text_diff import (
     around,
     changes,
     diff,

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from pyconsul_client.errors import SettingsError
-from pyconsul_client.watches.news import IDS_MAX
-from pyconsul_watch.seen import SeenFile
+from pyconsul_client.watches.change_filter import IDS_MAX
+from pyconsul_watch.seen_events import SeenFile
 
 GIVEN = {"name": "deploy"}
 

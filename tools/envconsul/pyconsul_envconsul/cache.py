@@ -12,7 +12,7 @@ import stat
 from binascii import Error as CodingError
 from binascii import a2b_base64, b2a_base64
 
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 from .output import write_private
 

@@ -7,7 +7,7 @@ import sys
 
 from pyconsul_client.commandline import run
 from pyconsul_client.errors import FlagError
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool import exits
 from pyconsul_client.tool.commandline import Tool
 from pyconsul_client.tool.exits import ToolError
@@ -62,7 +62,7 @@ def _run(call: Call) -> int:
 def _show_status(line: CommandLine) -> int:
     from pyconsul_client.tool.status import as_json
 
-    from .overview import fetch
+    from .status import fetch
 
     if line.format not in ("", "json"):
         raise FlagError(f"status: -format {line.format}: there is only json")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 from .naming import sanitized
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from pyconsul_client.options import Options
     from pyconsul_client.tool.backoff import Backoff
-    from pyconsul_client.tool.journal import Journal
+    from pyconsul_client.tool.logger import ToolLogger
 
     from .sources import Answer, Question, Source
 
@@ -38,7 +38,7 @@ def fetch_all(
     options: Options,
     max_stale: float,
     backoff: Backoff,
-    journal: Journal,
+    journal: ToolLogger,
     waits: Callable[[], None],
 ) -> dict[Question, Answer]:
     """Return the answer to each distinct question; retries as ``backoff`` says.

@@ -6,7 +6,7 @@ import json
 import os
 import re
 
-from pyconsul_client.files import replace_file
+from pyconsul_client.system.atomic_files import replace_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ import signal
 import time
 
 from pyconsul_client.tool import common, exits, schema
+from pyconsul_client.tool.environ import inherited_environment
 from pyconsul_client.tool.exits import ToolError
-from pyconsul_client.tool.inherited import inherited_environment
 from pyconsul_client.tool.pidfile import PidFile
 from pyconsul_client.tool.supervisor import SHELL, Program, Supervisor
 
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
     from .config import CommandLine, Config
     from .environment import Variables
+    from .rolling_restart import RestartSlot
     from .sources import Answer, Question
-    from .turn import Turn
     from .watch import Watch
 
 PATIENCE = 10.0
@@ -56,7 +56,7 @@ class Runner:
         self._acted_on: Variables = {}
         """What the child was started with, or told of."""
         self._watch: Watch | None = None
-        self._turn: Turn | None = None
+        self._turn: RestartSlot | None = None
         self._supervisor: Supervisor | None = None
         self._first_change: float | None = None
         self._forced = False
@@ -112,11 +112,11 @@ class Runner:
         Raises ToolError.
         """
         self._first()
-        from .become import become
+        from .exec_replace import exec_command
 
         argv = self.config.program.argv
         ready = self._notifier.ready if self._notifier else None
-        become(argv, self.environment(), ready)
+        exec_command(argv, self.environment(), ready)
 
     def run(self) -> int:
         """Run until the child or a signal ends it; return the exit status."""
@@ -433,12 +433,12 @@ class Runner:
         """Wait for our turn; what changes until then comes with it."""
         if self._turn is not None:
             return
-        from .turn import Turn
+        from .rolling_restart import RestartSlot
 
         supervisor = self._supervisor
         assert supervisor is not None
         self.config.journal.info(f"waiting for a turn at {self.config.restart_lock}")
-        self._turn = Turn(
+        self._turn = RestartSlot(
             self.config,
             lambda: supervisor.call(self._turn_came),
             lambda: supervisor.call(self._turn_went),

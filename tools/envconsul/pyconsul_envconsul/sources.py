@@ -15,7 +15,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, TypeAlias
 
-    from .tree import Pairs
+    from .json_flatten import Pairs
 
     Question: TypeAlias = tuple[str, tuple[tuple[str, str], ...]]
     """Path, not yet encoded, and parameters."""
@@ -144,7 +144,7 @@ def split_datacenter(path: str) -> tuple[str, str]:
 def _leaves(name: str, value: bytes, *, tree: bool) -> Pairs:
     if not tree:
         return [(name, value)]
-    from .tree import flattened
+    from .json_flatten import flattened
 
     return flattened(name, value)
 

@@ -54,7 +54,7 @@ def _show_status(address: str, form: str) -> int:
         raise ToolError(exits.BAD_CONFIG, "status: -status-addr says where to ask")
     from pyconsul_client.tool.status import as_json
 
-    from .overview import fetch
+    from .status import fetch
 
     print(as_json(address) if form == "json" else fetch(address), end="")
     return exits.OK

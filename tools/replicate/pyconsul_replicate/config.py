@@ -27,10 +27,10 @@ from pyconsul_client.tool.schema import (
 )
 
 from .content import Content
-from .lead import Election, default_key
-from .merge import POLICIES
+from .election import Election, default_key
 from .model import LOCK_POLICIES, Pair, Rules, make_pair, overlap, parse_pair
 from .report import Settings
+from .twoway.merge import POLICIES
 
 if TYPE_CHECKING:
     from pyconsul_client.tool.commandline import Call

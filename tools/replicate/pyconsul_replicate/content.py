@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from pyconsul_client.goregex import RegexError
-from pyconsul_client.pyregex import PythonRegex, compile_python
+from pyconsul_client.formats.goregex import RegexError
+from pyconsul_client.formats.pyregex import PythonRegex, compile_python
 
 from .model import MAX_PATTERN, Entry, Rules
 

@@ -1,7 +1,7 @@
 """One tree into one destination: a full pass, and then following changes.
 
 A pass reads both sides and compares by content. Following asks blocking
-queries over pieces of the tree (``buckets.py``) and writes what changed. Every
+queries over pieces of the tree (``partition.py``) and writes what changed. Every
 write is conditional; whatever is unexpected leads back to a full pass.
 """
 
@@ -14,17 +14,17 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from pyconsul_client.errors import ApiError
-from pyconsul_client.tool.journal import Journal
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
+from pyconsul_client.tool.logger import ToolLogger
 
 from .batches import MAX_OPERATIONS, Mark, Operation, batches, room, too_large
+from .delete_guard import FEW, Guard, PassContext
 from .errors import RefusedError, SetupError
-from .guard import FEW, Guard, Sight
 from .model import Entry, Held, Pair, Rules
 from .origin import Origin
 from .plan import Delete, Filter, Plan, Write, plan, plan_changes, refusal
+from .preflight import check_loop, check_sides
 from .report import Counters, Settings, Warner, differences, size
-from .sides import check_loop, check_sides
 from .store import Listing, Status, Store, status_value
 
 IN_FLIGHT = 3
@@ -43,7 +43,7 @@ class Job:
         source: Store,
         destination: Store,
         settings: Settings,
-        journal: Journal,
+        journal: ToolLogger,
         *,
         progress: Callable[[str, int, int], None] | None = None,
         show: Callable[[str], None] = print,
@@ -227,8 +227,10 @@ class Job:
         self.known = {e.key: e.modify_index for e in here.entries if takes(e.key)}
         return here, there, plan(pair, self.rules, here.entries, held, self.accept)
 
-    def _sight(self) -> Sight:
-        return Sight(len(self.known), len(self._held), self._status, self._cluster)
+    def _sight(self) -> PassContext:
+        return PassContext(
+            len(self.known), len(self._held), self._status, self._cluster
+        )
 
     @staticmethod
     def _changes(found: Plan) -> int:

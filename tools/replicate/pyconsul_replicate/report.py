@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from pyconsul_client.tool.journal import Journal
+from pyconsul_client.tool.logger import ToolLogger
 
 from .model import Entry, Rules
 from .plan import Plan
@@ -95,7 +95,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 class Warner:
     """Tells of keys that are treated differently, once each."""
 
-    def __init__(self, journal: Journal, rules: Rules) -> None:
+    def __init__(self, journal: ToolLogger, rules: Rules) -> None:
         self._journal = journal
         self._copied = "not copied" if rules.locks == "skip" else "copied all the same"
         self._warned: set[str] = set()

@@ -12,23 +12,23 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from pyconsul_client.errors import ClientError
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool import common, exits
 from pyconsul_client.tool.backoff import Backoff
-from pyconsul_client.tool.journal import Journal
+from pyconsul_client.tool.logger import ToolLogger
 from pyconsul_client.tool.notify import Notifier
-from pyconsul_client.tool.page import Answer, serving
+from pyconsul_client.tool.status_http import Answer, serving
 
-from .buckets import MAX_PIECES
+from .agent_client import Agent
 from .config import Config, Side
+from .election import lead
 from .errors import RefusedError, SetupError
-from .follow import Follower
 from .job import MAX_PASSES, Job
-from .lead import lead
-from .page import answer
+from .partition import MAX_PIECES
+from .status_page import answer
 from .store import Store
-from .twoway import TwoWay
-from .wire import Agent
+from .twoway.sync import TwoWay
+from .watch import Follower
 
 CONNECTIONS = 144
 """Of the 200 a server allows from one address, for watches of all jobs."""
@@ -57,7 +57,7 @@ class Progress:
 class Runner:
     """All jobs of one configuration."""
 
-    def __init__(self, config: Config, journal: Journal) -> None:
+    def __init__(self, config: Config, journal: ToolLogger) -> None:
         self._config = config
         self._journal = journal
         self._agents: list[Agent] = []
@@ -189,7 +189,7 @@ class Runner:
         return common.backoff({"consul": {"retry": {**retry, "attempts": 0}}})
 
 
-async def serve(load: Callable[[], Config], config: Config, journal: Journal) -> int:
+async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger) -> int:
     """Run, reading the settings again on the reload signal."""
     loop = asyncio.get_running_loop()
     stop, reload = asyncio.Event(), asyncio.Event()

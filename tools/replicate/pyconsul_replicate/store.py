@@ -10,8 +10,9 @@ from urllib.parse import quote
 import msgspec
 
 from pyconsul_client.errors import ApiError
-from pyconsul_client.responses import Response
+from pyconsul_client.http.responses import Response
 
+from .agent_client import ANSWER_S, Agent
 from .batches import (
     MAX_OPERATIONS,
     Fence,
@@ -24,7 +25,6 @@ from .batches import (
 from .errors import LeadLostError, ReplyError
 from .model import Entry, Pair
 from .plan import Write
-from .wire import ANSWER_S, Agent
 
 _ENTRIES = msgspec.json.Decoder(list[Entry] | None)
 _NAMES = msgspec.json.Decoder(list[str] | None)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.commandline import Call
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.errors import ConfigError, TemplateError

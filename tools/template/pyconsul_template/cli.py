@@ -17,7 +17,7 @@ from typing import Any
 
 from pyconsul_client.commandline import end
 from pyconsul_client.commandline import run as run_command
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.commandline import Call, Tool
 from pyconsul_client.tool.exits import ToolError
 from pyconsul_template import logs
@@ -52,7 +52,7 @@ def main() -> None:
     # of the start.
     gc.set_threshold(GC_OBJECTS, 10, 10)
     if reaps(sys.argv[1:], is_first=os.getpid() == 1):
-        from pyconsul_template.process_one import give_way
+        from pyconsul_template.pid1 import give_way
 
         give_way()
     end(run(sys.argv[1:]))

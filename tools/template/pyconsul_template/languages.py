@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_client.text_file import decoded
+from pyconsul_client.system.text_file import decoded
 from pyconsul_template.data.result import OneTemplate, TemplateLike
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import TemplateError

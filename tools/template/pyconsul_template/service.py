@@ -18,19 +18,19 @@ from pathlib import Path
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.queries import Query
+from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_client.tool.exits import ToolError
 from pyconsul_client.tool.notify import for_this_process
-from pyconsul_client.tool.page import Answer, serving
 from pyconsul_client.tool.signals import forwarded
+from pyconsul_client.tool.status_http import Answer, serving
 from pyconsul_client.view import Views
-from pyconsul_client.watched_files import WatchedFiles
 from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.commands import consul_environment
 from pyconsul_template.actions.rolling import Rolling
 from pyconsul_template.data.connection import Brain, same_for
-from pyconsul_template.data.shared_views import SharedViews
+from pyconsul_template.data.dedup import DedupViews
+from pyconsul_template.data.http_json import Fetches
 from pyconsul_template.data.source import ViewsLike
-from pyconsul_template.data.web import Fetches
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import ConfigError, RunError, TemplateError
 from pyconsul_template.logs import set_up
@@ -79,7 +79,7 @@ class Service:
         self._rolling = Rolling(lambda: self._settings.consul)
         self._runner: Runner | None = None
         self._brain: Brain | None = None
-        self._shared_views: SharedViews | None = None
+        self._shared_views: DedupViews | None = None
         self._leads: bool | None = None
         self._terminated: int | None = None
         """Our status if the SIGTERM that the children were sent ends them."""
@@ -414,7 +414,7 @@ class Service:
         if self._given is not None or plan is None:
             yield self._given or views
             return
-        shared = SharedViews(client, views, runner.changed, plan, self._settings)
+        shared = DedupViews(client, views, runner.changed, plan, self._settings)
         self._shared_views = shared
         task = asyncio.create_task(shared.run(self._note_lead))
         try:

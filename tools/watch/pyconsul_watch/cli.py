@@ -19,16 +19,16 @@ from pyconsul_client.errors import (
     OptionsError,
     SettingsError,
 )
-from pyconsul_client.govalues import parse_bool
+from pyconsul_client.formats.govalues import parse_bool
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import Options, from_flags
-from pyconsul_client.terminal import hint
-from pyconsul_client.watches.shape import shape
+from pyconsul_client.system.terminal import hint
+from pyconsul_client.watches.payload import shape
 from pyconsul_client.watches.spec import Spec, make_spec
 
 from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of
+from .messages import fail, say
 from .output import render
-from .words import fail, say
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -220,7 +220,7 @@ def _first(
             failures += 1
             # Consul's schedule for watches that error.
             delay = min(5.0 * failures**2, 180.0)
-            from .several import errored
+            from .runner import errored
 
             print(errored(f"type={spec.type}", error, delay), file=sys.stderr)
             sleep(delay)
@@ -246,18 +246,18 @@ def _watch(
 
     import anyio
 
-    from pyconsul_client.tool.orphans import let_go_of_orphans
-    from pyconsul_client.watches.watcher import How
+    from pyconsul_client.tool.reaper import reap_orphans
+    from pyconsul_client.watches.watcher import WatchOptions
 
-    from .seen import SeenFile
-    from .several import Setup, run_watches
+    from .runner import Setup, run_watches
+    from .seen_events import SeenFile
 
     quiet, most = cast("tuple[float, float]", flags.value("debounce"))
     word = cast("Literal['first', 'exit', 'continue']", flags.text("on-error"))
     parallel = cast(
         "Literal['join', 'replace', 'queue', 'drop']", flags.text("parallel")
     )
-    how = How(
+    how = WatchOptions(
         once=flags.switch("once"),
         skip_first=flags.switch("skip-first"),
         on_error=word or ("continue" if reload else "first"),
@@ -280,7 +280,7 @@ def _watch(
         poll_interval=flags.seconds("poll-interval"),
         seen=seen,
     )
-    let_go_of_orphans()
+    reap_orphans()
     try:
         return anyio.run(run_watches, plans, setup, reload)
     except KeyboardInterrupt:

@@ -31,19 +31,19 @@ from pyconsul_client.errors import (
     ClientError,
     OptionsError,
 )
-from pyconsul_client.goregex import RegexError, compile_regex
+from pyconsul_client.formats.goregex import RegexError, compile_regex
 from pyconsul_client.options import from_flags
-from pyconsul_client.terminal import hint, write
+from pyconsul_client.system.terminal import hint, write
 
 from .exec_job import Agent, Job, Session, make_job
 from .exec_results import Answer, Results
-from .words import fail
+from .messages import fail
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import FrameType
 
-    from pyconsul_client.goregex import Regex
+    from pyconsul_client.formats.goregex import Regex
     from pyconsul_client.options import Options
 
     _News = Answer | ClientError | frozenset[str]

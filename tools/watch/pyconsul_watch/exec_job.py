@@ -12,8 +12,8 @@ from base64 import b64encode
 from urllib.parse import quote, urlencode
 
 from pyconsul_client.errors import ApiError, ClientError
+from pyconsul_client.limits import Limit
 from pyconsul_client.oneshot import request
-from pyconsul_client.tool.limits import Limit
 
 from .exec_results import Answer, by_node
 

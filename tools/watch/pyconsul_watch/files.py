@@ -10,10 +10,10 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
-from pyconsul_client import hcl
 from pyconsul_client.errors import OptionsError, SettingsError
-from pyconsul_client.text_file import read_text
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.formats import hcl
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.text_file import read_text
 from pyconsul_client.watches.plans import WatchPlan, read_plans
 from pyconsul_client.watches.spec import AGENT_ONLY
 

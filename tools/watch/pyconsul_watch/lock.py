@@ -29,7 +29,7 @@ from pyconsul_client.errors import (
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import from_flags
 
-from .words import fail
+from .messages import fail
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -114,12 +114,12 @@ def _run(flags: Flags) -> int:
     # Imported here: asyncio and friends cost more than all of the above.
     import anyio
 
-    from pyconsul_client.tool.orphans import let_go_of_orphans
+    from pyconsul_client.tool.reaper import reap_orphans
 
     from .lock_run import run
 
     sys.stdout.flush()
-    let_go_of_orphans()
+    reap_orphans()
     try:
         return anyio.run(run, Settings(flags, options))
     except OptionsError as error:

@@ -15,7 +15,7 @@ from pyconsul_client import Client, ClientError, LockRules
 from pyconsul_client.locks import now
 from pyconsul_client.process import Child, Outcome, StartError
 
-from .words import fail
+from .messages import fail
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator

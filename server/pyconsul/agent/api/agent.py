@@ -1,7 +1,7 @@
 """The agent: what its files and events do to its services and checks.
 
 ``Agent`` with ``registrations.py`` is the changing half of
-``http.agent_api.AgentApi``; ``info.py`` the telling half.
+``AgentApi``; ``info.py`` the telling half.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from pyconsul.agent.api.events import EventLog, is_for, validate_event
 from pyconsul.agent.api.registrations import Registrations, subscribe
 from pyconsul.agent.api.remote_exec import EVENT as REMOTE_EXEC
 from pyconsul.agent.api.remote_exec import RemoteExec
+from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.agent.local.from_files import (
     naming_check,
     naming_service,
     refuse_definitions,
     with_token,
 )
-from pyconsul.agent.local.push import answer
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.config.model import AgentConfig
 from pyconsul.serf.consul import encode_user_event
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller
-from pyconsul.types.operations import EventFireRequest
+from pyconsul.types.operator import EventFireRequest
 from pyconsul.types.records import UserEvent
 
 log = logging.getLogger("agent")
@@ -185,7 +185,7 @@ class Agent(Registrations):
         )
 
         async def fire() -> UserEvent:
-            await answer(self.caller, "Internal.EventFire", args)
+            await await_call(self.caller, "Internal.EventFire", args)
             return fired
 
         return self._task(fire())

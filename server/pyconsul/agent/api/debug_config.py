@@ -15,7 +15,7 @@ from pyconsul import CONSUL_VERSION
 from pyconsul.agent.secrets import HIDDEN, hidden, hide_words
 from pyconsul.config.model import AgentConfig, Gossip
 from pyconsul.types.durations import format_duration
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 _LAN_GOSSIP = Gossip(
     gossip_nodes=3,

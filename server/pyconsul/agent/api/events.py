@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.records import NodeService, UserEvent
-from pyconsul_client.goregex import RegexError, compile_regex
+from pyconsul_client.formats.goregex import RegexError, compile_regex
 
 RING = 256
 

@@ -13,9 +13,9 @@ from urllib.parse import urlsplit
 
 from pyconsul.agent.local.state import LocalState
 from pyconsul.config.definitions import CheckDefinition
-from pyconsul.mesh.envoy.facts import Exposed
-from pyconsul.types.grpc import HEALTH_CHECK
-from pyconsul_client.host_port import split_host_port
+from pyconsul.lib.grpc import HEALTH_CHECK
+from pyconsul.mesh.envoy.inputs import Exposed
+from pyconsul_client.formats.host_port import split_host_port
 
 log = logging.getLogger("agent")
 _Path = tuple[str, int, str]

@@ -14,15 +14,15 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.agent.api.agent import Agent
 from pyconsul.agent.api.debug_config import debug_config
 from pyconsul.agent.api.registrations import Done, subscribe
+from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
-from pyconsul.agent.cluster.side import Side
 from pyconsul.agent.logs.output import LogOutput, Sink
 from pyconsul.agent.mesh.authorization import Authorization
-from pyconsul.agent.mesh.leaves import LeafKey, Leaves
-from pyconsul.agent.mesh.proxy_settings import ProxySettings
+from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafKey
+from pyconsul.agent.mesh.service_config import ProxySettings
 from pyconsul.agent.metrics.gauges import Process as ProcessGauges
 from pyconsul.agent.metrics.host_gauges import HostGauges
-from pyconsul.agent.metrics.machine import machine_view, memory_sizes
+from pyconsul.agent.metrics.host_info import machine_view, memory_sizes
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.settings import telemetry_settings
 from pyconsul.agent.metrics.telemetry import Telemetry, limit
@@ -40,9 +40,9 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 @dataclass(slots=True)
 class Process:
-    """What only the running process can do or say (``parts.py``)."""
+    """What only the running process can do or say (``components.py``)."""
 
-    side: Side
+    side: AgentDelegate
     reload: Callable[[], None]
     leave: Callable[[], Coroutine[Any, Any, object]]
     pools: Pools
@@ -50,7 +50,7 @@ class Process:
 
 
 class FullAgent(Agent):
-    """Implements ``http.agent_api.AgentApi`` completely."""
+    """Implements ``AgentApi`` completely."""
 
     def __init__(self, config: AgentConfig, caller: Caller, process: Process) -> None:
         super().__init__(config, caller)
@@ -59,7 +59,7 @@ class FullAgent(Agent):
         """Further groups of ``info``, where they have anything to say."""
         self.for_envoys: dict[str, Any] = {}
         """What ``self`` says for them, where they are served."""
-        self.leaves = Leaves(caller)
+        self.leaves = LeafCertCache(caller)
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
         self.authorization = Authorization(config, caller)
         process.side.use_known(self.tokens.known)

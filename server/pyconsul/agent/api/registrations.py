@@ -19,8 +19,8 @@ from pyconsul.agent.api.exposed_checks import ExposedChecks
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
 from pyconsul.agent.checks.runner import Gate, Runner
 from pyconsul.agent.checks.ttl import TtlRunner
+from pyconsul.agent.local.anti_entropy import AntiEntropy
 from pyconsul.agent.local.persist import Persistence, StoredState
-from pyconsul.agent.local.push import AntiEntropy
 from pyconsul.agent.local.records import (
     SIDECAR_SUFFIX,
     PlannedCheck,
@@ -40,13 +40,13 @@ from pyconsul.config.definitions import (
     dns_problem,
 )
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.futures import fail, succeed
 from pyconsul.net.tls import MadeCertificate
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
     ConsulError,
     NotFoundError,
 )
-from pyconsul.types.futures import fail, succeed
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import HealthCheck, NodeService
 

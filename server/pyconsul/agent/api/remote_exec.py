@@ -21,12 +21,12 @@ from typing import Any
 
 import msgspec
 
-from pyconsul.agent.local.push import answer
+from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import Caller, KeyRequest, KVSRequest
 from pyconsul.types.records import DirEntry, UserEvent
+from pyconsul_client.limits import Limit
 from pyconsul_client.process import Child, StartError
-from pyconsul_client.tool.limits import Limit
 
 EVENT = "_rexec"
 CHUNK = 4096
@@ -48,7 +48,7 @@ KILLED = -1
 log = logging.getLogger("agent")
 
 
-class Summons(msgspec.Struct, frozen=True, rename="pascal"):
+class RemoteExecEvent(msgspec.Struct, frozen=True, rename="pascal"):
     """Payload of the event: where the job is."""
 
     prefix: str
@@ -88,7 +88,7 @@ class RemoteExec:
     def receive(self, event: UserEvent) -> None:
         """Begin the job of an event; what is wrong with it is only logged."""
         try:
-            summons = msgspec.json.decode(event.payload, type=Summons)
+            summons = msgspec.json.decode(event.payload, type=RemoteExecEvent)
         except msgspec.MsgspecError as error:
             log.error("failed to decode remote exec event: error=%s", error)
             return
@@ -113,7 +113,7 @@ class RemoteExec:
 
         task.add_done_callback(ended)
 
-    async def _handle(self, summons: Summons) -> None:
+    async def _handle(self, summons: RemoteExecEvent) -> None:
         below = f"{summons.prefix}/{summons.session}".removeprefix("/")
         try:
             job = await self._read(f"{below}/job")
@@ -161,7 +161,7 @@ class RemoteExec:
             allow_stale=stale,
             require_consistent=not stale,
         )
-        return (await answer(self._caller, "KVS.Get", request)).value
+        return (await await_call(self._caller, "KVS.Get", request)).value
 
 
 class _Answers:
@@ -182,7 +182,7 @@ class _Answers:
         # Acquiring again what the session has already does no harm.
         for left in reversed(range(WRITES)):
             try:
-                written = (await answer(self._caller, "KVS.Apply", request)).value
+                written = (await await_call(self._caller, "KVS.Apply", request)).value
             except ConsulError as error:
                 gone = "invalid session" in str(error)
                 if gone or not left or isinstance(error, PermissionDeniedError):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from pyconsul.agent.checks.status import Notify
-from pyconsul.agent.local.push import answer
+from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.agent.local.state import LocalState
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, NodeSpecificRequest, Row
@@ -141,7 +141,7 @@ class RemoteAlias:
                 max_stale_duration=STALE_NS,
             )
             try:
-                reply = await answer(self._caller, "Health.NodeChecks", args)
+                reply = await await_call(self._caller, "Health.NodeChecks", args)
                 records: list[HealthCheck] = [_record(row) for row in reply.value]
                 missing = await self._missing(records)
             except ConsulError as error:
@@ -171,7 +171,7 @@ class RemoteAlias:
             max_stale_duration=STALE_NS,
         )
         found = _record(
-            (await answer(self._caller, "Catalog.NodeServices", args)).value
+            (await await_call(self._caller, "Catalog.NodeServices", args)).value
         )
         if not wanted:
             return "" if found else f"Node {self._node} could not be found"

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from pyconsul.net.tls import MadeCertificate, tls_error
-from pyconsul_client.host_port import join_host_port, split_host_port
+from pyconsul_client.formats.host_port import join_host_port, split_host_port
 from pyconsul_client.options import authorities
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)

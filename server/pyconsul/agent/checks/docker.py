@@ -22,7 +22,7 @@ from pyconsul.agent.checks.http_client import answer_reader, ask_once, request_b
 from pyconsul.agent.checks.runner import OverdueError, Probe
 from pyconsul.agent.checks.script import exit_status, overdue_text
 from pyconsul.agent.checks.status import captured
-from pyconsul_client.fast import AnswerReader, Exchange
+from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
 ANSWER_BYTES = 1 << 16
@@ -162,7 +162,7 @@ class DockerProbe(Probe):
 
     async def _ask(
         self, method: str, target: str, body: Any, keep: int = ANSWER_BYTES
-    ) -> AnswerReader:
+    ) -> ResponseParser:
         data = b"" if body is None else json.dumps(body).encode()
         headers = [("Host", "docker"), ("Connection", "close")]
         if data:
@@ -190,7 +190,7 @@ class DockerProbe(Probe):
         raise ValueError(f"unable to parse docker host `{self._host}`")
 
 
-def _object(answer: AnswerReader) -> dict[str, Any]:
+def _object(answer: ResponseParser) -> dict[str, Any]:
     try:
         found = json.loads(answer.body)
     except ValueError:
@@ -198,6 +198,6 @@ def _object(answer: AnswerReader) -> dict[str, Any]:
     return cast("dict[str, Any]", found) if isinstance(found, dict) else {}
 
 
-def _message(answer: AnswerReader) -> str:
+def _message(answer: ResponseParser) -> str:
     text = _object(answer).get("message")
     return str(text) if text else answer.body[:200].decode("utf-8", "replace")

@@ -15,7 +15,7 @@ from pyconsul.agent.checks.dial import ClientTls, dial
 from pyconsul.agent.checks.http_client import answer_reader, ask_once, request_bytes
 from pyconsul.agent.checks.runner import Probe
 from pyconsul.agent.secrets import hide_password
-from pyconsul_client.fast import AnswerReader, Exchange
+from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
 MAX_REDIRECTS = 10
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
@@ -58,7 +58,7 @@ class HttpProbe(Probe):
         self._exposed = exposed
         self._first: _Hop | None = None
         self._now = self._url
-        self._answer: AnswerReader | None = None
+        self._answer: ResponseParser | None = None
 
     async def run(self) -> tuple[str, str]:
         """Send the request and judge the answer."""
@@ -98,7 +98,7 @@ class HttpProbe(Probe):
             what = f"dial tcp {host}: i/o timeout"
         return "critical", f"{_asked(self._method, self._now)}: {what}"
 
-    def _judge(self, answer: AnswerReader) -> tuple[str, str]:
+    def _judge(self, answer: ResponseParser) -> tuple[str, str]:
         status = answer.status
         text = answer.body.decode("utf-8", "replace")
         reason = answer.reason or _phrase(status)
@@ -108,7 +108,7 @@ class HttpProbe(Probe):
             return "passing", output
         return "warning" if status == 429 else "critical", output
 
-    async def _through_proxy(self, hop: _Hop) -> AnswerReader | None:
+    async def _through_proxy(self, hop: _Hop) -> ResponseParser | None:
         """Ask where a proxy lets the check through; it may not have begun yet."""
         place = self._exposed()
         if place is None or hop.secure:
@@ -119,7 +119,7 @@ class HttpProbe(Probe):
         except ValueError:
             return None
 
-    async def _send(self, hop: _Hop, method: str, url: str) -> AnswerReader:
+    async def _send(self, hop: _Hop, method: str, url: str) -> ResponseParser:
         self._now = url
         self._answer = None
         context = self._tls.context(self._skip_verify) if hop.secure else None

@@ -25,10 +25,10 @@ from h2.exceptions import ProtocolError
 
 from pyconsul.agent.checks.dial import Context, dial, split_address
 from pyconsul.agent.checks.runner import Probe
-from pyconsul.types import protobuf
-from pyconsul.types.futures import fail, succeed
-from pyconsul.types.grpc import HEALTH_CHECK, Status, framed, only_message
-from pyconsul_client.host_port import join_host_port
+from pyconsul.lib import protobuf
+from pyconsul.lib.futures import fail, succeed
+from pyconsul.lib.grpc import HEALTH_CHECK, Status, framed, only_message
+from pyconsul_client.formats.host_port import join_host_port
 
 PING_BYTES = b"pyconsul"
 ANSWER_BYTES_MAX = 1 << 20

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_client.errors import TransportError
-from pyconsul_client.fast import AnswerReader, Exchange
+from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
 MAX_HEAD = 256 << 10
 """Bytes of an answer's head; a longer one is an error."""
@@ -11,14 +11,14 @@ MAX_BODY = 16 << 20
 """A larger body ends the reading; its status still counts."""
 
 
-def answer_reader(keep: int, *, takes_body: bool = True) -> AnswerReader:
+def answer_reader(keep: int, *, takes_body: bool = True) -> ResponseParser:
     """Return a reader that keeps ``keep`` bytes of the body's end."""
-    return AnswerReader(
+    return ResponseParser(
         tail=keep, max_body=MAX_BODY, max_head=MAX_HEAD, takes_body=takes_body
     )
 
 
-async def ask_once(exchange: Exchange, request: bytes, answer: AnswerReader) -> None:
+async def ask_once(exchange: Exchange, request: bytes, answer: ResponseParser) -> None:
     """Send a request, fill ``answer``, close; raises ``ValueError``."""
     try:
         await exchange.ask(request, answer)

@@ -13,7 +13,7 @@ from random import Random
 from typing import Protocol
 
 from pyconsul.agent.checks.status import Notify, Thresholds
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 CONCURRENT_PROBES = Limit(512, "check_probes")
 """Network checks under way at a time; further ones wait for their turn."""

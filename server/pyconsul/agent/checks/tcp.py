@@ -6,7 +6,7 @@ import asyncio
 
 from pyconsul.agent.checks.dial import Context, dial, dial_error, split_address
 from pyconsul.agent.checks.runner import Probe
-from pyconsul.types.futures import fail, succeed
+from pyconsul.lib.futures import fail, succeed
 
 DATAGRAM = b"\n"
 """What a UDP check sends; an empty datagram would not leave every loop."""

@@ -12,12 +12,12 @@ import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
-from pyconsul.agent.cluster.neighbours import in_area, join_neighbours
 from pyconsul.agent.cluster.pool_options import area_options
 from pyconsul.agent.cluster.pools import log_members, pause_s
+from pyconsul.agent.cluster.server_lookup import in_area, join_neighbours
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
-from pyconsul.endpoints.areas import PREFIX, read_areas
+from pyconsul.endpoints.federation.areas import PREFIX, read_areas
 from pyconsul.net.gossip.addresses import AddressError, resolve
 from pyconsul.net.gossip.options import PoolEvent
 from pyconsul.net.gossip.pool import GossipPool
@@ -27,7 +27,7 @@ from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
 from pyconsul.types.areas import Area, AreaJoin
 from pyconsul.types.errors import ConsulError, StartError
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 log = logging.getLogger("agent")
 COMPARE_S = 30.0

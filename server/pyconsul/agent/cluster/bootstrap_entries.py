@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul.agent.local.push import answer
+from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.config.model import AgentConfig
 from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.types.config_entries import (
@@ -65,9 +65,9 @@ class BootstrapEntries:
                 datacenter=self._datacenter, op="upsert-cas", entry=entry
             )
             try:
-                reply = await answer(caller, "ConfigEntry.Get", query)
+                reply = await await_call(caller, "ConfigEntry.Get", query)
                 if reply.value is None:
-                    await answer(caller, "ConfigEntry.Apply", args)
+                    await await_call(caller, "ConfigEntry.Apply", args)
                     log.info(
                         "bootstrapped config entry: kind=%s name=%s",
                         entry.kind,

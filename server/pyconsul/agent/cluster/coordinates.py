@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from pyconsul.agent.local.push import answer
+from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.coordinates import CoordinateUpdateRequest
 from pyconsul.types.errors import ConsulError
@@ -55,6 +55,6 @@ class CoordinateSender:
                     token=self._token(),
                 )
                 try:
-                    await answer(self._caller, "Coordinate.Update", request)
+                    await await_call(self._caller, "Coordinate.Update", request)
                 except ConsulError as error:
                     log.warning('Coordinate update error: error="%s"', error)

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from pyconsul.acl.rules import parse
 from pyconsul.config.model import AgentConfig
+from pyconsul.endpoints.acl.common import check_name, is_uuid
 from pyconsul.endpoints.acl.policies import POLICY_NAME_MAX
-from pyconsul.endpoints.acl.records import check_name, is_uuid
 from pyconsul.endpoints.context import FirstToken
 from pyconsul.types.errors import ConsulError, StartError
 

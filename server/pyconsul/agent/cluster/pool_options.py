@@ -36,7 +36,7 @@ from pyconsul.serf.tags import encode_tags
 from pyconsul.types.areas import Area
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import StartError, TooLargeError
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 DEAD_NODE_RECLAIM_S = 30.0
 """After it the name of a failed node may come back with another address."""

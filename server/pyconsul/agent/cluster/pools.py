@@ -12,13 +12,18 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 
-from pyconsul.agent.cluster.neighbours import Find, in_segment, in_wan, join_neighbours
 from pyconsul.agent.cluster.pool_options import (
     lan_options,
     segment_options,
     wan_options,
 )
 from pyconsul.agent.cluster.segments import Segments
+from pyconsul.agent.cluster.server_lookup import (
+    Find,
+    in_segment,
+    in_wan,
+    join_neighbours,
+)
 from pyconsul.agent.join_providers import discover, is_provider
 from pyconsul.agent.secrets import hide_words
 from pyconsul.config.model import AgentConfig
@@ -27,7 +32,7 @@ from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError, StartError
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 log = logging.getLogger("agent")
 FLOOD_S = 60.0

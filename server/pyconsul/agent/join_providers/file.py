@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from pyconsul.agent.join_providers import DiscoverError, Settings, only
-from pyconsul_client.text_file import decoded
+from pyconsul_client.system.text_file import decoded
 
 MAX_BYTES = 1 << 20
 

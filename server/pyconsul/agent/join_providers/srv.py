@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul.agent.join_providers import DiscoverError, Settings, only, seconds
 from pyconsul.dns.exchange import exchange
-from pyconsul_client.host_port import join_host_port, split_host_port
+from pyconsul_client.formats.host_port import join_host_port, split_host_port
 
 RESOLV_CONF = "/etc/resolv.conf"
 TIMEOUT_S = 5.0

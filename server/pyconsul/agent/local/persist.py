@@ -22,10 +22,10 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from pyconsul.config.definitions import CheckDefinition
+from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.types.errors import StartError, os_reason
 from pyconsul.types.records import HealthCheck, NodeService, Record
-from pyconsul.types.sealed import DamagedError, seal, unsealed
-from pyconsul_client.files import ASIDE, replace_file
+from pyconsul_client.system.atomic_files import ASIDE, replace_file
 
 log = logging.getLogger("agent")
 T = TypeVar("T")
@@ -117,7 +117,7 @@ class Persistence:
             state = _record(self._read(path), StoredState)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.MsgspecError, DamagedError):
+        except (OSError, msgspec.MsgspecError, ChecksumError):
             state = StoredState()
         if state.expires <= now:
             self._remove("checks/state", check_id)
@@ -218,15 +218,15 @@ class Persistence:
                 with open(path, "rb") as file:
                     found = _record(file.read(MAX_FILE), record)
                 if not named(found):
-                    raise DamagedError(f"there is no name in it for one of the {kind}")
+                    raise ChecksumError(f"there is no name in it for one of the {kind}")
                 yield found
-            except (OSError, msgspec.MsgspecError, DamagedError) as error:
+            except (OSError, msgspec.MsgspecError, ChecksumError) as error:
                 log.error("Failed reading persisted file: file=%s %s", path, error)
 
 
 def _text(value: Record) -> bytes:
     """Return what a file holds: as Consul reads it, which stumbles over some nulls."""
-    return seal(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
+    return add_checksum(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
 
 
 def _without_nulls(value: Any) -> Any:
@@ -239,7 +239,7 @@ def _without_nulls(value: Any) -> Any:
 
 
 def _record(text: bytes, kind: type[T]) -> T:
-    return msgspec.json.decode(unsealed(text), type=kind)
+    return msgspec.json.decode(verify_checksum(text), type=kind)
 
 
 class _Flush:

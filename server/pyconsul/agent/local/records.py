@@ -19,14 +19,14 @@ from pyconsul.config.definitions import (
 from pyconsul.mesh.envoy.settings import number, text
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import BadRequestError, ConsulError
-from pyconsul.types.proxy_rules import (
+from pyconsul.types.records import HealthCheck, NodeService, ServiceAddress, Weights
+from pyconsul.types.service_validation import (
     multi_error,
     port_problem,
     proxy_problems,
     weights_problem,
 )
-from pyconsul.types.records import HealthCheck, NodeService, ServiceAddress, Weights
-from pyconsul_client.host_port import join_host_port
+from pyconsul_client.formats.host_port import join_host_port
 
 SIDECAR_SUFFIX = "-sidecar-proxy"
 PROXY_KINDS = frozenset(

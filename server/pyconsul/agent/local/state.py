@@ -17,10 +17,10 @@ from random import Random
 from msgspec.structs import replace
 
 from pyconsul.agent.local.entries import CheckEntries, CheckEntry, ServiceEntry, Step
+from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
-from pyconsul.types.proxies import CONNECT, PROXY, same_block
+from pyconsul.types.proxy_config import CONNECT, PROXY, same_block
 from pyconsul.types.records import HealthCheck, Node, NodeService
-from pyconsul.types.turns import Work
 
 CONSUL_SERVICE_ID = "consul"
 SERF_HEALTH = "serfHealth"
@@ -264,7 +264,7 @@ class LocalState:
         node: Node | None,
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
-    ) -> Work[None]:
+    ) -> SlicedWork[None]:
         """Do so by turns: services and checks may change between."""
         own = self.options
         self.node_in_sync = (

@@ -15,9 +15,9 @@ from typing import Final, cast
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.identities import recovery_rules
 from pyconsul.config.model import AgentConfig
+from pyconsul.lib.checksummed_json import add_checksum, verify_checksum
 from pyconsul.types.errors import NotFoundError, StartError, os_reason
-from pyconsul.types.sealed import seal, unsealed
-from pyconsul_client.files import replace_file
+from pyconsul_client.system.atomic_files import replace_file
 
 log = logging.getLogger("agent")
 FILE: Final = "acl-tokens.json"
@@ -91,7 +91,9 @@ class AgentTokens:
         self._set[name] = secret
         if self._file is not None:
             stored = {_STORED_AS.get(one, one): text for one, text in self._set.items()}
-            replace_file(self._file, seal(json.dumps(stored).encode()), mode=0o600)
+            replace_file(
+                self._file, add_checksum(json.dumps(stored).encode()), mode=0o600
+            )
         self._use({**self._held, name: secret})
 
     def _use(self, held: dict[str, str]) -> None:
@@ -107,7 +109,7 @@ class AgentTokens:
 
 def _read(path: Path) -> dict[str, str]:
     try:
-        found = json.loads(unsealed(path.read_bytes()).decode("utf-8-sig"))
+        found = json.loads(verify_checksum(path.read_bytes()).decode("utf-8-sig"))
     except FileNotFoundError:
         return {}
     except OSError as error:

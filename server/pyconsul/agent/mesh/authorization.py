@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 
+from pyconsul.calls.query_cache import QueryCache
 from pyconsul.config.model import AgentConfig
-from pyconsul.dns.followed import FollowedReads
 from pyconsul.mesh.intentions import Decision, Default, authorize
 from pyconsul.types.intentions import (
     NAMESPACE,
@@ -27,7 +27,7 @@ class Authorization:
 
     def __init__(self, config: AgentConfig, caller: Caller) -> None:
         self._config = config
-        self._followed = FollowedReads(caller, _now)
+        self._followed = QueryCache(caller, _now)
 
     async def decide(self, target: str, uri: str, token: str) -> Decision:
         """Decide about the owner of a certificate that connects to a service.

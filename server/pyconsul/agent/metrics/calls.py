@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul.agent.metrics.registry import Metrics, Series
-from pyconsul.types.futures import when_done
+from pyconsul.lib.futures import when_done
 from pyconsul.types.messages import Caller, Reply
 
 TIMED = {

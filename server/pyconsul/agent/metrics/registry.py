@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 INTERVAL_S = 10
 NAMES_MAX = Limit(4096, "metrics_series")

@@ -26,7 +26,7 @@ from pyconsul.agent.metrics.registry import (
 from pyconsul.agent.metrics.settings import TelemetrySettings
 from pyconsul.agent.metrics.sinks import Sink, TcpSink, UdpSink, dogstatsd_line
 from pyconsul.types.errors import os_reason
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 STREAMS_MAX = Limit(64, "metrics_streams")
 """Streams of metrics at a time; a further one ends at once."""

@@ -1,6 +1,6 @@
 """Watches of the agent's configuration; the rules are those of the watch tool.
 
-``running.py`` runs what is read here.
+``runner.py`` runs what is read here.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import warnings
 from typing import Any, NamedTuple
 
 from pyconsul.mesh.envoy.delta import Request, Response
-from pyconsul.mesh.envoy.facts import Plain
+from pyconsul.mesh.envoy.inputs import Plain
 
 with warnings.catch_warnings():  # generated code a little older than the library
     warnings.simplefilter("ignore")

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.holders import MANAGEMENT_ID
 from pyconsul.acl.rules import parse
-from pyconsul.endpoints.acl.records import (
+from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.endpoints.acl.common import (
     check_enabled,
     check_given_id,
     check_id,
@@ -28,16 +28,10 @@ from pyconsul.endpoints.acl.records import (
 )
 from pyconsul.endpoints.acl.tokens import find_secret
 from pyconsul.endpoints.context import Context
-from pyconsul.state.kinds import POLICIES, ROLES
-from pyconsul.state.watch import Read
-from pyconsul.types.errors import (
-    AclNotFoundError,
-    ConsulError,
-)
-from pyconsul.types.futures import committed
-from pyconsul.types.gomsgpack import Plain, from_plain
-from pyconsul.types.messages import DCSpecificRequest, Reply
-from pyconsul.types.tokens import (
+from pyconsul.lib.futures import then_shielded
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import POLICIES, ROLES
+from pyconsul.types.acl import (
     ACLPolicy,
     ACLPolicyBatchGetRequest,
     ACLPolicyDeleteRequest,
@@ -51,6 +45,12 @@ from pyconsul.types.tokens import (
     ACLRoleListRequest,
     ACLRoleSetRequest,
 )
+from pyconsul.types.errors import (
+    AclNotFoundError,
+    ConsulError,
+)
+from pyconsul.types.gomsgpack import Plain, from_plain
+from pyconsul.types.messages import DCSpecificRequest, Reply
 
 POLICY_NAME_MAX, _ROLE_NAME_MAX = 128, 256
 
@@ -133,7 +133,7 @@ def write_policy(
     def stored(result: object) -> Reply:
         return Reply(from_plain(table.find(policy.id) or {}, ACLPolicy))
 
-    return committed(propose(server, POLICIES, "Policies", [policy]), stored)
+    return then_shielded(propose(server, POLICIES, "Policies", [policy]), stored)
 
 
 def _check_management(given: ACLPolicy, held: Plain) -> None:
@@ -169,7 +169,7 @@ def delete_policy(
         )
     held = server.state.table(POLICIES).find(args.policy_id) or {}
     done = propose_deletion(server, POLICIES, "PolicyIDs", [args.policy_id])
-    return committed(done, lambda _: Reply(str(held.get("Name", ""))))
+    return then_shielded(done, lambda _: Reply(str(held.get("Name", ""))))
 
 
 # -- roles
@@ -269,7 +269,7 @@ def write_role(
     def stored(result: object) -> Reply:
         return Reply(_role(server, table.find(role.id) or {}))
 
-    return committed(propose(server, ROLES, "Roles", [role]), stored)
+    return then_shielded(propose(server, ROLES, "Roles", [role]), stored)
 
 
 def delete_role(
@@ -280,7 +280,7 @@ def delete_role(
     check_id(args.role_id, "role")
     held = server.state.table(ROLES).find(args.role_id) or {}
     done = propose_deletion(server, ROLES, "RoleIDs", [args.role_id])
-    return committed(done, lambda _: Reply(str(held.get("Name", ""))))
+    return then_shielded(done, lambda _: Reply(str(held.get("Name", ""))))
 
 
 READS = {

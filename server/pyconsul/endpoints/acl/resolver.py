@@ -12,14 +12,14 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.holders import Holder
-from pyconsul.state.kinds import POLICIES, ROLES, TOKENS
-from pyconsul.state.schema import Schema
+from pyconsul.acl.token_rules import TokenRules
+from pyconsul.state.memdb.schema import Schema
+from pyconsul.state.memdb.watch import Cell
 from pyconsul.state.store import StateStore
-from pyconsul.state.watch import Cell
+from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
+from pyconsul.types.acl import ACLPolicy, ACLRole, ACLToken
 from pyconsul.types.errors import AclNotFoundError
 from pyconsul.types.gomsgpack import Plain, from_plain
-from pyconsul.types.tokens import ACLPolicy, ACLRole, ACLToken
 
 T = TypeVar("T", bound=Struct)
 
@@ -51,14 +51,14 @@ class _Kept:
     """When the token is over, in seconds since 1970."""
 
 
-def holder_of(state: StateStore, token: ACLToken, datacenter: str) -> Holder:
+def holder_of(state: StateStore, token: ACLToken, datacenter: str) -> TokenRules:
     """Return a token with what it refers to in a server's state."""
 
     def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
         found = state.table(kind).find(key)
         return None if found is None else from_plain(found, record)
 
-    return Holder(
+    return TokenRules(
         token,
         lambda policy: find(POLICIES, policy, ACLPolicy),
         lambda role: find(ROLES, role, ACLRole),

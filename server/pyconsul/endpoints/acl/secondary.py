@@ -1,7 +1,7 @@
 """ACLs outside the primary datacenter: who judges tokens, and who answers what.
 
 Policies, roles and global tokens are written in the primary datacenter, and copied
-from there (``copies.py``). Local tokens need ``acl.enable_token_replication``: a
+from there (``replication.py``). Local tokens need ``acl.enable_token_replication``: a
 datacenter that has tokens of its own judges by its own state, and has to have the
 others, too. Until it does, and where that setting is off, the primary is asked.
 """
@@ -13,15 +13,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.holders import MANAGEMENT_ID
-from pyconsul.endpoints.acl.asked import AskedRights
-from pyconsul.endpoints.acl.copies import all_are_here
+from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.calls.acl_cache import CachingAclResolver
+from pyconsul.endpoints.acl.replication import all_are_here
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, TokenResolver
 from pyconsul.endpoints.context import Context
-from pyconsul.state.kinds import POLICIES, TOKENS
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import POLICIES, TOKENS
+from pyconsul.types.acl import ACLTokenGetRequest, ACLTokenSetRequest
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.tokens import ACLTokenGetRequest, ACLTokenSetRequest
 
 DISABLED: Final = "Local tokens are disabled: they need acl.enable_token_replication"
 
@@ -32,11 +32,11 @@ def _knows(state: StateStore, secret: str) -> bool:
     return bool(found) or all_are_here(state)
 
 
-class CopiedRights:
+class SecondaryAclResolver:
     """``Resolver`` by the own state, and by the primary for tokens that it lacks."""
 
     def __init__(
-        self, state: StateStore, own: TokenResolver, asked: AskedRights
+        self, state: StateStore, own: TokenResolver, asked: CachingAclResolver
     ) -> None:
         self._state = state
         self._own = own
@@ -52,7 +52,7 @@ class CopiedRights:
         self._own.known = self._asked.known = known
 
     def ask_anew(self) -> None:
-        """See ``AskedRights``."""
+        """See ``CachingAclResolver``."""
         self._asked.ask_anew()
 
     def prepare(self, token: str) -> Future[Authorizer] | None:

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.acl.records import (
+from pyconsul.endpoints.acl.common import (
     HIDDEN,
     RESERVED,
     check_enabled,
@@ -29,19 +29,11 @@ from pyconsul.endpoints.acl.records import (
 )
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID
 from pyconsul.endpoints.context import Context
-from pyconsul.state.kinds import TOKENS
-from pyconsul.state.watch import Read
-from pyconsul.types.durations import SECOND, format_duration
-from pyconsul.types.errors import (
-    AclNotFoundError,
-    ConsulError,
-    PermissionDeniedError,
-)
-from pyconsul.types.futures import committed
-from pyconsul.types.gomsgpack import Plain, from_plain
-from pyconsul.types.gotime import Time
-from pyconsul.types.messages import Reply
-from pyconsul.types.tokens import (
+from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import TOKENS
+from pyconsul.types.acl import (
     ACLToken,
     ACLTokenBatchGetRequest,
     ACLTokenDeleteRequest,
@@ -54,7 +46,15 @@ from pyconsul.types.tokens import (
     TokenAnswer,
     TokenBatchAnswer,
 )
-from pyconsul.types.turns import Unfinished, Work, finish
+from pyconsul.types.durations import SECOND, format_duration
+from pyconsul.types.errors import (
+    AclNotFoundError,
+    ConsulError,
+    PermissionDeniedError,
+)
+from pyconsul.types.gomsgpack import Plain, from_plain
+from pyconsul.types.gotime import Time
+from pyconsul.types.messages import Reply
 
 TTL_MIN, TTL_MAX = 60 * SECOND, 24 * 3600 * SECOND
 _BATCH: Final = 50
@@ -156,13 +156,13 @@ def list_tokens(server: Context, args: ACLTokenListRequest, who: Authorizer) -> 
     found = list(_selected(server, args))
     listing = _stubs(server, found, who)
     # Other datacenters ask after each change: a long list must not hold up the rest.
-    stubs = Unfinished(listing) if len(found) > _BATCH else finish(listing)
+    stubs = LazyValue(listing) if len(found) > _BATCH else run_to_end(listing)
     return server.state.table(TOKENS).answer(stubs)
 
 
 def _stubs(
     server: Context, records: list[Plain], who: Authorizer
-) -> Work[list[ACLTokenListStub]]:
+) -> SlicedWork[list[ACLTokenListStub]]:
     stubs: list[ACLTokenListStub] = []
     for at in range(0, len(records), _BATCH):
         tokens = [from_plain(one, ACLToken) for one in records[at : at + _BATCH]]
@@ -264,7 +264,7 @@ def delete(
             "Deletion of the request's authorization token is not permitted"
         )
     done = propose_deletion(server, TOKENS, "TokenIDs", [args.token_id])
-    return committed(done, lambda _: Reply(args.token_id))
+    return then_shielded(done, lambda _: Reply(args.token_id))
 
 
 def store(server: Context, token: ACLToken, who: Authorizer) -> Future[Reply]:
@@ -288,7 +288,7 @@ def store(server: Context, token: ACLToken, who: Authorizer) -> Future[Reply]:
         now = token if record is None else from_plain(record, ACLToken)
         return Reply(_shown(server, now, who))
 
-    return committed(written, stored)
+    return then_shielded(written, stored)
 
 
 def _check_links(

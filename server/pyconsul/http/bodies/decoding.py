@@ -26,7 +26,7 @@ import msgspec
 
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError
-from pyconsul_client.gobase64 import decode as decode_base64
+from pyconsul_client.formats.gobase64 import decode as decode_base64
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ import msgspec
 
 from pyconsul.http.routing import JSON, Request, Response
 from pyconsul.types.durations import SECOND, format_duration
-from pyconsul.types.gomsgpack import shown
+from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
     CheckServiceNode,
@@ -85,12 +85,12 @@ def encode(value: Any) -> bytes:
 def _shown(value: Any) -> Any:
     """Return a value whose text can be encoded: some keys are no UTF-8."""
     if isinstance(value, str):
-        return shown(value)
+        return replace_invalid_utf8(value)
     if isinstance(value, list):
         return [_shown(item) for item in cast("list[Any]", value)]
     if isinstance(value, dict):
         given = cast("dict[str, Any]", value)
-        return {shown(key): _shown(item) for key, item in given.items()}
+        return {replace_invalid_utf8(key): _shown(item) for key, item in given.items()}
     return value
 
 
@@ -120,7 +120,7 @@ def indented(data: bytes) -> bytes:
 
 def wants_pretty(request: Request) -> bool:
     """Say whether to indent: ``?pretty``, or always in dev mode."""
-    return request.face.options.pretty or "pretty" in request.query
+    return request.app.options.pretty or "pretty" in request.query
 
 
 def body_response(

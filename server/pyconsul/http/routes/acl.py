@@ -20,7 +20,7 @@ from pyconsul.http.bodies.decoding import (
 )
 from pyconsul.http.bodies.encoding import json_response, time_text
 from pyconsul.http.reads import read, read_options, write_options
-from pyconsul.http.routes.acl_records import (
+from pyconsul.http.routes.acl_common import (
     DATES,
     delete_one,
     given_fields,
@@ -30,9 +30,7 @@ from pyconsul.http.routes.acl_records import (
     write_one,
 )
 from pyconsul.http.routing import Answer, Request, Response, Routes
-from pyconsul.types.errors import AclNotFoundError, BadRequestError
-from pyconsul.types.messages import DCSpecificRequest, Reply
-from pyconsul.types.tokens import (
+from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLAuthorizationResponse,
     ACLExplainRequest,
@@ -56,6 +54,8 @@ from pyconsul.types.tokens import (
     ACLTokenSetRequest,
     RemoteACLAuthorizationRequest,
 )
+from pyconsul.types.errors import AclNotFoundError, BadRequestError
+from pyconsul.types.messages import DCSpecificRequest, Reply
 
 _LINKS = list_of(Shape({"ID": STRING, "Name": STRING}))
 _IDENTITIES = {

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from pyconsul.http.face import index_routes
+from pyconsul.http.app import index_routes
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routes import (
     acl,
-    acl_logins,
-    acl_off,
-    acl_old,
+    acl_auth_methods,
+    acl_disabled,
+    acl_legacy,
     areas,
     catalog,
     config_entries,
@@ -60,7 +60,9 @@ def build_routes(
     topology.add_routes(routes)
     if ui_path and ui_folder:
         ui_files.add_routes(routes, ui_path, ui_folder)
-    for room in (acl, acl_logins, acl_old) if options.acl_enabled else (acl_off,):
+    for room in (
+        (acl, acl_auth_methods, acl_legacy) if options.acl_enabled else (acl_disabled,)
+    ):
         room.add_routes(routes)
     return routes
 
@@ -71,7 +73,7 @@ def add_agent_routes(routes: Routes, agent: AgentApi) -> None:
     from pyconsul.http.routes.agent import checks as agent_checks
     from pyconsul.http.routes.agent import events as agent_events
     from pyconsul.http.routes.agent import info as agent_info
-    from pyconsul.http.routes.agent import leaves as agent_leaves
+    from pyconsul.http.routes.agent import leaf_certs as agent_leaves
     from pyconsul.http.routes.agent import services as agent_services
 
     agent_services.add_routes(routes, agent)

@@ -16,6 +16,7 @@ from pyconsul.http.bodies.decoding import (
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, value_view, write_options
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.areas import (
     Area,
     AreaJoin,
@@ -25,7 +26,6 @@ from pyconsul.types.areas import (
     AreaRequest,
 )
 from pyconsul.types.errors import BadRequestError, NotFoundError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import Reply
 
 _AREA = Shape({"PeerDatacenter": STRING, "RetryJoin": list_of(STRING), "UseTLS": BOOL})
@@ -84,7 +84,7 @@ def _apply(request: Request, op: str, area: Area) -> Answer:
     def view(reply: Reply) -> Response:
         return json_response(request, {"ID": reply.value})
 
-    return then(request.face.caller.call("Area.Apply", args), view)
+    return then(request.app.caller.call("Area.Apply", args), view)
 
 
 def _join(request: Request, area_id: str) -> Answer:
@@ -99,7 +99,7 @@ def _join(request: Request, area_id: str) -> Answer:
         ]
         return json_response(request, shown)
 
-    return then(request.face.caller.call("Area.Join", args), view)
+    return then(request.app.caller.call("Area.Join", args), view)
 
 
 def of_area(request: Request) -> Answer:
@@ -114,7 +114,7 @@ def of_area(request: Request) -> Answer:
     def view(reply: Reply) -> Response:
         return json_response(request, [_member_view(one) for one in reply.value])
 
-    return then(request.face.caller.call("Area.Members", args), view)
+    return then(request.app.caller.call("Area.Members", args), view)
 
 
 def _member_view(member: AreaMember) -> dict[str, Any]:

@@ -14,8 +14,8 @@ from pyconsul.http.bodies.encoding import (
     service_view,
     sorted_map,
 )
-from pyconsul.http.bodies.listing import Listing, list_listing, map_listing
-from pyconsul.http.bodies.shapes import DEREGISTER, REGISTER
+from pyconsul.http.bodies.json_stream import JsonStream, list_listing, map_listing
+from pyconsul.http.bodies.schemas import DEREGISTER, REGISTER
 from pyconsul.http.reads import (
     by_datacenter,
     check_edition,
@@ -29,8 +29,8 @@ from pyconsul.http.reads import (
     value_view,
 )
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -40,8 +40,8 @@ from pyconsul.types.messages import (
     Reply,
     ServiceSpecificRequest,
 )
-from pyconsul.types.proxy_rules import port_problem
 from pyconsul.types.records import Node, NodeService, NodeServices, ServiceInstance
+from pyconsul.types.service_validation import port_problem
 from pyconsul.types.tagged_addresses import wan_instance, wan_node, wan_node_services
 
 
@@ -60,7 +60,7 @@ def add_routes(routes: Routes) -> None:
 
 def _write(request: Request, method: str, args: Any) -> Answer:
     return then(
-        request.face.caller.call(method, args),
+        request.app.caller.call(method, args),
         lambda reply: body_response(request, TRUE),
     )
 
@@ -80,7 +80,7 @@ def register(request: Request) -> Answer:
     """Write a node, a service and checks; the body names the datacenter."""
     check_edition(request)
     fields = _decode(request.body, REGISTER)
-    fields["Datacenter"] = fields.get("Datacenter") or request.face.options.datacenter
+    fields["Datacenter"] = fields.get("Datacenter") or request.app.options.datacenter
     fields["Token"] = token_of(request)
     args = build(fields, RegisterRequest)
     if args.service is not None:
@@ -103,7 +103,7 @@ def deregister(request: Request) -> Answer:
     """Remove a service, a check or a whole node."""
     check_edition(request)
     fields = _decode(request.body, DEREGISTER)
-    fields["Datacenter"] = fields.get("Datacenter") or request.face.options.datacenter
+    fields["Datacenter"] = fields.get("Datacenter") or request.app.options.datacenter
     fields.pop("Address", None)
     fields["Token"] = token_of(request)
     return _write(request, "Catalog.Deregister", build(fields, DeregisterRequest))
@@ -130,17 +130,17 @@ def _wan_instance_json(instance: ServiceInstance) -> bytes:
     return instance_json(wan_instance(instance))
 
 
-def _by_id(found: NodeServices | None) -> Listing[Any]:
+def _by_id(found: NodeServices | None) -> JsonStream[Any]:
     if found is None:
-        return Listing((), encode, b"null", b"")
+        return JsonStream((), encode, b"null", b"")
     services = {service.id: service for service in found.services}
     opening = b'{"Node":%b,"Services":{' % node_json(found.node)
     return map_listing(services, service_view, opening, b"}}")
 
 
-def _listed(found: NodeServices | None) -> Listing[Any]:
+def _listed(found: NodeServices | None) -> JsonStream[Any]:
     if found is None:
-        return Listing((), encode, b'{"Node":null,"Services":null}', b"")
+        return JsonStream((), encode, b'{"Node":null,"Services":null}', b"")
     opening = b'{"Node":%b,"Services":[' % node_json(found.node)
     return list_listing(found.services, service_view, opening, b"]}")
 

@@ -28,6 +28,7 @@ from pyconsul.http.reads import (
     write_options,
 )
 from pyconsul.http.routing import TEXT, Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.config_entries import (
     KINDS,
     ConfigEntry,
@@ -38,7 +39,6 @@ from pyconsul.types.config_entries import (
 )
 from pyconsul.types.durations import DurationError, format_duration, parse_duration
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
-from pyconsul.types.futures import then
 from pyconsul.types.gomsgpack import raw_bytes
 from pyconsul.types.gotime import read_time
 from pyconsul.types.messages import Reply, ServiceSpecificRequest
@@ -80,7 +80,7 @@ def apply(request: Request) -> Answer:
         )
     args = ConfigEntryRequest(op=op, entry=entry, **options)
     return then(
-        request.face.caller.call("ConfigEntry.Apply", args),
+        request.app.caller.call("ConfigEntry.Apply", args),
         lambda reply: body_response(request, TRUE if reply.value else FALSE),
     )
 
@@ -123,7 +123,7 @@ def delete(request: Request) -> Answer:
         op="delete", entry=ConfigEntry(kind=kind, name=name), **write_options(request)
     )
     return then(
-        request.face.caller.call("ConfigEntry.Delete", args),
+        request.app.caller.call("ConfigEntry.Delete", args),
         lambda reply: body_response(request, b"{}"),
     )
 

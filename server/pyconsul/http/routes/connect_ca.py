@@ -27,9 +27,9 @@ from pyconsul.http.reads import (
     write_options,
 )
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.futures import then
 from pyconsul.types.mesh import CAConfiguration, CARequest, CARoot, CARoots
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
@@ -154,5 +154,5 @@ def configure(request: Request) -> Answer:
     prefix = "Bad request: Request decode failed: "
     config = decode_as(request.body, _CONFIGURATION, CAConfiguration, prefix)
     args = CARequest(config=config, **write_options(request))
-    call = request.face.caller.call("ConnectCA.ConfigurationSet", args)
+    call = request.app.caller.call("ConnectCA.ConfigurationSet", args)
     return then(call, lambda _: Response())

@@ -25,6 +25,7 @@ from pyconsul.http.routing import (
     Routes,
     text_response,
 )
+from pyconsul.lib.futures import then
 from pyconsul.types.coordinates import (
     WAN,
     Coord,
@@ -36,7 +37,6 @@ from pyconsul.types.coordinates import (
     distance,
 )
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import (
     DCSpecificRequest,
     EmptyRequest,
@@ -129,7 +129,7 @@ def datacenters(request: Request) -> Answer:
         )
 
     args = EmptyRequest(token=token_of(request))
-    return then(request.face.caller.call("Coordinate.ListDatacenters", args), view)
+    return then(request.app.caller.call("Coordinate.ListDatacenters", args), view)
 
 
 def round_trip(request: Request) -> Answer:
@@ -146,7 +146,7 @@ async def _round_trip(request: Request) -> Response:
     for key, name in zip(("from", "to"), ends, strict=True):
         if "." not in name:
             raise BadRequestError(f"Missing ?{key}=NODE.DATACENTER")
-    token, caller = token_of(request), request.face.caller
+    token, caller = token_of(request), request.app.caller
     listed = caller.call("Coordinate.ListDatacenters", EmptyRequest(token=token))
     reply = listed if isinstance(listed, Reply) else await listed
     servers: dict[str, dict[str, Coordinate]] = {}
@@ -216,5 +216,5 @@ def update(request: Request) -> Answer:
     fields["Token"] = token_of(request)
     args = build(fields, CoordinateUpdateRequest)
     return then(
-        request.face.caller.call("Coordinate.Update", args), lambda _: Response(200)
+        request.app.caller.call("Coordinate.Update", args), lambda _: Response(200)
     )

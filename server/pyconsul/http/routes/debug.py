@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.http.routes.agent.api import AgentApi, judged
+from pyconsul.http.routes.agent.api import AgentApi, with_authorizer
 from pyconsul.http.routing import PLAIN, Answer, Handler, Request, Response, Routes
 from pyconsul.types.errors import BadRequestError, ConflictError
 
@@ -45,7 +45,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
         def judge(request: Request, who: Authorizer) -> Answer:
             return handler(request) if who.operator_read() else Response(403)
 
-        return judged(agent, judge)
+        return with_authorizer(agent, judge)
 
     profiler = _Profiler()
     routes.add("/debug/pprof/cmdline", GET=guarded(cmdline))

@@ -11,7 +11,7 @@ from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.config_entries import read_fields, shown_fields
 from pyconsul.http.routing import Answer, Request, Routes
 from pyconsul.types.config_entries import BALANCER, ROUTE, SUBSET, Field
-from pyconsul.types.discovery import (
+from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
     DiscoveryChain,
     DiscoveryChainRequest,

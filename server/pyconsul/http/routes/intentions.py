@@ -20,8 +20,8 @@ from pyconsul.http.bodies.decoding import (
 from pyconsul.http.bodies.encoding import json_response, sorted_map, time_text
 from pyconsul.http.reads import read, read_options, value_view, write_options
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
-from pyconsul.types.futures import then
 from pyconsul.types.intentions import (
     NAMESPACE,
     Intention,
@@ -296,7 +296,7 @@ def _apply(request: Request, op: str, intention: Intention) -> Answer:
         shows_id = op in ("create", "update")
         return json_response(request, {"ID": reply.value} if shows_id else True)
 
-    return then(request.face.caller.call("Intention.Apply", args), view)
+    return then(request.app.caller.call("Intention.Apply", args), view)
 
 
 def upsert(request: Request) -> Answer:

@@ -53,7 +53,7 @@ def gateway_services(request: Request) -> Answer:
     args = ServiceSpecificRequest(
         service_name=_gateway(request), **read_options(request)
     )
-    options = request.face.options
+    options = request.app.options
     datacenter = args.datacenter or options.datacenter
     view = partial(_linked_view, datacenter=datacenter, domain=options.dns_domain)
     return read(request, "Internal.GatewayServiceDump", args, value_view(view))

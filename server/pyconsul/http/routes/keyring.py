@@ -8,10 +8,10 @@ from pyconsul.http.bodies.decoding import BOOL, STRING, UINT, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import parse_bool, token_of
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import Reply
-from pyconsul.types.operations import KeyringRequest, KeyringResponse
+from pyconsul.types.operator import KeyringRequest, KeyringResponse
 
 _RELAYS_MAX = 5
 _KEY = Shape(
@@ -42,7 +42,7 @@ def keyring(request: Request) -> Answer:
             "Bad request: Invalid use of local-only: local-only can only be set for "
             "list requests"
         )
-    if not request.face.options.server:
+    if not request.app.options.server:
         raise ConsulError("keyring operations must run against a server node")
     args = KeyringRequest(
         operation=operation,
@@ -56,7 +56,7 @@ def keyring(request: Request) -> Answer:
         answers: list[KeyringResponse] = reply.value
         if operation == "list":
             # Told in its place: it does not hide the keys of the others.
-            own = request.face.options.datacenter
+            own = request.app.options.datacenter
             found = problems([one for one in answers if not _is_away(one, own)])
         else:
             found = problems(answers)
@@ -66,7 +66,7 @@ def keyring(request: Request) -> Answer:
             return json_response(request, [_view(answer) for answer in answers])
         return Response()
 
-    return then(request.face.caller.call("Internal.KeyringOperation", args), done)
+    return then(request.app.caller.call("Internal.KeyringOperation", args), done)
 
 
 def _is_away(answer: KeyringResponse, own: str) -> bool:

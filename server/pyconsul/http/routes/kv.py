@@ -13,7 +13,7 @@ from pyconsul.http.bodies.encoding import (
     entry_json,
     wants_pretty,
 )
-from pyconsul.http.bodies.listing import Listing
+from pyconsul.http.bodies.json_stream import JsonStream
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.reads import (
     checked_write_options,
@@ -29,8 +29,8 @@ from pyconsul.http.routing import (
     Response,
     Routes,
 )
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import KeyListRequest, KeyRequest, KVSRequest, Reply, Row
 from pyconsul.types.records import DirEntry
 
@@ -93,9 +93,9 @@ def _join(rows: Sequence[Row]) -> bytes:
     return b",".join([_json(row) for row in rows])
 
 
-_list = listing_view(lambda rows: Listing(rows, _join))
+_list = listing_view(lambda rows: JsonStream(rows, _join))
 _name_list = listing_view(
-    lambda names: Listing(names, lambda some: encode(some)[1:-1], batch=_NAMES)
+    lambda names: JsonStream(names, lambda some: encode(some)[1:-1], batch=_NAMES)
 )
 
 
@@ -162,12 +162,12 @@ def _apply(
     # Plain writes and deletes succeed or raise; only the rest can say no.
     if wants_pretty(request):
         return then(
-            request.face.caller.call("KVS.Apply", args),
+            request.app.caller.call("KVS.Apply", args),
             lambda reply: body_response(
                 request, FALSE if reply.value is False else TRUE
             ),
         )
-    return then(request.face.caller.call("KVS.Apply", args), _done)
+    return then(request.app.caller.call("KVS.Apply", args), _done)
 
 
 _DONE, _NOT_DONE = Response(200, TRUE, JSON), Response(200, FALSE, JSON)

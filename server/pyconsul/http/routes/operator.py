@@ -30,16 +30,16 @@ from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.usage import usage
 from pyconsul.http.routing import TEXT, Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import (
     DCSpecificRequest,
     EmptyRequest,
     Reply,
     ServiceSpecificRequest,
 )
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     AutopilotConfig,
     AutopilotHealth,
     AutopilotSetConfigRequest,
@@ -103,7 +103,7 @@ def segments(request: Request) -> Answer:
     def view(reply: Reply) -> Response:
         return json_response(request, reply.value)
 
-    return then(request.face.caller.call("Operator.ListSegments", args), view)
+    return then(request.app.caller.call("Operator.ListSegments", args), view)
 
 
 def raft_configuration(request: Request) -> Answer:
@@ -131,7 +131,7 @@ def remove_peer(request: Request) -> Answer:
     )
     kind = "ByID" if server_id else "ByAddress"
     return then(
-        request.face.caller.call(f"Operator.RaftRemovePeer{kind}", args),
+        request.app.caller.call(f"Operator.RaftRemovePeer{kind}", args),
         lambda _: Response(),
     )
 
@@ -142,7 +142,7 @@ def transfer_leader(request: Request) -> Answer:
         id=request.query.get("id"), **write_options(request)
     )
     return then(
-        request.face.caller.call("Operator.TransferLeader", args),
+        request.app.caller.call("Operator.TransferLeader", args),
         lambda reply: json_response(request, {"Success": reply.value}),
     )
 
@@ -189,7 +189,7 @@ def set_autopilot_config(request: Request) -> Answer:
         config = replace(config, modify_index=_cas(request.query.get("cas")))
     args = AutopilotSetConfigRequest(config=config, cas=cas, **write_options(request))
     return then(
-        request.face.caller.call("Operator.AutopilotSetConfiguration", args),
+        request.app.caller.call("Operator.AutopilotSetConfiguration", args),
         lambda reply: body_response(request, TRUE if reply.value else FALSE),
     )
 
@@ -272,7 +272,7 @@ def server_states(request: Request) -> Answer:
     What autopilot does not know itself (meta, read replicas) the catalog does.
     """
     options = _options(request)
-    call = request.face.caller.call
+    call = request.app.caller.call
     health = call("Operator.ServerHealth", DCSpecificRequest(**options))
     args = ServiceSpecificRequest(service_name="consul", **options)
     instances = call("Catalog.ServiceNodes", args)

@@ -40,10 +40,10 @@ from pyconsul.http.routing import (
     header_line,
     text_response,
 )
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import RELAYED, ConsulError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import DCSpecificRequest, QuerySource, Reply
-from pyconsul.types.queries import (
+from pyconsul.types.prepared_queries import (
     PreparedQuery,
     PreparedQueryExecuteRequest,
     PreparedQueryRequest,
@@ -160,7 +160,7 @@ def _apply(request: Request, op: str, query: PreparedQuery) -> Answer:
             return json_response(request, {"ID": reply.value})
         return Response(200)
 
-    return then(request.face.caller.call("PreparedQuery.Apply", args), done)
+    return then(request.app.caller.call("PreparedQuery.Apply", args), done)
 
 
 def create(request: Request) -> Answer:
@@ -169,7 +169,7 @@ def create(request: Request) -> Answer:
 
 
 def _not_found(request: Request, headers: bytes) -> Response:
-    far = request.query.get("dc") not in ("", request.face.options.datacenter)
+    far = request.query.get("dc") not in ("", request.app.options.datacenter)
     text = (RELAYED if far else "") + "Query not found"
     return Response(404, text.encode(), TEXT, headers)
 
@@ -229,19 +229,19 @@ def one(request: Request) -> Answer:
 def _act(request: Request, name: str, action: str) -> Answer:
     options = read_options(request)
     options.pop("min_query_index", None)  # neither of them blocks
-    face = request.face.options
+    app = request.app.options
     args = PreparedQueryExecuteRequest(
         query_id_or_name=name,
         limit=_limit(request),
         connect=_connect(request),
         source=QuerySource(
-            datacenter=request.query.get("dc") or face.datacenter,
-            segment=face.segment,
+            datacenter=request.query.get("dc") or app.datacenter,
+            segment=app.segment,
             node=request.query.get("near"),
             ip=_client(request),
         ),
         agent=QuerySource(
-            datacenter=face.datacenter, segment=face.segment, node=face.node_name
+            datacenter=app.datacenter, segment=app.segment, node=app.node_name
         ),
         **options,
     )
@@ -257,7 +257,7 @@ def _act(request: Request, name: str, action: str) -> Answer:
             body: dict[str, Any] = {"Query": query_view(reply.value)}
         else:
             result: QueryResult = reply.value
-            options = request.face.options
+            options = request.app.options
             far = result.datacenter not in ("", options.datacenter)
             body = _result_view(result, far and options.translate_wan_addrs)
         body |= {

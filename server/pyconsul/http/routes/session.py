@@ -19,7 +19,7 @@ from pyconsul.http.bodies.encoding import (
     json_response,
     session_view,
 )
-from pyconsul.http.bodies.shapes import CHECK_ID
+from pyconsul.http.bodies.schemas import CHECK_ID
 from pyconsul.http.reads import (
     checked_write_options,
     list_view,
@@ -28,9 +28,9 @@ from pyconsul.http.reads import (
     write_options,
 )
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError, NotFoundError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import (
     DCSpecificRequest,
     NodeSpecificRequest,
@@ -85,14 +85,14 @@ def create(request: Request) -> Answer:
     if not old_checks or (checks and old_checks != DEFAULT_CHECKS):
         # Observed: what old clients send wins, unless it is the default.
         fields["NodeChecks"] = old_checks
-    fields.setdefault("Node", request.face.options.node_name)
+    fields.setdefault("Node", request.app.options.node_name)
     fields.setdefault("LockDelay", DEFAULT_LOCK_DELAY)
     fields["Behavior"] = fields.get("Behavior") or "release"
     args = SessionRequest(
         op="create", session=build(fields, Session), **write_options(request)
     )
     return then(
-        request.face.caller.call("Session.Apply", args),
+        request.app.caller.call("Session.Apply", args),
         lambda reply: json_response(request, {"ID": reply.value}),
     )
 
@@ -111,7 +111,7 @@ def destroy(request: Request) -> Answer:
         **write_options(request),
     )
     return then(
-        request.face.caller.call("Session.Apply", args),
+        request.app.caller.call("Session.Apply", args),
         lambda reply: body_response(request, TRUE),
     )
 
@@ -127,7 +127,7 @@ def renew(request: Request) -> Answer:
             raise NotFoundError(f"Session id '{session}' not found")
         return json_response(request, _views(reply.value))
 
-    return then(request.face.caller.call("Session.Renew", args), done)
+    return then(request.app.caller.call("Session.Renew", args), done)
 
 
 def _views(sessions: list[Session]) -> list[dict[str, Any]]:

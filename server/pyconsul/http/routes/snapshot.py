@@ -13,6 +13,7 @@ from typing import BinaryIO
 from pyconsul.http.reads import meta_headers, read_options, token_of
 from pyconsul.http.routing import Answer, Request, Response, Routes, StreamSink
 from pyconsul.http.streaming import streamed
+from pyconsul.lib.tempfiles import dispose
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul.types.snapshots import (
@@ -22,7 +23,6 @@ from pyconsul.types.snapshots import (
     SnapshotPort,
     SnapshotRequest,
 )
-from pyconsul.types.temporary import dispose
 
 ARCHIVE_LIMIT = 64 << 30
 """Bytes of an archive."""
@@ -48,7 +48,7 @@ def _request(request: Request, op: int) -> SnapshotRequest:
     options = read_options(request)
     return SnapshotRequest(
         # Real servers know no datacenter without a name here.
-        datacenter=options.get("datacenter") or request.face.options.datacenter,
+        datacenter=options.get("datacenter") or request.app.options.datacenter,
         token=token_of(request),
         allow_stale=options.get("allow_stale", False),
         op=op,

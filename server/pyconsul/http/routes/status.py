@@ -8,7 +8,7 @@ from __future__ import annotations
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import checked_write_options
 from pyconsul.http.routing import Answer, Request, Routes
-from pyconsul.types.futures import then
+from pyconsul.lib.futures import then
 from pyconsul.types.messages import EmptyRequest
 
 
@@ -21,7 +21,7 @@ def add_routes(routes: Routes) -> None:
 def _ask(request: Request, method: str) -> Answer:
     args = EmptyRequest(datacenter=checked_write_options(request)["datacenter"])
     return then(
-        request.face.caller.call(method, args),
+        request.app.caller.call(method, args),
         lambda reply: json_response(request, reply.value),
     )
 

@@ -8,12 +8,12 @@ import msgspec
 
 from pyconsul.http.bodies.decoding import build, decode_list
 from pyconsul.http.bodies.encoding import body_response, encode, result_json
-from pyconsul.http.bodies.shapes import TXN_OP
+from pyconsul.http.bodies.schemas import TXN_OP
 from pyconsul.http.reads import read_options, write_options
 from pyconsul.http.routes.catalog import refuse_ports
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.errors import TooLargeError
-from pyconsul.types.futures import then
 from pyconsul.types.messages import (
     Reply,
     TxnKVOp,
@@ -23,7 +23,7 @@ from pyconsul.types.messages import (
     TxnResponse,
 )
 from pyconsul.types.records import DirEntry
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 MAX_OPERATIONS = Limit(64, "txn_operations")
 """Operations of a transaction; a 413."""
@@ -64,7 +64,7 @@ def add_routes(routes: Routes, *, max_body: int) -> None:
 def apply(request: Request) -> Answer:
     """Run operations, all or none; reading ones alone need no Raft."""
     operations = _operations(request)
-    caller = request.face.caller
+    caller = request.app.caller
     if any(_writes(operation) for operation in operations):
         args = TxnRequest(ops=operations, **write_options(request))
         return then(
@@ -78,7 +78,7 @@ def apply(request: Request) -> Answer:
 
 
 def _operations(request: Request) -> list[TxnOp]:
-    limit = request.face.options.kv_max_value_size
+    limit = request.app.options.kv_max_value_size
     try:
         # Ten times as fast as what follows, which takes whatever Go would.
         usual = [one.kv for one in _USUAL.decode(request.body)]
@@ -93,7 +93,7 @@ def _operations(request: Request) -> list[TxnOp]:
     given = decode_list(request.body, TXN_OP, _PREFIX, "api.TxnOps")
     _check_count(len(given))
     # Where the transaction runs, so that the nodes it writes belong there.
-    datacenter = request.query.get("dc") or request.face.options.datacenter
+    datacenter = request.query.get("dc") or request.app.options.datacenter
     return [_operation(fields, limit, datacenter) for fields in given if fields]
 
 

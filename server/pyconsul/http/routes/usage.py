@@ -14,8 +14,8 @@ from typing import Any
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, token_of
 from pyconsul.http.routing import Answer, Request, Response
+from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
-from pyconsul.types.ui import NodeInfo
 
 NATIVE = "connect-native"
 MESH_KINDS = (
@@ -32,7 +32,7 @@ def usage(request: Request) -> Answer:
     """Return the counts of a datacenter, with ``?global`` of every one."""
     options = read_options(request)
     if "global" not in request.query:
-        name = options.get("datacenter") or request.face.options.datacenter
+        name = options.get("datacenter") or request.app.options.datacenter
         args = DCSpecificRequest(**options)
         return read(request, "Internal.NodeDump", args, partial(_view, name))
     return asyncio.get_running_loop().create_task(_everywhere(request, options))
@@ -46,7 +46,7 @@ def _view(name: str, request: Request, reply: Reply, headers: bytes) -> Response
 
 
 async def _everywhere(request: Request, options: dict[str, Any]) -> Response:
-    call = request.face.caller.call
+    call = request.app.caller.call
     options.pop("min_query_index", None)
 
     async def answered(method: str, args: Any) -> Reply:

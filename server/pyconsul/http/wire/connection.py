@@ -14,21 +14,26 @@ from typing import Any, Protocol, cast
 
 import httptools
 
+from pyconsul.http.app import STATUS_LINES, HttpApp
 from pyconsul.http.errors import error_response
-from pyconsul.http.face import STATUS_LINES, Face
-from pyconsul.http.kept import MAX_REQUEST, TIMED_HITS, HotAnswer, Tally
 from pyconsul.http.options import DEFAULT_HEAD_BYTES
+from pyconsul.http.response_cache import (
+    MAX_REQUEST,
+    TIMED_HITS,
+    CachedResponse,
+    RequestCounter,
+)
 from pyconsul.http.routing import TEXT, Request, Response, text_response
-from pyconsul.http.wire.flights import Flight, Flights
-from pyconsul.http.wire.heads import Heads
-from pyconsul.http.wire.odd_requests import respelled
+from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
+from pyconsul.http.wire.coalescing import CoalescedRead, RequestCoalescer
+from pyconsul.http.wire.header_cache import HeaderCache
+from pyconsul.http.wire.request_line import normalize_request_line
+from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.stream import Stream
-from pyconsul.http.wire.unread import Unread
 from pyconsul.http.wire.uploads import close_upload, spool
-from pyconsul.http.wire.waits import Wait
-from pyconsul.types.futures import when_done
-from pyconsul_client.listening import peer_address
-from pyconsul_client.tool.limits import Limit
+from pyconsul.lib.futures import when_done
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.listen import peer_address
 
 MAX_BACKLOG = Limit(64, "http_pipelined")
 """Requests of one connection that wait for an answer; no more are read until there is
@@ -61,7 +66,7 @@ class Measure(Protocol):
         """Take a request that is answered now; ``began`` is ``perf_counter``'s."""
         ...
 
-    def tally(self, request: Request) -> Tally:
+    def tally(self, request: Request) -> RequestCounter:
         """Return what counts requests of this kind, for a kept answer."""
         ...
 
@@ -81,12 +86,12 @@ class Client(Protocol):
 class Shared(Protocol):
     """What a connection uses of the ``HttpServer`` that it shares with others."""
 
-    face: Face
-    flights: Flights
-    heads: Heads
+    app: HttpApp
+    flights: RequestCoalescer
+    heads: HeaderCache
     loop: asyncio.AbstractEventLoop
     measure: Measure | None
-    unread: Unread
+    unread: WriteBacklog
 
     def admit(self, connection: Client, remote: str) -> bool:
         """Count a connection; say whether its client may have one more."""
@@ -96,11 +101,13 @@ class Shared(Protocol):
         """Forget a connection that was admitted."""
         ...
 
-    def begin_flight(self, key: bytes, request: Request) -> Flight | Wait | None:
+    def begin_flight(
+        self, key: bytes, request: Request
+    ) -> CoalescedRead | CoalescedBlockingRead | None:
         """Let equal requests share the answer of one that waits."""
         ...
 
-    def kept_head(self, answer: HotAnswer) -> bytes | None:
+    def kept_head(self, answer: CachedResponse) -> bytes | None:
         """Return the head of a kept answer, ``None`` when it may not be given."""
         ...
 
@@ -108,7 +115,7 @@ class Shared(Protocol):
         """Return the status line and the date."""
         ...
 
-    def tally(self, request: Request) -> Tally | None:
+    def tally(self, request: Request) -> RequestCounter | None:
         """Return what counts requests like this one."""
         ...
 
@@ -117,13 +124,13 @@ class Connection(asyncio.Protocol):
     """One client connection."""
 
     __slots__ = (
+        "_app",
         "_backlog",
         "_began",
         "_body",
         "_close_after",
         "_continues",
         "_counted",
-        "_face",
         "_final",
         "_flight",
         "_flights",
@@ -149,13 +156,13 @@ class Connection(asyncio.Protocol):
         "_transport",
         "_written",
         "parser",
-        "riding",
+        "subscribed_to",
     )
 
     def __init__(self, server: Shared) -> None:
         self._server = server
-        self._face = server.face
-        self._hot = server.face.hot.answers
+        self._app = server.app
+        self._hot = server.app.hot.answers
         self._flights = server.flights
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self.parser: Any = None  # made when it is needed: it takes a kilobyte
@@ -177,8 +184,10 @@ class Connection(asyncio.Protocol):
         # What waits to be answered: request, keep-alive, HTTP/1.0, hot key.
         self._backlog: list[tuple[Request, bool, bool, bytes | None]] = []
         self._held: asyncio.Future[Response] | None = None
-        self._flight: Flight | Wait | None = None  # others wait for what is held
-        self.riding: Flight | Wait | None = None
+        self._flight: CoalescedRead | CoalescedBlockingRead | None = (
+            None  # others wait for what is held
+        )
+        self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
         self._left_s = 0.0  # of the time of the next request, if not all
         self._stream: Stream | None = None
         self._paused = False
@@ -216,8 +225,8 @@ class Connection(asyncio.Protocol):
         if self._held is not None:
             self._held.cancel()
             self._held = None
-        if self.riding is not None:
-            self.riding.leave(self)
+        if self.subscribed_to is not None:
+            self.subscribed_to.leave(self)
         if self._flight is not None:
             flight, self._flight = self._flight, None
             flight.lost()
@@ -230,9 +239,9 @@ class Connection(asyncio.Protocol):
         """Answer a known request at once; else parse."""
         if self._close_after or self._final:
             return
-        if self.riding is not None:
+        if self.subscribed_to is not None:
             # Pipelined: the request that waits unread goes first.
-            flight = self.riding
+            flight = self.subscribed_to
             self.ask(flight.key, flight.leave(self))
         idle = not self._in_message and self._held is None and not self._backlog
         if idle and len(data) <= MAX_REQUEST and self._stream is None:
@@ -251,7 +260,7 @@ class Connection(asyncio.Protocol):
                         answer.seconds = time.perf_counter() - began
                     return
             flight = self._flights.get(data)
-            if flight is not None and not self._paused and flight.board(self):
+            if flight is not None and not self._paused and flight.enroll(self):
                 self._began = time.perf_counter()
                 return
             if not self._paused and self._answer_known(data):
@@ -268,7 +277,7 @@ class Connection(asyncio.Protocol):
         if self._paused or not self._answer_known(data):
             self._take(data, True)
 
-    def landed(self, request: Request, answer: bytes | Response) -> None:
+    def on_response(self, request: Request, answer: bytes | Response) -> None:
         """Take an answer that another connection asked for."""
         if isinstance(answer, Response):
             self._send(request, answer, True, False, None)
@@ -287,7 +296,7 @@ class Connection(asyncio.Protocol):
             return False
         self._began = time.perf_counter()
         method, target, headers, body = found
-        request = self._face.open(method, target, headers, self._remote)
+        request = self._app.open(method, target, headers, self._remote)
         if body:
             route = request.route
             if route is None or route.spooled or len(body) > route.body_limit:
@@ -310,7 +319,9 @@ class Connection(asyncio.Protocol):
             try:
                 self._parse(data)
             except httptools.HttpParserError:
-                plain = respelled(data) if idle and not self._final else None
+                plain = (
+                    normalize_request_line(data) if idle and not self._final else None
+                )
                 if plain is None:
                     raise
                 self._method, data = plain
@@ -416,7 +427,7 @@ class Connection(asyncio.Protocol):
             return
         method = self._method or self.parser.get_method().decode("latin-1")
         self._method = ""
-        request = self._request = self._face.open(
+        request = self._request = self._app.open(
             method, self._target, self._headers, self._remote
         )
         length = self._headers.get(b"content-length")
@@ -452,7 +463,7 @@ class Connection(asyncio.Protocol):
         if request.route is None:
             return request.early or Response(404)
         if request.body_length > request.route.body_limit:
-            return self._face.too_large(request)
+            return self._app.too_large(request)
         return None
 
     def _refuse(self, request: Request, answer: Response) -> None:
@@ -497,7 +508,7 @@ class Connection(asyncio.Protocol):
 
     def _over_limits(self) -> bool:
         if not self._head_done:
-            if self._head_bytes > self._face.options.max_head_bytes:
+            if self._head_bytes > self._app.options.max_head_bytes:
                 DEFAULT_HEAD_BYTES.reached()
                 self._give_up(431)
                 return True
@@ -508,10 +519,10 @@ class Connection(asyncio.Protocol):
         limit = request.route.body_limit if request.route else 0
         if request.body_length > limit + _DRAIN:
             # Too much to read and throw away.
-            self._refuse(request, request.early or self._face.too_large(request))
+            self._refuse(request, request.early or self._app.too_large(request))
             self._pump()
             return True
-        head = self._face.options.max_head_bytes
+        head = self._app.options.max_head_bytes
         if request.chunked and self._raw_bytes > head + 32 * request.body_length:
             self._give_up(400)
             return True
@@ -582,7 +593,7 @@ class Connection(asyncio.Protocol):
         """Have a request answered, now or when its handler is done."""
         if self._left_s:
             request.left_s, self._left_s = self._left_s, 0.0
-        answer = self._face.answer(request)
+        answer = self._app.answer(request)
         if request.upload is not None:
             close_upload(request)
         if isinstance(answer, Response):
@@ -622,7 +633,7 @@ class Connection(asyncio.Protocol):
         alive: bool,
         old: bool,
         key: bytes | None,
-        flight: Flight | Wait | None = None,
+        flight: CoalescedRead | CoalescedBlockingRead | None = None,
     ) -> None:
         """Write an answer; keep it if it may be given again."""
         transport = self._transport
@@ -632,13 +643,13 @@ class Connection(asyncio.Protocol):
             return
         if self._server.measure is not None:
             self._server.measure(request, self._began)
-        head, body = self._face.render(request, response)
+        head, body = self._app.render(request, response)
         lead = self._server.lead(response.status)
         if self._final and not self._backlog:
             alive = False
         whole = response.stream is None and response.status in (200, 404)
         if key is not None and response.cells and whole:
-            self._face.hot.offer(
+            self._app.hot.offer(
                 key,
                 response.status,
                 head + b"\r\n",
@@ -648,14 +659,14 @@ class Connection(asyncio.Protocol):
                 self._server.tally(request),
             )
         if flight is not None and response.stream is not None:
-            flight.land(request, response)
+            flight.complete(request, response)
         elif flight is not None:
             data = b"%b%b\r\n%b" % (lead, head, body)
             if alive:
                 self._write(b"", data)
-                flight.land(request, data)
+                flight.complete(request, data)
                 return
-            flight.land(request, data)
+            flight.complete(request, data)
         if response.stream is not None:
             self._start_stream(response, lead + head, alive, old)
             return

@@ -32,9 +32,9 @@ from pyconsul.http.routing import Request, Response
 from pyconsul.http.wire.connection import Connection, Shared, outcome
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
-from pyconsul.types.futures import when_done
-from pyconsul_client.listening import peer_address
-from pyconsul_client.tool.limits import Limit
+from pyconsul.lib.futures import when_done
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.listen import peer_address
 
 # It would tell of each header, tokens too, and take half the time of a request.
 logging.getLogger("hpack").setLevel(logging.WARNING)
@@ -59,7 +59,7 @@ class Http2Connection(asyncio.Protocol):
 
     def __init__(self, server: Shared) -> None:
         self._server = server
-        self._face = server.face
+        self._app = server.app
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self._remote = ""
         self._counted = False
@@ -87,7 +87,7 @@ class Http2Connection(asyncio.Protocol):
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._remote = peer_address(cast("tuple[object, ...]", peer))
-        http, head_bytes = self._http, self._face.options.max_head_bytes
+        http, head_bytes = self._http, self._app.options.max_head_bytes
         http.local_settings = Settings(
             client=False,
             initial_values={
@@ -213,7 +213,7 @@ class Http2Connection(asyncio.Protocol):
         target = headers.pop(b":path", b"/")  # CONNECT has none
         if b":authority" in headers:
             headers[b"host"] = headers.pop(b":authority")
-        request = self._face.open(method, target, headers, self._remote)
+        request = self._app.open(method, target, headers, self._remote)
         length = headers.get(b"content-length")
         if length is not None and length.isdigit():
             request.body_length = int(length)
@@ -258,7 +258,7 @@ class Http2Connection(asyncio.Protocol):
         exchange.is_asked = True
         request = exchange.request
         request.body = self._take_body(exchange)
-        answer = self._face.answer(request)
+        answer = self._app.answer(request)
         if request.upload is not None:
             close_upload(request)
         if isinstance(answer, Response):
@@ -281,7 +281,7 @@ class Http2Connection(asyncio.Protocol):
         request = exchange.request
         if self._server.measure is not None:
             self._server.measure(request, exchange.began)
-        head, body = self._face.render(request, response)
+        head, body = self._app.render(request, response)
         lines = (self._server.lead(response.status) + head).split(b"\r\n")
         headers = [(b":status", b"%d" % response.status)]
         for line in lines[1:-1]:
@@ -445,7 +445,7 @@ class Exchange:
         self._connection.reset(self)
 
 
-class Chosen(asyncio.Protocol):
+class AlpnSelector(asyncio.Protocol):
     """Becomes what the client and we agreed on as TLS began."""
 
     def __init__(self, server: Shared) -> None:

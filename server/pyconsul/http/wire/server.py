@@ -1,6 +1,6 @@
 """Listeners, their limits, and what connections share.
 
-A connection is ``connection.py``; what is answered is the ``Face``'s matter.
+A connection is ``connection.py``; what is answered is the ``HttpApp``'s matter.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import cast
 
-from pyconsul.http.face import STATUS_LINES, Face
-from pyconsul.http.kept import HotAnswer, Tally
+from pyconsul.http.app import STATUS_LINES, HttpApp
 from pyconsul.http.options import HttpOptions
+from pyconsul.http.response_cache import CachedResponse, RequestCounter
 from pyconsul.http.routing import Request, Routes
+from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
+from pyconsul.http.wire.coalescing import SLOW_S, CoalescedRead, RequestCoalescer
 from pyconsul.http.wire.connection import Client, Connection, Measure
-from pyconsul.http.wire.flights import SLOW_S, Flight, Flights
-from pyconsul.http.wire.heads import Heads
-from pyconsul.http.wire.http2 import Chosen
+from pyconsul.http.wire.header_cache import HeaderCache
+from pyconsul.http.wire.http2 import AlpnSelector
+from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.tls_listener import TlsListener
-from pyconsul.http.wire.unread import Unread
-from pyconsul.http.wire.waits import Wait
 from pyconsul.types.messages import Caller
-from pyconsul_client.listening import place
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.listen import place
 
 ROLE_SECONDS = 0.001
 """How long what is known of lease and leader holds for kept answers; the
@@ -39,22 +39,22 @@ _SWEEP_SECONDS = 15.0
 
 
 class HttpServer:
-    """Listeners over one ``Face``; needs a running loop to start.
+    """Listeners over one ``HttpApp``; needs a running loop to start.
 
     ``start`` may be called for several addresses; a taken port raises
     ``OSError``. ``stop`` closes listeners and connections.
     """
 
     def __init__(self, caller: Caller, routes: Routes, options: HttpOptions) -> None:
-        self.face = Face(caller, routes, options)
+        self.app = HttpApp(caller, routes, options)
         self.loop: asyncio.AbstractEventLoop = cast("asyncio.AbstractEventLoop", None)
         self._servers: list[asyncio.Server] = []
         self._tls: list[TlsListener] = []
         self._sockets: list[str] = []
-        self.flights = Flights()
-        self.face.on_forget = self._release_waits
-        self.heads = Heads()
-        self.unread = Unread()
+        self.flights = RequestCoalescer()
+        self.app.on_forget = self._release_waits
+        self.heads = HeaderCache()
+        self.unread = WriteBacklog()
         self._watching_flights = False
         self._connections: set[Client] = set()
         self._clients: dict[str, int] = {}
@@ -93,7 +93,7 @@ class HttpServer:
         if tls is not None:
             context = (lambda: tls) if isinstance(tls, ssl.SSLContext) else tls
             listener = TlsListener(
-                host, port, context, lambda: Chosen(self), handshake_s
+                host, port, context, lambda: AlpnSelector(self), handshake_s
             )
             self._tls.append(listener)
             return listener.address
@@ -151,7 +151,7 @@ class HttpServer:
         """Count a connection; say whether its client may have one more."""
         if remote:
             count = self._clients.get(remote, 0)
-            limit = self.face.options.max_conns_per_client
+            limit = self.app.options.max_conns_per_client
             if limit and count >= limit:
                 CLIENT_CONNECTIONS.reached()
                 return False
@@ -169,11 +169,13 @@ class HttpServer:
             else:
                 del self._clients[remote]
 
-    def begin_flight(self, key: bytes, request: Request) -> Flight | Wait | None:
+    def begin_flight(
+        self, key: bytes, request: Request
+    ) -> CoalescedRead | CoalescedBlockingRead | None:
         """Let equal requests share the answer of one that waits."""
         if request.shares_s:
             # Another server's answer may be older than those who came meanwhile.
-            leads = self.face.leads()
+            leads = self.app.leads()
             return self.flights.begin_wait(key, request, self.loop) if leads else None
         flight = self.flights.begin(key, request, self.loop.time())
         if flight is not None and not self._watching_flights:
@@ -182,7 +184,7 @@ class HttpServer:
         return flight
 
     def _release_waits(self) -> None:
-        if self.flights.riders:
+        if self.flights.subscribers:
             self.loop.call_soon(self.flights.release_waits)
 
     def _watch_flights(self) -> None:
@@ -191,7 +193,7 @@ class HttpServer:
         if self._watching_flights:
             self.loop.call_later(SLOW_S, self._watch_flights)
 
-    def tally(self, request: Request) -> Tally | None:
+    def tally(self, request: Request) -> RequestCounter | None:
         """Return what counts requests like this one."""
         return None if self.measure is None else self.measure.tally(request)
 
@@ -199,7 +201,7 @@ class HttpServer:
         """Ask anew who leads before the next kept answer is given."""
         self._role_until = 0.0
 
-    def kept_head(self, answer: HotAnswer) -> bytes | None:
+    def kept_head(self, answer: CachedResponse) -> bytes | None:
         """Return the head of a kept answer (with its body, if that is small).
 
         ``None`` when it may not be given now.
@@ -207,8 +209,8 @@ class HttpServer:
         now = self.loop.time()
         if now >= self._role_until:
             self._role_until = now + ROLE_SECONDS
-            self._may_lead = self.face.leads()
-            self._contact_ms = self.face.contact_ms()
+            self._may_lead = self.app.leads()
+            self._contact_ms = self.app.contact_ms()
         lead = self.lead(answer.status)
         if answer.tail is None:
             return lead + answer.head if self._may_lead else None

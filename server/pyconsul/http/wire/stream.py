@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from pyconsul.types.futures import succeed
-from pyconsul_client.tool.limits import Limit
+from pyconsul.lib.futures import succeed
+from pyconsul_client.limits import Limit
 
 _MAX_STREAM_BUFFER = Limit(16 << 20, "http_stream_bytes")
 """What a client has not read of a stream; it is disconnected."""

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
-from pyconsul.types.futures import fail, succeed
+from pyconsul.lib.futures import fail, succeed
 
 RECORD = 1 << 14
 """What a record of TLS holds."""

@@ -15,9 +15,9 @@ from collections import Counter
 from collections.abc import Callable
 
 from pyconsul.http.wire.tls_connection import TlsConnection
-from pyconsul.types.handshakes import why_refused
-from pyconsul_client.listening import peer_address
-from pyconsul_client.tool.limits import Limit
+from pyconsul.lib.tls_errors import describe_handshake_error
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.listen import peer_address
 
 log = logging.getLogger("agent")
 HANDSHAKES = Limit(200, "https_handshakes_per_client")
@@ -103,7 +103,7 @@ class TlsListener:
         except TimeoutError:
             taken.close()
         except OSError as error:
-            reason = why_refused(error)
+            reason = describe_handshake_error(error)
             log.warning('TLS handshake error: from=%s error="%s"', remote, reason)
         except asyncio.CancelledError:
             taken.close()

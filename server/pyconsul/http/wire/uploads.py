@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul.http.routing import Request
-from pyconsul.types.temporary import dispose, temporary
+from pyconsul.lib.tempfiles import dispose, temporary
 
 
 def spool(request: Request, data: bytes) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul.mesh.envoy.facts import Plain
+from pyconsul.mesh.envoy.inputs import Plain
 from pyconsul.types.records import CheckServiceNode, ServiceAddress
 
 

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from pyconsul.mesh.envoy.facts import Facts
+from pyconsul.mesh.envoy.inputs import Inputs
 from pyconsul.mesh.envoy.settings import Upstream
-from pyconsul.types.discovery import (
+from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
     DiscoveryGraphNode,
     DiscoveryTarget,
@@ -19,7 +19,7 @@ from pyconsul.types.records import CheckServiceNode
 _BY_GATEWAY = frozenset(("local", "remote"))
 
 
-def question(facts: Facts, upstream: Upstream) -> CompiledDiscoveryChain:
+def question(facts: Inputs, upstream: Upstream) -> CompiledDiscoveryChain:
     """Return where requests to an upstream go."""
     chain = facts.chain(
         upstream.name,
@@ -69,7 +69,7 @@ def is_direct(chain: CompiledDiscoveryChain) -> bool:
     return only is not None and only.default
 
 
-def gateway_mode(facts: Facts, target: DiscoveryTarget, upstream: Upstream) -> str:
+def gateway_mode(facts: Inputs, target: DiscoveryTarget, upstream: Upstream) -> str:
     """Return which mesh gateways lead to a target, ``""`` for none."""
     if target.external or target.datacenter == facts.settings.datacenter:
         return ""
@@ -78,14 +78,14 @@ def gateway_mode(facts: Facts, target: DiscoveryTarget, upstream: Upstream) -> s
 
 
 def by_gateway(
-    facts: Facts, all_targets: list[DiscoveryTarget], upstream: Upstream
+    facts: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> bool:
     """Tell whether a mesh gateway leads to any of the targets."""
     return any(gateway_mode(facts, one, upstream) for one in all_targets)
 
 
 def chosen(
-    facts: Facts, all_targets: list[DiscoveryTarget], upstream: Upstream
+    facts: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> DiscoveryTarget:
     """Return the one target that a cluster has now.
 
@@ -99,7 +99,7 @@ def chosen(
     return all_targets[0]
 
 
-def behind(facts: Facts, target: DiscoveryTarget) -> list[CheckServiceNode]:
+def behind(facts: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
     """Return the instances of a target."""
     return facts.instances(target.service, target.datacenter, target.subset.filter)
 
@@ -109,7 +109,7 @@ def _is_healthy(instance: CheckServiceNode, target: DiscoveryTarget) -> bool:
     return not any(check.status in bad for check in instance.checks or ())
 
 
-def query_name(facts: Facts, query: str) -> str:
+def query_name(facts: Inputs, query: str) -> str:
     """Return the name of a prepared query's cluster."""
     where = facts.settings.datacenter
     return f"{query}.default.{where}.query.{facts.trust().domain}"

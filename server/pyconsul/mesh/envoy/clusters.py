@@ -15,9 +15,9 @@ from pyconsul.mesh.envoy.chains import (
     resolvers,
     targets,
 )
-from pyconsul.mesh.envoy.facts import Facts, Plain
+from pyconsul.mesh.envoy.inputs import Inputs, Plain
 from pyconsul.mesh.envoy.settings import Upstream, own_json, seconds
-from pyconsul.types.discovery import CompiledDiscoveryChain, LoadBalancer
+from pyconsul.types.discovery_chain import CompiledDiscoveryChain, LoadBalancer
 from pyconsul.types.durations import SECOND
 from pyconsul.types.mesh import CARoots
 
@@ -115,7 +115,7 @@ def speaking(protocol: str) -> Plain:
 # -- chains
 
 
-def of_chain(facts: Facts, caller: str, upstream: Upstream) -> list[Plain]:
+def of_chain(facts: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     """Return the clusters of an upstream, which ``caller`` shows its leaf to."""
     chain = question(facts, upstream)
     if upstream.cluster_json and is_direct(chain):
@@ -143,7 +143,7 @@ def of_chain(facts: Facts, caller: str, upstream: Upstream) -> list[Plain]:
 
 
 def _own_cluster(
-    facts: Facts, caller: str, upstream: Upstream, chain: CompiledDiscoveryChain
+    facts: Inputs, caller: str, upstream: Upstream, chain: CompiledDiscoveryChain
 ) -> Plain:
     target = targets(chain, next(resolvers(chain)))[0]
     uri = facts.uri(target.service, target.datacenter)
@@ -157,7 +157,7 @@ def own(given: str, name: str) -> Plain:
     return {**own_json(given, name), "@type": _CLUSTER}
 
 
-def of_query(facts: Facts, caller: str, upstream: Upstream) -> list[Plain]:
+def of_query(facts: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     """Return the cluster of a prepared query."""
     name = query_name(facts, upstream.name)
     found = facts.query(upstream.name)

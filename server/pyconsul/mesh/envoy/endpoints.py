@@ -16,9 +16,9 @@ from pyconsul.mesh.envoy.chains import (
     resolvers,
     targets,
 )
-from pyconsul.mesh.envoy.facts import Facts, Plain
+from pyconsul.mesh.envoy.inputs import Inputs, Plain
 from pyconsul.mesh.envoy.settings import Upstream
-from pyconsul.types.discovery import DiscoveryTarget
+from pyconsul.types.discovery_chain import DiscoveryTarget
 from pyconsul.types.records import CheckServiceNode
 
 _ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -26,7 +26,7 @@ _ALL_HEALTHY = 100_000
 """Envoy's way to say: the next priority only when nobody is left."""
 
 
-def of_chain(facts: Facts, upstream: Upstream) -> list[Plain]:
+def of_chain(facts: Inputs, upstream: Upstream) -> list[Plain]:
     """Return the endpoints of an upstream's clusters."""
     chain = question(facts, upstream)
     found: list[Plain] = []
@@ -43,7 +43,7 @@ def of_chain(facts: Facts, upstream: Upstream) -> list[Plain]:
     return found
 
 
-def of_query(facts: Facts, upstream: Upstream) -> list[Plain]:
+def of_query(facts: Inputs, upstream: Upstream) -> list[Plain]:
     """Return the endpoints of a prepared query."""
     found = facts.query(upstream.name)
     elsewhere = found is not None and found.datacenter != facts.settings.datacenter
@@ -78,7 +78,7 @@ def assignment(name: str, groups: list[list[Plain]]) -> Plain:
 
 
 def _instances(
-    facts: Facts, target: DiscoveryTarget, upstream: Upstream
+    facts: Inputs, target: DiscoveryTarget, upstream: Upstream
 ) -> list[Plain]:
     elsewhere = target.datacenter != facts.settings.datacenter
     match gateway_mode(facts, target, upstream):

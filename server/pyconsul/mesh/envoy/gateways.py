@@ -7,7 +7,8 @@ from itertools import groupby
 from pyconsul.mesh.envoy import clusters, endpoints, rbac, routes, tls
 from pyconsul.mesh.envoy.addresses import address
 from pyconsul.mesh.envoy.chains import question
-from pyconsul.mesh.envoy.facts import Facts, Plain, Proxy
+from pyconsul.mesh.envoy.fragments import Fragment
+from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     TLS_INSPECTOR,
     before,
@@ -17,7 +18,6 @@ from pyconsul.mesh.envoy.listeners import (
     listener,
     tcp,
 )
-from pyconsul.mesh.envoy.parts import Part
 from pyconsul.mesh.envoy.settings import (
     Upstream,
     inner,
@@ -26,7 +26,7 @@ from pyconsul.mesh.envoy.settings import (
     table,
     text,
 )
-from pyconsul.mesh.envoy.sidecar import to_chain, ways_in
+from pyconsul.mesh.envoy.sidecar import to_chain, upstream_fragments
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.durations import SECOND
 from pyconsul.types.records import CheckServiceNode, NodeService
@@ -42,12 +42,12 @@ Bound = tuple[tuple[str, str, int], ...]
 # -- ingress
 
 
-def ingress(facts: Facts, proxy: Proxy) -> list[Part]:
+def ingress(facts: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return what the configuration of an ingress gateway is made of."""
     service = proxy.service
     config: Plain = (service.proxy or {}).get("Config") or {}
     host = text(config, "bind_address") or service.address or _ANYWHERE
-    found: list[Part] = []
+    found: list[Fragment] = []
     served = sorted(facts.served(service.service), key=lambda one: one.port)
     for port, listed in groupby(served, key=lambda one: one.port):
         behind = tuple(
@@ -55,8 +55,8 @@ def ingress(facts: Facts, proxy: Proxy) -> list[Part]:
             for one in listed
         )
         for to, _ in behind:
-            found += ways_in(service.service, to)
-        found.append(Part(_ingress, (service.service, host, port, behind)))
+            found += upstream_fragments(service.service, to)
+        found.append(Fragment(_ingress, (service.service, host, port, behind)))
     return found
 
 
@@ -64,7 +64,7 @@ Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
 
 
 def _ingress(
-    facts: Facts, gateway: str, host: str, port: int, behind: Behind
+    facts: Inputs, gateway: str, host: str, port: int, behind: Behind
 ) -> list[Plain]:
     """Return the listener of a port, with its routes."""
     first = behind[0][0]
@@ -99,7 +99,7 @@ def _domains(service: str, hosts: tuple[str, ...], port: int) -> list[str]:
     return [*names, *(f"{name}:{port}" for name in names)]
 
 
-def _dns_names(facts: Facts, entry: Plain) -> tuple[str, ...]:
+def _dns_names(facts: Inputs, entry: Plain) -> tuple[str, ...]:
     """Return all names that clients may know the gateway by."""
     domain = facts.settings.dns_domain
     names = [f"*.ingress.{domain}", f"*.ingress.{facts.settings.datacenter}.{domain}"]
@@ -112,15 +112,15 @@ def _dns_names(facts: Facts, entry: Plain) -> tuple[str, ...]:
 # -- terminating
 
 
-def terminating(facts: Facts, proxy: Proxy) -> list[Part]:
+def terminating(facts: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return what the configuration of a terminating gateway is made of."""
     config: Plain = (proxy.service.proxy or {}).get("Config") or {}
     timeout = milliseconds(config, "connect_timeout_ms", 0)
     served = tuple(
         _Served(one) for one in sorted(facts.served(proxy.service.service), key=_name)
     )
-    found = [Part(_leaving, (one, timeout)) for one in served]
-    found.append(Part(_terminating, (served, _bound(proxy.service, config))))
+    found = [Fragment(_leaving, (one, timeout)) for one in served]
+    found.append(Fragment(_terminating, (served, _bound(proxy.service, config))))
     return found
 
 
@@ -147,7 +147,7 @@ class _Group:
     """The instances behind one name: of a service, or of a subset of it."""
 
     def __init__(
-        self, facts: Facts, service: str, subset: str, resolver: Plain
+        self, facts: Inputs, service: str, subset: str, resolver: Plain
     ) -> None:
         self.subset = subset
         name = f"{subset}.{service}" if subset else service
@@ -160,13 +160,13 @@ class _Group:
         self.timeout: int = resolver.get("ConnectTimeout") or 0
 
 
-def _groups(facts: Facts, service: str) -> list[_Group]:
+def _groups(facts: Inputs, service: str) -> list[_Group]:
     resolver = facts.entry("service-resolver", service) or {}
     subsets = sorted(resolver.get("Subsets") or {})
     return [_Group(facts, service, name, resolver) for name in ("", *subsets)]
 
 
-def _leaving(facts: Facts, served: _Served, timeout: int) -> list[Plain]:
+def _leaving(facts: Inputs, served: _Served, timeout: int) -> list[Plain]:
     """Return the clusters of a service outside of the mesh, with their endpoints."""
     one = served.one
     socket = tls.leaving(one)
@@ -196,7 +196,7 @@ def _has_name(one: CheckServiceNode) -> bool:
 
 
 def _terminating(
-    facts: Facts, served: tuple[_Served, ...], bound: Bound
+    facts: Inputs, served: tuple[_Served, ...], bound: Bound
 ) -> list[Plain]:
     """Return the listeners, with a chain for each name, and the routes."""
     chains: dict[str, Plain] = {}
@@ -238,19 +238,19 @@ def _terminating(
 # -- mesh
 
 
-def mesh(facts: Facts, proxy: Proxy) -> list[Part]:
+def mesh(facts: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return what the configuration of a mesh gateway is made of."""
     config: Plain = (proxy.service.proxy or {}).get("Config") or {}
     timeout = milliseconds(config, "connect_timeout_ms", 0)
     here = facts.settings.datacenter
     others = tuple(sorted(name for name in facts.datacenters() if name != here))
-    found = [Part(_passing, (name, timeout)) for name in sorted(facts.services())]
-    found += [Part(_datacenter, (name, timeout)) for name in others]
-    found.append(Part(_mesh, (others, _bound(proxy.service, config))))
+    found = [Fragment(_passing, (name, timeout)) for name in sorted(facts.services())]
+    found += [Fragment(_datacenter, (name, timeout)) for name in others]
+    found.append(Fragment(_mesh, (others, _bound(proxy.service, config))))
     return found
 
 
-def _passing(facts: Facts, service: str, timeout: int) -> list[Plain]:
+def _passing(facts: Inputs, service: str, timeout: int) -> list[Plain]:
     """Return the clusters of a service here; there are none for one without proxies."""
     if not facts.instances(service):
         return []
@@ -264,7 +264,7 @@ def _passing(facts: Facts, service: str, timeout: int) -> list[Plain]:
     return found
 
 
-def _datacenter(facts: Facts, name: str, timeout: int) -> list[Plain]:
+def _datacenter(facts: Inputs, name: str, timeout: int) -> list[Plain]:
     """Return the cluster of the gateways of another datacenter."""
     cluster = f"{name}.internal.{facts.trust().domain}"
     listed = endpoints.listed(facts.gateways(name), wan=True)
@@ -274,7 +274,7 @@ def _datacenter(facts: Facts, name: str, timeout: int) -> list[Plain]:
     ]
 
 
-def _mesh(facts: Facts, others: tuple[str, ...], bound: Bound) -> list[Plain]:
+def _mesh(facts: Inputs, others: tuple[str, ...], bound: Bound) -> list[Plain]:
     found: list[Plain] = []
     for name, host, port in bound:
         chains: list[Plain] = []

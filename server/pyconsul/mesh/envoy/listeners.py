@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul.mesh.entries import HTTP_FAMILY
 from pyconsul.mesh.envoy.clusters import HTTP2
-from pyconsul.mesh.envoy.facts import Plain
+from pyconsul.mesh.envoy.inputs import Plain
 
 _LISTENER = "type.googleapis.com/envoy.config.listener.v3.Listener"
 _FILTERS = "type.googleapis.com/envoy.extensions.filters."

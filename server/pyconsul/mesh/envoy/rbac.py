@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from urllib.parse import quote
 
-from pyconsul.mesh.envoy.facts import Facts, Plain
+from pyconsul.mesh.envoy.inputs import Inputs, Plain
 from pyconsul.mesh.intentions import Exceptional, Requests, exceptions
 from pyconsul.types.intentions import (
     WILDCARD,
@@ -20,7 +20,7 @@ _PLAIN = "-_.~$&+,:;=@"
 """What stays as it is in the names of certificates."""
 
 
-def network(facts: Facts, service: str) -> Plain:
+def network(facts: Inputs, service: str) -> Plain:
     """Return the filter that judges connections to a service."""
     return {
         "name": "envoy.filters.network.rbac",
@@ -32,7 +32,7 @@ def network(facts: Facts, service: str) -> Plain:
     }
 
 
-def requests(facts: Facts, service: str) -> Plain:
+def requests(facts: Inputs, service: str) -> Plain:
     """Return the filter that judges requests to a service."""
     return {
         "name": "envoy.filters.http.rbac",
@@ -43,7 +43,7 @@ def requests(facts: Facts, service: str) -> Plain:
     }
 
 
-def _rules(facts: Facts, service: str, *, http: bool) -> Plain:
+def _rules(facts: Inputs, service: str, *, http: bool) -> Plain:
     """Return rules that name who is not treated as the default says."""
     allows = facts.settings.default_allows
     found = exceptions(facts.intentions(service), default_allows=allows, http=http)

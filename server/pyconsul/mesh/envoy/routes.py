@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from pyconsul.lib.regex_check import pattern_problem
 from pyconsul.mesh.envoy.chains import cluster_name
-from pyconsul.mesh.envoy.facts import Plain
+from pyconsul.mesh.envoy.inputs import Plain
 from pyconsul.mesh.envoy.rbac import header, method
 from pyconsul.mesh.envoy.settings import seconds
-from pyconsul.types.discovery import (
+from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
     DiscoveryGraphNode,
     DiscoveryRoute,
@@ -17,7 +18,6 @@ from pyconsul.types.discovery import (
     ServiceRouteDestination,
     ServiceRouteHTTPMatch,
 )
-from pyconsul.types.patterns import pattern_problem
 
 _ROUTES = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
 _ALL: Plain = {"prefix": "/"}

@@ -10,7 +10,7 @@ import json
 from typing import Any, NamedTuple, TypeGuard
 
 from pyconsul.mesh.entries import TCP
-from pyconsul.mesh.envoy.facts import Plain
+from pyconsul.mesh.envoy.inputs import Plain
 from pyconsul.types.durations import MILLISECOND, SECOND, parse_duration
 
 _TIMEOUT = 5 * SECOND

@@ -14,7 +14,8 @@ from pyconsul.mesh.envoy.chains import (
     resolvers,
     targets,
 )
-from pyconsul.mesh.envoy.facts import Facts, Plain, Proxy
+from pyconsul.mesh.envoy.fragments import Fragment
+from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     HTTP_MANAGER,
     ORIGINAL_DST,
@@ -25,7 +26,6 @@ from pyconsul.mesh.envoy.listeners import (
     own_listener,
     tcp,
 )
-from pyconsul.mesh.envoy.parts import Part
 from pyconsul.mesh.envoy.settings import (
     PORT_MAX,
     Upstream,
@@ -47,13 +47,13 @@ _OUTBOUND_PORT = 15001
 _NAME = re.compile(r"[^a-zA-Z0-9]+")
 
 
-def parts(facts: Facts, proxy: Proxy) -> list[Part]:
+def parts(facts: Inputs, proxy: Proxy) -> list[Fragment]:
     """Return what the configuration of a sidecar is made of."""
     settings = proxy.service.proxy or {}
     name = settings.get("DestinationServiceName") or ""
     given = [upstream(one, settings) for one in settings.get("Upstreams") or ()]
     explicit = [one for one in given if one.port or one.socket]
-    found = [Part(_local, (_Id(proxy),)), Part(_public, (_Id(proxy),))]
+    found = [Fragment(_local, (_Id(proxy),)), Fragment(_public, (_Id(proxy),))]
     for one in explicit:
         found += ways_out(name, one)
     if settings.get("Mode") == "transparent":
@@ -66,8 +66,11 @@ def parts(facts: Facts, proxy: Proxy) -> list[Part]:
             if one not in named
         )
         for one in implied:
-            found += [*ways_in(name, one), Part(direct_cluster, (name, one))]
-        found.append(Part(_outbound, (port or _OUTBOUND_PORT, implied)))
+            found += [
+                *upstream_fragments(name, one),
+                Fragment(direct_cluster, (name, one)),
+            ]
+        found.append(Fragment(_outbound, (port or _OUTBOUND_PORT, implied)))
     return found
 
 
@@ -93,7 +96,7 @@ class _Id:
 # -- in
 
 
-def _local(facts: Facts, who: _Id) -> list[Plain]:
+def _local(facts: Inputs, who: _Id) -> list[Plain]:
     """Return the clusters of the application itself."""
     settings: Plain = who.proxy.service.proxy or {}
     config: Plain = settings.get("Config") or {}
@@ -122,7 +125,7 @@ def _bind_address(proxy: Proxy) -> str:
     return text(config, "bind_address") or proxy.service.address or "0.0.0.0"
 
 
-def _public(facts: Facts, who: _Id) -> list[Plain]:
+def _public(facts: Inputs, who: _Id) -> list[Plain]:
     """Return the listener for other proxies, and those of exposed paths."""
     proxy = who.proxy
     settings: Plain = proxy.service.proxy or {}
@@ -143,7 +146,7 @@ def _public(facts: Facts, who: _Id) -> list[Plain]:
     return [public, *(_expose(facts, one, host, settings) for one in _exposed(proxy))]
 
 
-def _inside(facts: Facts, config: Plain, service: str) -> list[Plain]:
+def _inside(facts: Inputs, config: Plain, service: str) -> list[Plain]:
     speaks = protocol(config)
     if not is_http(speaks):
         return [rbac.network(facts, service), tcp(_PUBLIC, _LOCAL)]
@@ -154,7 +157,7 @@ def _inside(facts: Facts, config: Plain, service: str) -> list[Plain]:
     return [http(_PUBLIC, speaks, table, rbac.requests(facts, service))]
 
 
-def _guarded(facts: Facts, given: Plain, service: str, socket: Plain) -> Plain:
+def _guarded(facts: Inputs, given: Plain, service: str, socket: Plain) -> Plain:
     """Return somebody's own listener with intentions and TLS put into it."""
     chains: list[Plain] = []
     for chain in given.get("filter_chains") or ():
@@ -210,7 +213,7 @@ def _is_own(one: _Path, settings: Plain) -> bool:
     return one.protocol not in clusters.HTTP2 or speaks in clusters.HTTP2
 
 
-def _expose(facts: Facts, one: _Path, host: str, settings: Plain) -> Plain:
+def _expose(facts: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
     short = _NAME.sub("", one.path)
     name = f"exposed_path_filter_{short}_{one.port}"
     cluster = _LOCAL if _is_own(one, settings) else f"exposed_cluster_{one.local}"
@@ -232,28 +235,28 @@ def _expose(facts: Facts, one: _Path, host: str, settings: Plain) -> Plain:
 # -- out
 
 
-def ways_out(caller: str, to: Upstream) -> list[Part]:
+def ways_out(caller: str, to: Upstream) -> list[Fragment]:
     """Return all that an upstream with a listener of its own needs."""
     if to.is_query:
         return [
-            Part(clusters.of_query, (caller, to)),
-            Part(endpoints.of_query, (to,)),
-            Part(_query_listener, (to,)),
+            Fragment(clusters.of_query, (caller, to)),
+            Fragment(endpoints.of_query, (to,)),
+            Fragment(_query_listener, (to,)),
         ]
-    return [*ways_in(caller, to), Part(_listener, (to,))]
+    return [*upstream_fragments(caller, to), Fragment(_listener, (to,))]
 
 
-def ways_in(caller: str, to: Upstream) -> list[Part]:
+def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
     """Return all that requests to an upstream need, but for a listener."""
     reach = to._replace(address="", port=0, socket="", listener_json="")
     return [
-        Part(clusters.of_chain, (caller, reach)),
-        Part(endpoints.of_chain, (reach,)),
-        Part(route_table, (reach,)),
+        Fragment(clusters.of_chain, (caller, reach)),
+        Fragment(endpoints.of_chain, (reach,)),
+        Fragment(route_table, (reach,)),
     ]
 
 
-def route_table(facts: Facts, to: Upstream) -> list[Plain]:
+def route_table(facts: Inputs, to: Upstream) -> list[Plain]:
     """Return the routes to an upstream that its listener asks for by name."""
     chain = question(facts, to)
     if not (is_http(chain.protocol) and routes.needs_routes(chain)):
@@ -261,11 +264,11 @@ def route_table(facts: Facts, to: Upstream) -> list[Plain]:
     return [routes.table(to.id, [routes.of_chain(chain, to.id, ["*"])])]
 
 
-def _statistics(facts: Facts, to: Upstream) -> str:
+def _statistics(facts: Inputs, to: Upstream) -> str:
     return f"{to.name}.default.{to.datacenter or facts.settings.datacenter}"
 
 
-def to_chain(facts: Facts, to: Upstream) -> Plain:
+def to_chain(facts: Inputs, to: Upstream) -> Plain:
     """Return the filter that sends requests to an upstream."""
     chain = question(facts, to)
     host = _statistics(facts, to)
@@ -281,14 +284,14 @@ def to_chain(facts: Facts, to: Upstream) -> Plain:
     return http(f"upstream.{host}", chain.protocol, table)
 
 
-def _listener(facts: Facts, to: Upstream) -> list[Plain]:
+def _listener(facts: Inputs, to: Upstream) -> list[Plain]:
     if to.listener_json:
         return [own_listener(own_json(to.listener_json, "envoy_listener_json"))]
     chain = {"filters": [to_chain(facts, to)]}
     return [_outgoing(to, chain)]
 
 
-def _query_listener(facts: Facts, to: Upstream) -> list[Plain]:
+def _query_listener(facts: Inputs, to: Upstream) -> list[Plain]:
     cluster = query_name(facts, to.name)
     name = f"upstream.prepared_query_{to.name}"
     if is_http(to.protocol):
@@ -308,7 +311,7 @@ def _outgoing(to: Upstream, chain: Plain) -> Plain:
 # -- transparent
 
 
-def _outbound(facts: Facts, port: int, implied: tuple[Upstream, ...]) -> list[Plain]:
+def _outbound(facts: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[Plain]:
     """Return the one listener that all connections of the application come to."""
     chains: list[Plain] = []
     found: list[Plain] = []
@@ -339,7 +342,7 @@ def _outbound(facts: Facts, port: int, implied: tuple[Upstream, ...]) -> list[Pl
     return found
 
 
-def direct_cluster(facts: Facts, caller: str, to: Upstream) -> list[Plain]:
+def direct_cluster(facts: Inputs, caller: str, to: Upstream) -> list[Plain]:
     """Return the cluster of instances that are dialled by their own addresses."""
     if not any(_is_direct(one) for one in facts.instances(to.name)):
         return []

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from pyconsul.mesh.envoy.facts import Facts, Plain
+from pyconsul.mesh.envoy.inputs import Inputs, Plain
 from pyconsul.types.config_entries import GatewayService
 
 _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3."
 
 
 def serving(
-    facts: Facts,
+    facts: Inputs,
     service: str,
     dns_names: tuple[str, ...] = (),
     *,
@@ -26,7 +26,7 @@ def serving(
     )
 
 
-def calling(facts: Facts, service: str, uris: Iterable[str], sni: str) -> Plain:
+def calling(facts: Inputs, service: str, uris: Iterable[str], sni: str) -> Plain:
     """Return the TLS towards proxies that have to be one of ``uris``."""
     context = {
         "trusted_ca": {"inline_string": facts.trust().roots},
@@ -61,7 +61,7 @@ def leaving(service: GatewayService) -> Plain | None:
 
 
 def _own(
-    facts: Facts, service: str, dns_names: tuple[str, ...], context: Plain
+    facts: Inputs, service: str, dns_names: tuple[str, ...], context: Plain
 ) -> Plain:
     leaf = facts.leaf(service, dns_names)
     return {

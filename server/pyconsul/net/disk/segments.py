@@ -30,7 +30,7 @@ from pyconsul.net.disk.records import (
 from pyconsul.net.disk.store import Recovered
 from pyconsul.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from pyconsul.types.errors import CorruptLogError
-from pyconsul_client.files import sync_folder
+from pyconsul_client.system.atomic_files import sync_folder
 
 _log = logging.getLogger(__name__)
 

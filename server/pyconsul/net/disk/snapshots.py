@@ -19,9 +19,9 @@ from typing import Any, BinaryIO, Protocol
 
 import msgspec
 
+from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
-from pyconsul.types.sealed import DamagedError, seal, unsealed
-from pyconsul_client.files import sync_folder
+from pyconsul_client.system.atomic_files import sync_folder
 
 _log = logging.getLogger(__name__)
 _KEPT = 2
@@ -107,8 +107,8 @@ class SnapshotFiles:
                 meta = _load_meta(path)
                 digest, size = _digest(path / "state.bin")
                 if size != meta.size or digest != meta.sha256:
-                    raise DamagedError("state.bin is damaged")
-            except (OSError, msgspec.MsgspecError, DamagedError) as error:
+                    raise ChecksumError("state.bin is damaged")
+            except (OSError, msgspec.MsgspecError, ChecksumError) as error:
                 _log.error(
                     "raft: a snapshot is damaged, use the one before: path=%s error=%s",
                     path,
@@ -202,7 +202,7 @@ class _FileWriter:
             )
         )
         with (self._path / "meta.json").open("wb") as file:
-            file.write(seal(body) + b"\n")
+            file.write(add_checksum(body) + b"\n")
             file.flush()
             os.fsync(file.fileno())
         sync_folder(self._path)
@@ -279,11 +279,11 @@ def _pieces(file: BinaryIO) -> Iterator[bytes]:
 
 
 def _load_meta(path: Path) -> _Meta:
-    text = unsealed((path / "meta.json").read_bytes())
+    text = verify_checksum((path / "meta.json").read_bytes())
     meta = msgspec.json.decode(text, type=_Meta)
     # Earlier versions wrote no checksum, but the same three numbers twice.
     if meta.id != path.name or not meta.id.startswith(f"{meta.term}-{meta.index}-"):
-        raise DamagedError("meta.json is damaged: it is of another snapshot")
+        raise ChecksumError("meta.json is damaged: it is of another snapshot")
     return meta
 
 

@@ -28,7 +28,7 @@ from pyconsul.net.disk.segments import SEGMENT_BYTES, LogSegments
 from pyconsul.net.disk.snapshots import SnapshotFiles, Snapshots
 from pyconsul.net.disk.store import Done, Recovered
 from pyconsul.raft.messages import Entry, HardState
-from pyconsul_client.files import replace_file
+from pyconsul_client.system.atomic_files import replace_file
 
 _log = logging.getLogger(__name__)
 

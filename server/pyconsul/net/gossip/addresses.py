@@ -16,7 +16,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pyconsul.types.errors import ConsulError
-from pyconsul_client.host_port import PORT_MAX, divide, join_host_port
+from pyconsul_client.formats.host_port import (
+    PORT_MAX,
+    join_host_port,
+    partition_host_port,
+)
 
 _LOOKUP_LIMIT_S = 10.0
 _MAX_ADDRESSES = 64
@@ -48,7 +52,7 @@ def parse_target(text: str, default_port: int) -> JoinTarget:
     if _is_ip(rest):
         return JoinTarget(rest, default_port, node)
     try:
-        host, port = divide(rest)
+        host, port = partition_host_port(rest)
     except ValueError as error:
         raise AddressError(str(error)) from None
     if rest.startswith("["):

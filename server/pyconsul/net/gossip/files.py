@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 
 from pyconsul.types.errors import StartError, os_reason
-from pyconsul_client.files import replace_file
-from pyconsul_client.gobase64 import decode
-from pyconsul_client.text_file import decoded
+from pyconsul_client.formats.gobase64 import decode
+from pyconsul_client.system.atomic_files import replace_file
+from pyconsul_client.system.text_file import decoded
 
 _log = logging.getLogger(__name__)
 KEY_SIZES = (16, 24, 32)

@@ -1,6 +1,6 @@
 """The shell of one Serf: packets, streams, timers and files of a gossip pool.
 
-The protocol is ``serf.core``; this gives it what a ``Carrier`` brings and the
+The protocol is ``serf.core``; this gives it what a ``GossipTransport`` brings and the
 loop's clock, and does what its outputs say. All methods belong to the loop's thread.
 """
 
@@ -23,6 +23,7 @@ from pyconsul.gossip.messages import (
     OpenStream,
     SendPacket,
 )
+from pyconsul.lib.futures import succeed
 from pyconsul.net.gossip.addresses import (
     AddressError,
     JoinTarget,
@@ -32,8 +33,8 @@ from pyconsul.net.gossip.addresses import (
 )
 from pyconsul.net.gossip.files import open_keyring, save_keyring
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions, QueryResult
-from pyconsul.net.gossip.rejoin import SnapshotKeeper
-from pyconsul.net.gossip.sockets import Carrier, OwnPort
+from pyconsul.net.gossip.serf_snapshot import SnapshotKeeper
+from pyconsul.net.gossip.sockets import GossipTransport, OwnPort
 from pyconsul.net.gossip.streams import Streams
 from pyconsul.serf.core import Serf
 from pyconsul.serf.keys import KeyResponse
@@ -54,7 +55,6 @@ from pyconsul.serf.queries import QueryParams
 from pyconsul.serf.snapshot import SnapshotState
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConsulError
-from pyconsul.types.futures import succeed
 
 _log = logging.getLogger(__name__)
 _LEAVE_SLACK_S = 5.0
@@ -67,7 +67,7 @@ class GossipPool:
         self,
         options: PoolOptions,
         on_event: Callable[[PoolEvent], None],
-        carrier: Carrier | None = None,
+        carrier: GossipTransport | None = None,
     ) -> None:
         """``carrier``: other than the port that the options name."""
         self.options = options

@@ -26,7 +26,7 @@ Serve = Callable[
 """Serves one exchange that another member began."""
 
 
-class Carrier(Protocol):
+class GossipTransport(Protocol):
     """What carries a pool: ``bind``, then ``open``, in the end ``close``."""
 
     def bind(self) -> int:
@@ -53,7 +53,7 @@ class Carrier(Protocol):
 
 
 class OwnPort:
-    """The ``Carrier`` of a port that is the pool's alone."""
+    """The ``GossipTransport`` of a port that is the pool's alone."""
 
     def __init__(self, host: str, port: int, pool: str) -> None:
         self._where = host, port, pool

@@ -11,7 +11,7 @@ from pyconsul.gossip.messages import STREAMS_MAX, OpenStream
 from pyconsul.gossip.stream import StreamError, StreamReader
 from pyconsul.net.gossip.addresses import dial_failure
 from pyconsul.net.gossip.options import PoolOptions
-from pyconsul.net.gossip.sockets import Carrier, close_stream
+from pyconsul.net.gossip.sockets import GossipTransport, close_stream
 
 _log = logging.getLogger("pyconsul.net.gossip.pool")
 _READ_BYTES = 64 << 10
@@ -28,7 +28,7 @@ class Streams:
         self,
         options: PoolOptions,
         keyring: Keyring,
-        carrier: Carrier,
+        carrier: GossipTransport,
         tasks: set[asyncio.Task[None]],
         receive: Callable[[bytes], bytes | None],
         done: Callable[[int, bytes | None, str], None],

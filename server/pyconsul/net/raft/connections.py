@@ -1,6 +1,6 @@
 """Single connections of the Raft transport: those we dial, those others opened.
 
-A ``Link`` dials on demand and keeps what was asked, a ``Served`` connection
+A ``Link`` dials on demand and keeps what was asked, a ``InboundConnection`` connection
 what is to be answered; both in order, since answers name nothing.
 """
 
@@ -15,8 +15,8 @@ from typing import Protocol, cast
 from pyconsul.net.tls import OutgoingTls, connect
 from pyconsul.raft import wire, wire_readers
 from pyconsul.raft.messages import Message, SnapshotRequest
-from pyconsul_client.host_port import split_host_port
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.formats.host_port import split_host_port
+from pyconsul_client.limits import Limit
 
 _log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class Owner(Protocol):
         """Who takes the messages."""
         ...
 
-    def mark(self, what: Link | Served) -> None:
+    def mark(self, what: Link | InboundConnection) -> None:
         """Have ``what`` flushed once the current turn has gathered its bytes."""
         ...
 
@@ -98,7 +98,7 @@ class Link:
         self._loop = asyncio.get_running_loop()
         self._timeout = APPEND_TIMEOUT_S if kind == "append" else owner.timeout_s
         self._peer = ""
-        self._asked: deque[tuple[float, wire.Asked]] = deque()
+        self._asked: deque[tuple[float, wire.RequestContext]] = deque()
         self._out: list[bytes] = []
         self._marked = False
         self._connection: _Connection | None = None
@@ -156,7 +156,7 @@ class Link:
             return
         try:
             answer = wire.decode_response(asked, plain)
-        except wire.StrangerError as stranger:
+        except wire.WrongPeerError as stranger:
             _log.debug("raft: refused: peer=%s error=%s", self.address, stranger)
             if self.kind == "append":
                 self._tell_lost(retry=False)
@@ -173,7 +173,7 @@ class Link:
             if unheard is not None:
                 self.owner.deliver(wire.granted_unasked(unheard), self.address)
 
-    def _hung_up_on(self) -> wire.Asked | None:
+    def _hung_up_on(self) -> wire.RequestContext | None:
         """Return the pre-vote that a peer without pre-votes hung up on, if so.
 
         Raft before 1.7 closes the connection at a request it does not know; to
@@ -306,7 +306,7 @@ class Slot:
 
     __slots__ = ("data", "kind", "served", "tag")
 
-    def __init__(self, served: Served, tag: int, kind: int) -> None:
+    def __init__(self, served: InboundConnection, tag: int, kind: int) -> None:
         self.served = served
         self.tag = tag
         self.kind = kind
@@ -318,7 +318,7 @@ class Slot:
         self.served.ready()
 
 
-class Served:
+class InboundConnection:
     """A connection another server opened: answers in the order of requests."""
 
     def __init__(self, owner: Owner, writer: asyncio.StreamWriter) -> None:

@@ -1,7 +1,7 @@
 """One server's Raft as others call it: proposals, reads, membership, life.
 
 The moving parts are in ``pump.py``, snapshots in ``snapshots.py``, the
-start in ``opening.py``. A client that goes away cancels only its own
+start in ``startup.py``. A client that goes away cancels only its own
 future. When the disk fails, waiting proposals fail with its error and this
 server stops leading until restarted.
 """
@@ -16,14 +16,15 @@ from pathlib import Path
 
 import msgspec
 
+from pyconsul.lib.futures import EagerFuture
 from pyconsul.net.disk.store import LogStore
-from pyconsul.net.raft.opening import Opening, make_core, open_store
 from pyconsul.net.raft.pump import RaftPump, Transport
 from pyconsul.net.raft.snapshots import (
     Fsm,
     FsmSnapshot,
     SnapshotLimits,
 )
+from pyconsul.net.raft.startup import StartupState, make_core, open_store
 from pyconsul.net.raft.status import info_section, raft_stats
 from pyconsul.raft.messages import (
     NONVOTER,
@@ -36,8 +37,7 @@ from pyconsul.raft.messages import (
 )
 from pyconsul.raft.wire import MAX_COMMAND_BYTES
 from pyconsul.types.errors import ConsulError, NoLeaderError
-from pyconsul.types.futures import Prompt
-from pyconsul.types.operations import RaftStats
+from pyconsul.types.operator import RaftStats
 
 
 class RaftDriver(RaftPump):
@@ -77,7 +77,7 @@ class RaftDriver(RaftPump):
         )
         super().__init__(store, fsm, node_id, transport, limits, clock)
         self.address = address
-        self._opening = Opening(
+        self._opening = StartupState(
             node_id=node_id,
             address=address,
             bootstrap=bootstrap,
@@ -138,7 +138,7 @@ class RaftDriver(RaftPump):
         Fails with ``NoLeaderError``, with the ``ConsulError`` the FSM returned,
         or with one that says why the outcome is unknown.
         """
-        future = Prompt(loop=self._loop)
+        future = EagerFuture(loop=self._loop)
         if (broken := self._failed or self._stalled) is not None:
             future.set_exception(broken)
         elif not self.is_leader:

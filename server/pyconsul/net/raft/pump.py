@@ -14,8 +14,10 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol
 
+from pyconsul.lib.futures import fail, succeed
 from pyconsul.net.disk.store import LogStore
 from pyconsul.net.raft.connections import Read, Receiver
+from pyconsul.net.raft.pending import PendingFutures
 from pyconsul.net.raft.snapshots import (
     SLICE_SECONDS,
     ChunkedFsm,
@@ -24,7 +26,6 @@ from pyconsul.net.raft.snapshots import (
     SnapshotLimits,
     SnapshotSender,
 )
-from pyconsul.net.raft.waiting import Waiting
 from pyconsul.raft.core import Raft
 from pyconsul.raft.messages import (
     BARRIER,
@@ -35,7 +36,7 @@ from pyconsul.raft.messages import (
     NotLeaderError,
     Ready,
     SnapshotRequest,
-    Standing,
+    SoftState,
 )
 from pyconsul.types.errors import (
     CommandError,
@@ -43,7 +44,6 @@ from pyconsul.types.errors import (
     NoLeaderError,
     UnknownCommandError,
 )
-from pyconsul.types.futures import fail, succeed
 
 _log = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class RaftPump:
         self._failed: ConsulError | None = None
         self._stalled: ConsulError | None = None
         """Why nothing can be proposed now: the disk is full."""
-        self.waiting = Waiting(in_chunks=isinstance(fsm, ChunkedFsm))
+        self.waiting = PendingFutures(in_chunks=isinstance(fsm, ChunkedFsm))
         self._applying: list[Entry] = []
         self._apply_at = 0
         self._in_flight: list[Ready] = []
@@ -342,7 +342,7 @@ class RaftPump:
         if self.core is not None:
             self.waiting.release_reads(self.core.log.applied)
 
-    def _note(self, standing: Standing) -> None:
+    def _note(self, standing: SoftState) -> None:
         if standing.leads:
             _log.info("raft: elected: id=%s term=%d", self.node_id, standing.term)
         self._tell_leader(standing.leads)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul.raft.core import Raft
 from pyconsul.raft.messages import NONVOTER, STAGING, VOTER, Peer
-from pyconsul.types.operations import RaftStats
+from pyconsul.types.operator import RaftStats
 
 _SUFFRAGES = {VOTER: "Voter", NONVOTER: "Nonvoter", STAGING: "Staging"}
 

@@ -16,7 +16,13 @@ from collections.abc import Iterator
 
 import msgspec
 
-from pyconsul.net.raft.connections import RAFT_TAG, Link, Receiver, Served, Slot
+from pyconsul.net.raft.connections import (
+    RAFT_TAG,
+    InboundConnection,
+    Link,
+    Receiver,
+    Slot,
+)
 from pyconsul.net.tls import OutgoingTls, connect_streams
 from pyconsul.raft import wire, wire_readers
 from pyconsul.raft.messages import (
@@ -30,7 +36,7 @@ from pyconsul.raft.messages import (
     VoteResponse,
 )
 from pyconsul.types.errors import ConsulError
-from pyconsul_client.host_port import split_host_port
+from pyconsul_client.formats.host_port import split_host_port
 
 _log = logging.getLogger(__name__)
 
@@ -67,10 +73,10 @@ class RaftTransport:
         """Addresses of servers that have answered a pre-vote."""
         self._receiver: Receiver | None = None
         self._links: dict[tuple[str, str], Link] = {}
-        self._served: set[Served] = set()
+        self._served: set[InboundConnection] = set()
         self._slots: dict[int, Slot] = {}
         self._tag = 0
-        self._dirty: list[Link | Served] = []
+        self._dirty: list[Link | InboundConnection] = []
         self._closed = False
 
     def attach(self, receiver: Receiver) -> None:
@@ -144,7 +150,7 @@ class RaftTransport:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Serve a connection whose tag byte has been read, until it ends."""
-        served = Served(self, writer)
+        served = InboundConnection(self, writer)
         self._served.add(served)
         try:
             if not self._closed:
@@ -176,7 +182,7 @@ class RaftTransport:
 
     # --- for links and served connections ---
 
-    def mark(self, what: Link | Served) -> None:
+    def mark(self, what: Link | InboundConnection) -> None:
         """Have ``what`` flushed once the current turn has gathered its bytes."""
         if not self._dirty:
             asyncio.get_running_loop().call_soon(self._flush)
@@ -206,7 +212,9 @@ class RaftTransport:
                 link.close()
                 del self._links[key]
 
-    async def _serve(self, reader: asyncio.StreamReader, served: Served) -> None:
+    async def _serve(
+        self, reader: asyncio.StreamReader, served: InboundConnection
+    ) -> None:
         requests = wire_readers.RequestReader()
         while True:
             while (found := requests.next()) is not None:

@@ -1,6 +1,6 @@
 """A client agent's way to the servers: ``Caller`` over RPC.
 
-Equal reads share round trips (``endpoints/shared_reads.py``), so that a thousand
+Equal reads share round trips (``calls/coalescing.py``), so that a thousand
 equal waiters cost the server one.
 """
 
@@ -14,19 +14,19 @@ from collections.abc import Callable, Container
 from random import Random
 from typing import Any
 
-from pyconsul.endpoints.routed_calls import (
+from pyconsul.calls.coalescing import ReadCoalescer
+from pyconsul.calls.forwarding import (
     RPC_HOLD_TIMEOUT_S,
-    CallTimes,
-    RoutedCall,
-    RoutedCalls,
+    ForwardedCall,
+    ForwardedCalls,
+    RpcTimeouts,
 )
-from pyconsul.endpoints.shared_reads import SharedReads
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.forwarder import CallPool
-from pyconsul.net.rpc.servers import ServerList, TokenBucket
+from pyconsul.net.rpc.server_list import ServerList, TokenBucket
 from pyconsul.types.errors import ConsulError, NoServersError, TooManyRequestsError
 from pyconsul.types.messages import EmptyRequest, Reply
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 log = logging.getLogger("pyconsul.router")
 
@@ -56,14 +56,14 @@ class ClientCaller:
         rate: float = math.inf,
         burst: int = 1000,
         nodes: Callable[[], int] = lambda: 1,
-        times: CallTimes | None = None,
+        times: RpcTimeouts | None = None,
         datacenter: str = "",
     ) -> None:
         random = random or Random()
         self._pool = pool
         self._reads = reads
         self._hold_s = hold_s
-        self.times = times or CallTimes()
+        self.times = times or RpcTimeouts()
         """How long answers are waited for."""
         self._nodes = nodes
         self._bucket: TokenBucket | None = None
@@ -73,10 +73,10 @@ class ClientCaller:
         self.servers = ServerList(random)
         self.on_server: list[Callable[[], None]] = []
         """Called when a server is added: what waited for one may try again."""
-        self.routed = RoutedCalls(
+        self.routed = ForwardedCalls(
             _ServerTarget(self), random, hold_s, self.times, datacenter
         )
-        self.shared = SharedReads(self._start_read, random, hold_s, self.times)
+        self.shared = ReadCoalescer(self._start_read, random, hold_s, self.times)
         self.reconfigure(rate=rate, burst=burst)
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
@@ -186,7 +186,7 @@ class _ServerTarget:
     def __init__(self, caller: ClientCaller) -> None:
         self._caller = caller
 
-    def send(self, call: RoutedCall) -> Future[Reply] | None:
+    def send(self, call: ForwardedCall) -> Future[Reply] | None:
         """Ask the first server; a call that was asked before may wait for one."""
         address = call.address = self._caller.servers.first
         if not address:
@@ -195,7 +195,7 @@ class _ServerTarget:
             return None
         return self._caller.send(address, call.method, call.args)
 
-    def lost(self, call: RoutedCall) -> bool:
+    def lost(self, call: ForwardedCall) -> bool:
         """Ask the next; after all of them, pause."""
         servers = self._caller.servers
         servers.fail(call.address)

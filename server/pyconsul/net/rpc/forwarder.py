@@ -5,7 +5,7 @@ from __future__ import annotations
 from asyncio import Future
 from typing import Any, Protocol
 
-from pyconsul.endpoints.routed_calls import RPC_HOLD_TIMEOUT_S, CallTimes
+from pyconsul.calls.forwarding import RPC_HOLD_TIMEOUT_S, RpcTimeouts
 from pyconsul.types.messages import Reply
 
 
@@ -29,9 +29,9 @@ class LeaderForwarder:
         self,
         pool: CallPool,
         hold_s: float = RPC_HOLD_TIMEOUT_S,
-        times: CallTimes | None = None,
+        times: RpcTimeouts | None = None,
     ) -> None:
-        self._times = times or CallTimes()
+        self._times = times or RpcTimeouts()
         self._pool = pool
         self._hold_s = hold_s
 

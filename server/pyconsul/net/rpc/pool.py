@@ -17,6 +17,8 @@ from typing import Any, cast
 
 import msgspec
 
+from pyconsul.lib.futures import link_futures, succeed
+from pyconsul.lib.timeslice import run_sliced
 from pyconsul.net.rpc.errors import (
     ENDING,
     NO_METHOD,
@@ -34,13 +36,11 @@ from pyconsul.net.rpc.framing import (
     encode_pair,
     known_methods,
 )
-from pyconsul.net.rpc.long_replies import is_long, read_long
+from pyconsul.net.rpc.large_replies import is_long, read_long
 from pyconsul.net.rpc.yamux import YamuxLink
 from pyconsul.net.tls import OutgoingTls, connect
 from pyconsul.types.errors import ConsulError, NotFoundError
-from pyconsul.types.futures import follow, succeed
 from pyconsul.types.messages import Reply
-from pyconsul.types.turns import by_turns
 from pyconsul.yamux import (
     Event,
     StreamData,
@@ -49,7 +49,7 @@ from pyconsul.yamux import (
     WentAway,
     YamuxSettings,
 )
-from pyconsul_client.host_port import split_host_port
+from pyconsul_client.formats.host_port import split_host_port
 
 _log = logging.getLogger(__name__)
 
@@ -502,7 +502,7 @@ class _ClientLink(YamuxLink):
             if isinstance(body, dict) and is_long(
                 call.method, cast("dict[str, Any]", body).get(call.method.many)
             ):
-                reply = by_turns(read_long(call.method, body, call.args))
+                reply = run_sliced(read_long(call.method, body, call.args))
             else:
                 reply = call.method.reply_from_plain(body, call.args)
         except ConsulError as error:
@@ -516,7 +516,7 @@ class _ClientLink(YamuxLink):
             if isinstance(reply, Reply):
                 call.set_result(reply)
             else:
-                follow(reply, call)
+                link_futures(reply, call)
 
     def _on_end(self, ident: int, *, sent: bool) -> None:
         """Fail the call of a stream the server ended, or take it out of use."""

@@ -16,19 +16,20 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from pyconsul.net.rpc.conversation import Service
-from pyconsul.net.rpc.framing import (
-    MIB,
-    Methods,
-    known_methods,
-)
-from pyconsul.net.rpc.links import (
+from pyconsul.lib.tls_errors import describe_handshake_error
+from pyconsul.net.rpc.connections import (
     READER_LIMIT,
     CountedStreams,
     ServerLink,
     SingleLink,
     SnapshotHook,
     SnapshotStart,
+)
+from pyconsul.net.rpc.dispatch import Service
+from pyconsul.net.rpc.framing import (
+    MIB,
+    Methods,
+    known_methods,
 )
 from pyconsul.net.tls import (
     TAG_NEWCOMER,
@@ -37,11 +38,10 @@ from pyconsul.net.tls import (
     check_names,
 )
 from pyconsul.types.errors import StartError
-from pyconsul.types.handshakes import why_refused
 from pyconsul.types.messages import Caller
 from pyconsul.yamux import YamuxSettings
-from pyconsul_client.listening import peer_address, place
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.listen import peer_address, place
 
 _log = logging.getLogger(__name__)
 
@@ -293,7 +293,7 @@ class RpcServer:
             )
         except OSError as error:
             peer = plain.get_extra_info("peername")
-            reason = why_refused(error)
+            reason = describe_handshake_error(error)
             _log.warning('rpc: no TLS: from=%s error="%s"', peer, reason)
             plain.abort()
             secured = None
@@ -305,7 +305,7 @@ class RpcServer:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         # Only client agents of Consul come this way: HTTP/2 is imported for them.
-        from pyconsul.net.rpc.streaming.port import GrpcConnection
+        from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
         from pyconsul.net.rpc.streaming.subscribe import PATH, subscribe
 
         methods = {PATH: partial(subscribe, self._caller)}

@@ -16,14 +16,14 @@ from functools import partial
 from random import Random
 from typing import Any, cast
 
-from pyconsul.endpoints.routed_calls import CallTimes, RoutedCall, RoutedCalls
-from pyconsul.endpoints.shared_reads import SharedReads
+from pyconsul.calls.coalescing import ReadCoalescer
+from pyconsul.calls.forwarding import ForwardedCall, ForwardedCalls, RpcTimeouts
+from pyconsul.lib.futures import succeed, then
 from pyconsul.net.rpc.client_caller import PING_METHOD, READS
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.pool import RpcPoolLimits
-from pyconsul.net.rpc.servers import ServerList
+from pyconsul.net.rpc.server_list import ServerList
 from pyconsul.types.errors import ConsulError, NoPathToDatacenterError
-from pyconsul.types.futures import succeed, then
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux import YamuxSettings
 
@@ -58,17 +58,17 @@ class WanCaller:
     """Implements ``Caller`` for every datacenter but the own; needs a loop."""
 
     def __init__(
-        self, pool: CallPool, random: Random, times: CallTimes | None = None
+        self, pool: CallPool, random: Random, times: RpcTimeouts | None = None
     ) -> None:
-        self.times = times or CallTimes()
+        self.times = times or RpcTimeouts()
         self._pool = pool
         self._random = random
         self._servers: dict[str, ServerList] = {}
         self._silent: dict[str, _Silent] = {}
         """By address: servers that did not answer when last asked."""
         # Servers there hold a request while they have no leader: nobody waits here.
-        self._routed = RoutedCalls(_Remote(self), random, 0.0, self.times, "")
-        self._shared = SharedReads(self._start_read, random, 0.0, self.times)
+        self._routed = ForwardedCalls(_Remote(self), random, 0.0, self.times, "")
+        self._shared = ReadCoalescer(self._start_read, random, 0.0, self.times)
 
     def call(self, method: str, args: Any) -> Future[Reply]:
         """Ask a server of ``args.datacenter``.
@@ -137,7 +137,7 @@ class WanCaller:
     def _start_read(self, method: str, args: Any) -> Future[Reply]:
         return self._routed.start(method, args, repeats=True)
 
-    def ask(self, call: RoutedCall) -> Future[Reply]:
+    def ask(self, call: ForwardedCall) -> Future[Reply]:
         """Ask the first server that answers; raises why none does."""
         if call.args.datacenter not in self._servers:
             raise NoPathToDatacenterError
@@ -153,7 +153,7 @@ class WanCaller:
         answer.add_done_callback(partial(self._judge, address))
         return answer
 
-    def others_answer(self, call: RoutedCall) -> bool:
+    def others_answer(self, call: ForwardedCall) -> bool:
         """Tell whether there is another server to ask than the one that failed."""
         servers = self._servers.get(call.args.datacenter)
         return (
@@ -260,15 +260,15 @@ def _is_broken(error: BaseException | None) -> bool:
 
 
 class _Remote:
-    """``routed_calls.Target``: whoever answers in the datacenter asked for."""
+    """``forwarding.Target``: whoever answers in the datacenter asked for."""
 
     def __init__(self, wan: WanCaller) -> None:
         self._wan = wan
 
-    def send(self, call: RoutedCall) -> Future[Reply]:
+    def send(self, call: ForwardedCall) -> Future[Reply]:
         """Ask."""
         return self._wan.ask(call)
 
-    def lost(self, call: RoutedCall) -> bool:
+    def lost(self, call: ForwardedCall) -> bool:
         """Turn to another."""
         return self._wan.others_answer(call)

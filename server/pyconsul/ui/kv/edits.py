@@ -13,7 +13,7 @@ from pyconsul.http.routes.txn import MAX_OPERATIONS
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import TxnKVOp, TxnOp, TxnRequest, TxnResponse
 from pyconsul.types.records import DirEntry
-from pyconsul.ui.page import DeniedError, Visit
+from pyconsul.ui.page import DeniedError, PageRequest
 
 _HEAD = 100
 """Bytes of an operation beside its key and value, generously."""
@@ -78,7 +78,7 @@ def steps(edits: Sequence[Edit], most_bytes: int) -> Iterator[Sequence[Edit]]:
         yield edits[start:]
 
 
-async def carry_out(visit: Visit, edits: Sequence[Edit]) -> Sequence[Edit]:
+async def carry_out(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
     """Make all edits or none; return those that take them back.
 
     Raises ``StaleError`` where somebody else was first, and an error that says how far
@@ -96,7 +96,7 @@ async def carry_out(visit: Visit, edits: Sequence[Edit]) -> Sequence[Edit]:
 
 
 async def _take_back(
-    visit: Visit, back: Sequence[Edit], total: int, why: ConsulError
+    visit: PageRequest, back: Sequence[Edit], total: int, why: ConsulError
 ) -> None:
     left = len(back)
     try:
@@ -110,7 +110,7 @@ async def _take_back(
         ) from why
 
 
-async def _step(visit: Visit, edits: Sequence[Edit]) -> Sequence[Edit]:
+async def _step(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
     """Make the edits of one transaction; return those that take them back."""
     response: TxnResponse = await visit.write(
         "Txn.Apply", TxnRequest, ops=[edit.operation() for edit in edits]
@@ -128,7 +128,7 @@ async def _step(visit: Visit, edits: Sequence[Edit]) -> Sequence[Edit]:
 
 
 async def delete_tree(
-    visit: Visit, folder: str, back: Sequence[Edit]
+    visit: PageRequest, folder: str, back: Sequence[Edit]
 ) -> Sequence[Edit]:
     """Delete a folder at once, however large; return ``back``, which writes it again.
 

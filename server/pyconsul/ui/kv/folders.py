@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from time import thread_time
 from typing import NamedTuple
 
-from pyconsul.state.key_bytes import by_bytes
+from pyconsul.state.memdb.key_encoding import by_bytes
 from pyconsul.types.records import DirEntry
 
 HITS = 100

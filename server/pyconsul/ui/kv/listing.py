@@ -10,18 +10,18 @@ from typing import Any
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.kv.edits import rule
 from pyconsul.ui.kv.folders import Entry, Names, search
-from pyconsul.ui.kv.reading import (
+from pyconsul.ui.kv.reads import (
     KeyAges,
     below,
-    beside,
     frame,
     get,
     holders,
+    in_thread,
     key_ages,
     names,
 )
-from pyconsul.ui.kv.texts import around, is_secret
-from pyconsul.ui.page import Outcome, Shown, Visit
+from pyconsul.ui.kv.text_diff import around, is_secret
+from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 from pyconsul.ui.tables import ROWS, Table
 
 FEW = 50
@@ -49,7 +49,7 @@ class Row:
         return around(self.entry.value, self.wanted) if self.entry is not None else None
 
 
-async def show(visit: Visit, folder: str) -> Outcome:
+async def show(visit: PageRequest, folder: str) -> Outcome:
     """Show a folder, or what is found below it."""
     text = visit.query.get("q").strip()
     if text:
@@ -71,7 +71,7 @@ async def show(visit: Visit, folder: str) -> Outcome:
             return [Entry(key) for key in keys], found, at
         return level[first : first + ROWS], found, at
 
-    entries, found, page = await beside(chosen)
+    entries, found, page = await in_thread(chosen)
     keys = [one.key for one in entries if not one.inside]
     values = dict(
         zip(
@@ -89,22 +89,22 @@ async def show(visit: Visit, folder: str) -> Outcome:
     table = Table(rows, found, end - start, {}, "", "", "", page, pages)
     context = await _context(visit, folder, known, table)
     context |= {"live": True, "deep": is_deep, "total": end - start}
-    return Shown("keys.html", lambda: context)
+    return TemplateResponse("keys.html", lambda: context)
 
 
-async def _search(visit: Visit, folder: str, text: str) -> Outcome:
+async def _search(visit: PageRequest, folder: str, text: str) -> Outcome:
     """Look for a text; the page does not follow, as that would search on and on."""
     entries = await below(visit, folder)
-    found = await beside(lambda: search(entries, text, len(folder)))
+    found = await in_thread(lambda: search(entries, text, len(folder)))
     rows = [Row(one.key, 0, one, text) for one in found.entries]
     table = Table(rows, len(rows), len(entries), {}, "", text, "", 1, 1)
     context = await _context(visit, folder, None, table)
     context |= {"deep": True, "total": len(entries), "found": found}
-    return Shown("keys.html", lambda: context)
+    return TemplateResponse("keys.html", lambda: context)
 
 
 async def _context(
-    visit: Visit, folder: str, known: Names | None, table: Table[Row]
+    visit: PageRequest, folder: str, known: Names | None, table: Table[Row]
 ) -> dict[str, Any]:
     locks: Mapping[str, Session] = await holders(
         visit, (one.entry for one in table.rows)

@@ -9,8 +9,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from pyconsul.acl.bindings import KINDS
-from pyconsul.types.durations import DurationError, format_duration, parse_duration
-from pyconsul.types.tokens import (
+from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
     ACLAuthMethodGetRequest,
@@ -21,11 +20,17 @@ from pyconsul.types.tokens import (
     ACLBindingRuleListRequest,
     ACLBindingRuleSetRequest,
 )
-from pyconsul.ui.access import Farewell, called, named, tokens_with
-from pyconsul.ui.editing import CHANGED, attempt, mark
+from pyconsul.types.durations import DurationError, format_duration, parse_duration
+from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
+from pyconsul.ui.editors.acl_records import (
+    DeleteConfirmation,
+    called,
+    named,
+    tokens_with,
+)
+from pyconsul.ui.editors.common import CHANGED, attempt, mark
 from pyconsul.ui.forms import Form
-from pyconsul.ui.grants import READ, WRITE, needs_acls
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.pages.config import written
 from pyconsul.ui.tables import table
 
@@ -42,7 +47,7 @@ _BEGINNING = {
 
 
 @needs_acls
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """List the auth methods."""
     stubs: Sequence[ACLAuthMethodListStub] = await visit.read(
         "ACL.AuthMethodList", rule=READ
@@ -63,10 +68,10 @@ async def view(visit: Visit) -> Outcome:
             counts[rule.auth_method] = counts.get(rule.auth_method, 0) + 1
         return {"table": shown, "counts": counts}
 
-    return Shown("auth_methods.html", make)
+    return TemplateResponse("auth_methods.html", make)
 
 
-async def _read(visit: Visit) -> ACLAuthMethod | None:
+async def _read(visit: PageRequest) -> ACLAuthMethod | None:
     found: ACLAuthMethod | None = await named(
         visit,
         "auth method",
@@ -77,7 +82,7 @@ async def _read(visit: Visit) -> ACLAuthMethod | None:
     return found
 
 
-async def _rules(visit: Visit, name: str) -> Sequence[ACLBindingRule]:
+async def _rules(visit: PageRequest, name: str) -> Sequence[ACLBindingRule]:
     found: Sequence[ACLBindingRule] = await visit.read(
         "ACL.BindingRuleList", ACLBindingRuleListRequest, rule=READ, auth_method=name
     )
@@ -105,7 +110,7 @@ def _length(nanoseconds: int) -> str:
 
 
 async def _form(
-    visit: Visit,
+    visit: PageRequest,
     method: ACLAuthMethod | None,
     given: ACLAuthMethod,
     text: str,
@@ -124,11 +129,11 @@ async def _form(
         "kinds": KINDS,
         "wrong": wrong,
     }
-    return Shown("auth_method.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("auth_method.html", lambda: context, 409 if wrong else 200)
 
 
 @needs_acls
-async def one_method(visit: Visit) -> Outcome:
+async def one_method(visit: PageRequest) -> Outcome:
     """Show an auth method in its form, with its binding rules."""
     method = await _read(visit)
     if method is None:
@@ -138,7 +143,7 @@ async def one_method(visit: Visit) -> Outcome:
     return await _form(visit, method, method, _config_text(method))
 
 
-async def save(visit: Visit, form: Form) -> Outcome:
+async def save(visit: PageRequest, form: Form) -> Outcome:
     """Write an auth method, add a binding rule or delete one."""
     method = await _read(visit)
     if method is not None and "bind-type" in form:
@@ -181,7 +186,7 @@ async def save(visit: Visit, form: Form) -> Outcome:
     done = await attempt(write)
     if done.refused:
         return await _form(visit, method, given, text, done.refused, ttl)
-    return Moved(visit.link("acls", "auth-methods", given.name))
+    return Redirect(visit.link("acls", "auth-methods", given.name))
 
 
 def _unhidden(config: dict[str, Any], method: ACLAuthMethod | None) -> dict[str, Any]:
@@ -190,7 +195,7 @@ def _unhidden(config: dict[str, Any], method: ACLAuthMethod | None) -> dict[str,
     return {k: held.get(k, v) if v == _HIDDEN else v for k, v in config.items()}
 
 
-async def _add_rule(visit: Visit, method: ACLAuthMethod, form: Form) -> Outcome:
+async def _add_rule(visit: PageRequest, method: ACLAuthMethod, form: Form) -> Outcome:
     rule = ACLBindingRule(
         auth_method=method.name,
         selector=form.get("selector").strip(),
@@ -204,19 +209,19 @@ async def _add_rule(visit: Visit, method: ACLAuthMethod, form: Form) -> Outcome:
     return await _done(visit, method, (await attempt(write)).refused)
 
 
-async def _done(visit: Visit, method: ACLAuthMethod, refused: str) -> Outcome:
+async def _done(visit: PageRequest, method: ACLAuthMethod, refused: str) -> Outcome:
     if refused:
         return await _form(visit, method, method, _config_text(method), refused)
-    return Moved(visit.link("acls", "auth-methods", method.name) + "#gives")
+    return Redirect(visit.link("acls", "auth-methods", method.name) + "#gives")
 
 
 @needs_acls
-async def ask(visit: Visit) -> Outcome:
+async def ask(visit: PageRequest) -> Outcome:
     """Ask before an auth method goes, and name what goes with it."""
     return (await _farewell(visit)).ask()
 
 
-async def _farewell(visit: Visit) -> Farewell:
+async def _farewell(visit: PageRequest) -> DeleteConfirmation:
     method = await _read(visit)
     assert method is not None
     rules = await _rules(visit, method.name)
@@ -225,10 +230,12 @@ async def _farewell(visit: Visit) -> Farewell:
     lines = ["Nobody can log in by it any more."]
     lines += ["These go with it:"] if going else []
     back = ("acls", "auth-methods", method.name)
-    return Farewell(f"auth method “{method.name}”", back, _began(method), lines, going)
+    return DeleteConfirmation(
+        f"auth method “{method.name}”", back, _began(method), lines, going
+    )
 
 
-async def delete(visit: Visit, form: Form) -> Outcome:
+async def delete(visit: PageRequest, form: Form) -> Outcome:
     """Delete an auth method, if it is still the one that was shown."""
 
     def write() -> Awaitable[Any]:

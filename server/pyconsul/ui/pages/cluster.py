@@ -6,28 +6,28 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from pyconsul.types.internal import RaftConfiguration
 from pyconsul.types.mesh import CARoots
 from pyconsul.types.messages import EmptyRequest, ServiceSpecificRequest
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     AutopilotConfig,
     AutopilotHealth,
     RaftTransferLeaderRequest,
 )
-from pyconsul.types.ui import RaftConfiguration
-from pyconsul.ui.editing import attempt
+from pyconsul.ui.editors.common import attempt
 from pyconsul.ui.forms import Form
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 
 READ, WRITE = 'operator = "read"', 'operator = "write"'
 _SOON_S = 30 * 86400
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show the servers of a datacenter."""
     return await _shown(visit)
 
 
-async def _shown(visit: Visit, wrong: str = "") -> Outcome:
+async def _shown(visit: PageRequest, wrong: str = "") -> Outcome:
     raft: RaftConfiguration = await visit.read(
         "Operator.RaftGetConfiguration", EmptyRequest, rule=READ, follow=False
     )
@@ -63,7 +63,7 @@ async def _shown(visit: Visit, wrong: str = "") -> Outcome:
             "wrong": wrong,
         }
 
-    return Shown("cluster.html", make, 409 if wrong else 200)
+    return TemplateResponse("cluster.html", make, 409 if wrong else 200)
 
 
 def _day(nanoseconds: int) -> str:
@@ -71,12 +71,12 @@ def _day(nanoseconds: int) -> str:
     return datetime.fromtimestamp(nanoseconds / 1e9, UTC).strftime("%Y-%m-%d")
 
 
-async def ask(visit: Visit) -> Outcome:
+async def ask(visit: PageRequest) -> Outcome:
     """Ask before another server is to lead."""
-    return Shown("cluster_leader.html", dict[str, Any])
+    return TemplateResponse("cluster_leader.html", dict[str, Any])
 
 
-async def transfer(visit: Visit, form: Form) -> Outcome:
+async def transfer(visit: PageRequest, form: Form) -> Outcome:
     """Make another server lead."""
     write = visit.write(
         "Operator.TransferLeader", RaftTransferLeaderRequest, rule=WRITE
@@ -84,7 +84,7 @@ async def transfer(visit: Visit, form: Form) -> Outcome:
     done = await attempt(write)
     if done.refused:
         return await _shown(visit, done.refused)
-    return Moved(visit.link("cluster"))
+    return Redirect(visit.link("cluster"))
 
 
 PAGES = (

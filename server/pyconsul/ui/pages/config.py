@@ -19,9 +19,9 @@ from pyconsul.types.config_entries import (
 )
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.messages import Row
-from pyconsul.ui.editing import CHANGED, CHANGED_MEANWHILE, attempt
+from pyconsul.ui.editors.common import CHANGED, CHANGED_MEANWHILE, attempt
 from pyconsul.ui.forms import Form
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
 ABOUT = {
@@ -70,7 +70,7 @@ _BEGINNINGS: Mapping[str, Mapping[str, Any]] = {
 _LINE = 80
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """List the entries that the token may read."""
     rows: Sequence[Row] = await visit.read("ConfigEntry.List", ConfigEntryQuery)
 
@@ -87,10 +87,10 @@ async def view(visit: Visit) -> Outcome:
         )
         return {"table": shown, "about": ABOUT, "fixed": FIXED_NAMES}
 
-    return Shown("config.html", make)
+    return TemplateResponse("config.html", make)
 
 
-async def _read(visit: Visit) -> ConfigEntry | None:
+async def _read(visit: PageRequest) -> ConfigEntry | None:
     kind, name = visit.names
     if kind not in KINDS:
         raise NotFoundError(f'There is no kind "{kind}" of config entries')
@@ -131,7 +131,9 @@ def _lines(parts: Sequence[str], indent: str) -> str:
     return "".join(f"\n{indent}  {one}," for one in parts)[:-1] + f"\n{indent}"
 
 
-def _form(visit: Visit, entry: ConfigEntry | None, text: str, wrong: str = "") -> Shown:
+def _form(
+    visit: PageRequest, entry: ConfigEntry | None, text: str, wrong: str = ""
+) -> TemplateResponse:
     kind, name = visit.names
     context = {
         "kind": kind,
@@ -142,10 +144,10 @@ def _form(visit: Visit, entry: ConfigEntry | None, text: str, wrong: str = "") -
         "now": _text(entry) if entry is not None and wrong == CHANGED else "",
         "about": ABOUT.get(kind, ""),
     }
-    return Shown("config_entry.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("config_entry.html", lambda: context, 409 if wrong else 200)
 
 
-async def edit(visit: Visit) -> Outcome:
+async def edit(visit: PageRequest) -> Outcome:
     """Show an entry in its form, or a beginning of one that there is not."""
     entry = await _read(visit)
     if entry is not None:
@@ -155,7 +157,7 @@ async def edit(visit: Visit) -> Outcome:
     return _form(visit, None, written(head | dict(_BEGINNINGS.get(kind, {}))))
 
 
-async def save(visit: Visit, form: Form) -> Outcome:
+async def save(visit: PageRequest, form: Form) -> Outcome:
     """Write an entry, if it is still the one that the form began with."""
     kind, name = visit.names
     text, began = form.get("text"), form.get("began")
@@ -178,7 +180,7 @@ async def save(visit: Visit, form: Form) -> Outcome:
     done = await attempt(write)
     if done.refused or not done.value:
         return _form(visit, await _read(visit), text, done.refused or CHANGED)
-    return Moved(visit.link("config"))
+    return Redirect(visit.link("config"))
 
 
 def _rule(kind: str, name: str) -> str:
@@ -189,20 +191,20 @@ def _rule(kind: str, name: str) -> str:
     return 'operator = "write"'
 
 
-async def ask(visit: Visit) -> Outcome:
+async def ask(visit: PageRequest) -> Outcome:
     """Ask before an entry goes."""
     entry = await _read(visit)
     if entry is None:
-        return Moved(visit.link("config"))
+        return Redirect(visit.link("config"))
     context = {"entry": entry, "text": _text(entry), "wrong": ""}
-    return Shown("config_gone.html", lambda: context)
+    return TemplateResponse("config_gone.html", lambda: context)
 
 
-async def delete(visit: Visit, form: Form) -> Outcome:
+async def delete(visit: PageRequest, form: Form) -> Outcome:
     """Delete an entry, if it is still the one that was shown."""
     entry = await _read(visit)
     if entry is None:
-        return Moved(visit.link("config"))
+        return Redirect(visit.link("config"))
     wrong = ""
     if str(entry.modify_index) != form.get("began"):
         wrong = CHANGED_MEANWHILE
@@ -218,17 +220,17 @@ async def delete(visit: Visit, form: Form) -> Outcome:
         )
         wrong = done.refused
     if not wrong:
-        return Moved(visit.link("config"))
+        return Redirect(visit.link("config"))
     context = {"entry": entry, "text": _text(entry), "wrong": wrong}
-    return Shown("config_gone.html", lambda: context, 409)
+    return TemplateResponse("config_gone.html", lambda: context, 409)
 
 
-async def new(visit: Visit) -> Outcome:
+async def new(visit: PageRequest) -> Outcome:
     """Lead to the form of an entry by its kind and name."""
     kind = visit.query.get("kind")
     name = FIXED_NAMES.get(kind, visit.query.get("name").strip())
     names = (kind, name) if kind in KINDS and name else ()
-    return Moved(visit.link("config", *names))
+    return Redirect(visit.link("config", *names))
 
 
 PAGES = (

@@ -12,9 +12,9 @@ from typing import Any
 from pyconsul.types.coordinates import Coord, DatacenterMap, round_trip
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import ChecksInStateRequest, EmptyRequest, Row
-from pyconsul.types.operations import ReplicationStatus
-from pyconsul.ui.atlas import atlas, places
-from pyconsul.ui.page import PATIENCE_S, Outcome, Page, Shown, Visit
+from pyconsul.types.operator import ReplicationStatus
+from pyconsul.ui.models.network_map import atlas, places
+from pyconsul.ui.page import PATIENCE_S, Outcome, Page, PageRequest, TemplateResponse
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Datacenter:
         return "critical" if server in self.bad_nodes else "passing"
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Ask all datacenters at once; who does not answer holds up nobody."""
     names: Sequence[str] = await visit.read(
         "Catalog.ListDatacenters", EmptyRequest, follow=False
@@ -84,10 +84,10 @@ async def view(visit: Visit) -> Outcome:
             ),
         }
 
-    return Shown("datacenters.html", make)
+    return TemplateResponse("datacenters.html", make)
 
 
-async def _ask(visit: Visit, name: str) -> Datacenter:
+async def _ask(visit: PageRequest, name: str) -> Datacenter:
     try:
         async with asyncio.timeout(PATIENCE_S):
             rows: Sequence[Row] = await visit.read(

@@ -13,12 +13,10 @@ from pyconsul.types.intentions import (
     IntentionListRequest,
     IntentionRequest,
     Intentions,
-    place,
+    precedence_key,
 )
-from pyconsul.ui.editing import CHANGED, CHANGED_MEANWHILE, attempt, mark, some
-from pyconsul.ui.forms import Form
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
-from pyconsul.ui.permissions import (
+from pyconsul.ui.editors.common import CHANGED, CHANGED_MEANWHILE, attempt, mark, some
+from pyconsul.ui.editors.http_permissions import (
     PATHS,
     Fields,
     can_show,
@@ -27,18 +25,20 @@ from pyconsul.ui.permissions import (
     read_rows,
     requests,
 )
+from pyconsul.ui.forms import Form
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
 _BLANK = 2
 """Empty rows for further rights in a form."""
 
 
-async def _all(visit: Visit) -> Sequence[Intention]:
+async def _all(visit: PageRequest) -> Sequence[Intention]:
     found: Intentions = await visit.read("Intention.List", IntentionListRequest)
-    return sorted(found.intentions, key=place)
+    return sorted(found.intentions, key=precedence_key)
 
 
-async def _services(visit: Visit) -> list[str]:
+async def _services(visit: PageRequest) -> list[str]:
     """Return names to propose in fields."""
     nothing: dict[str, list[str]] = {}
     return some(await visit.read_or(nothing, "Catalog.ListServices", follow=False))
@@ -49,7 +49,7 @@ def _said(one: Intention) -> str:
     return "some" if one.permissions else one.action
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show the rules that the token may read, and answer who may call whom."""
     rules = await _all(visit)
     services = await _services(visit)
@@ -63,7 +63,7 @@ async def view(visit: Visit) -> Outcome:
             visit.query,
             names=lambda one: (one.source_name, one.destination_name, one.description),
             sorts={
-                "to": lambda one: (one.destination_name, *place(one)),
+                "to": lambda one: (one.destination_name, *precedence_key(one)),
                 "from": lambda one: (one.source_name, one.destination_name),
                 "action": lambda one: (_said(one), one.destination_name),
             },
@@ -85,7 +85,7 @@ async def view(visit: Visit) -> Outcome:
             "requests": requests,
         }
 
-    return Shown("intentions.html", make)
+    return TemplateResponse("intentions.html", make)
 
 
 # -- one rule
@@ -104,7 +104,7 @@ def _began(one: Intention | None) -> str:
 
 
 async def _form(
-    visit: Visit,
+    visit: PageRequest,
     one: Intention | None,
     given: Mapping[str, Any],
     rows: Sequence[Fields],
@@ -123,10 +123,10 @@ async def _form(
         "requests": requests,
         "shows": one is None or can_show(one.permissions or ()),
     }
-    return Shown("intention.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("intention.html", lambda: context, 409 if wrong else 200)
 
 
-async def new(visit: Visit) -> Outcome:
+async def new(visit: PageRequest) -> Outcome:
     """Show the form of a new rule."""
     given = {
         "source": visit.query.get("source"),
@@ -137,7 +137,7 @@ async def new(visit: Visit) -> Outcome:
     return await _form(visit, None, given, ())
 
 
-async def edit(visit: Visit) -> Outcome:
+async def edit(visit: PageRequest) -> Outcome:
     """Show a rule in its form."""
     one = _find(await _all(visit), visit.names)
     if one is None:
@@ -151,7 +151,7 @@ async def edit(visit: Visit) -> Outcome:
     return await _form(visit, one, given, list(map(fields_of, one.permissions or ())))
 
 
-async def save(visit: Visit, form: Form) -> Outcome:
+async def save(visit: PageRequest, form: Form) -> Outcome:
     """Write a rule, if it is still what the form began with."""
     fields = ("source", "destination", "action", "description")
     given = {name: form.get(name).strip() for name in fields}
@@ -179,10 +179,10 @@ async def save(visit: Visit, form: Form) -> Outcome:
     done = await attempt(_write(visit, "upsert", intention))
     if done.refused:
         return await _form(visit, one, given, rows, done.refused)
-    return Moved(visit.link("intentions"))
+    return Redirect(visit.link("intentions"))
 
 
-async def _write(visit: Visit, op: str, intention: Intention) -> Any:
+async def _write(visit: PageRequest, op: str, intention: Intention) -> Any:
     return await visit.write(
         "Intention.Apply",
         IntentionRequest,
@@ -196,12 +196,12 @@ async def _write(visit: Visit, op: str, intention: Intention) -> Any:
 # -- what a rule's end means
 
 
-async def ask(visit: Visit, wrong: str = "") -> Outcome:
+async def ask(visit: PageRequest, wrong: str = "") -> Outcome:
     """Ask before a rule goes, and say what decides then; ``wrong``: why once more."""
     rules = await _all(visit)
     one = _find(rules, visit.names)
     if one is None:
-        return Moved(visit.link("intentions"))
+        return Redirect(visit.link("intentions"))
     source, target = visit.names
     others = [
         rule
@@ -218,28 +218,30 @@ async def ask(visit: Visit, wrong: str = "") -> Outcome:
         "requests": requests,
         "wrong": wrong,
     }
-    return Shown("intention_gone.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse(
+        "intention_gone.html", lambda: context, 409 if wrong else 200
+    )
 
 
-async def delete(visit: Visit, form: Form) -> Outcome:
+async def delete(visit: PageRequest, form: Form) -> Outcome:
     """Delete a rule, if it is still the one that was shown."""
     one = _find(await _all(visit), visit.names)
     if one is not None:
         if _began(one) != form.get("began"):
             return await ask(visit, CHANGED_MEANWHILE)
         await _write(visit, "delete", one)
-    return Moved(visit.link("intentions"))
+    return Redirect(visit.link("intentions"))
 
 
-async def old(visit: Visit) -> Outcome:
+async def old(visit: PageRequest) -> Outcome:
     """Lead an address of Consul's UI, with an id or names, to the rule."""
     wanted = visit.names[0]
     parts = wanted.split(":")
     if len(parts) == 4:
-        return Moved(visit.link("intentions", parts[1], parts[3]))
+        return Redirect(visit.link("intentions", parts[1], parts[3]))
     for one in await _all(visit):
         if one.id == wanted:
-            return Moved(
+            return Redirect(
                 visit.link("intentions", one.source_name, one.destination_name)
             )
     raise NotFoundError("There is no such intention, or you may not see it")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pyconsul.types.errors import BadRequestError
 from pyconsul.ui.forms import Form
-from pyconsul.ui.kv import listing, many, one
-from pyconsul.ui.page import Outcome, Page, Visit
+from pyconsul.ui.kv import bulk, listing, single_key
+from pyconsul.ui.page import Outcome, Page, PageRequest
 
 
 def named(path: str) -> tuple[str, str]:
@@ -23,47 +23,47 @@ def named(path: str) -> tuple[str, str]:
     return "", path
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show a folder or a key, or the page of an act."""
     kind, name = named(visit.names[0])
     if not kind:  # as one types it
-        entry = await one.get(visit, name, follow=False)
-        return many.back_to(visit, name if entry is not None else f"{name}/")
+        entry = await single_key.get(visit, name, follow=False)
+        return bulk.back_to(visit, name if entry is not None else f"{name}/")
     if kind == "new":
-        return await one.new(visit, name)
+        return await single_key.new(visit, name)
     do = visit.query.get("do")
     if do == "delete":
-        return await many.deletes(visit, name)
+        return await bulk.deletes(visit, name)
     if do == "move":
-        return await many.moves(visit, name)
+        return await bulk.moves(visit, name)
     if kind == "key":
-        return await one.show(visit, name)
+        return await single_key.show(visit, name)
     if do == "import":
-        return await many.imports(visit, name)
+        return await bulk.imports(visit, name)
     return await listing.show(visit, name)
 
 
-async def act(visit: Visit, form: Form) -> Outcome:
+async def act(visit: PageRequest, form: Form) -> Outcome:
     """Take the forms of these pages."""
     kind, name = named(visit.names[0])
     do = form.get("do")
     if kind == "new":
-        return await one.create(visit, name, form)
+        return await single_key.create(visit, name, form)
     if do == "carry-out":
-        return await many.carry(visit, name, form)
+        return await bulk.carry(visit, name, form)
     if do == "delete" and name:
-        return await many.delete(visit, name, form)
+        return await bulk.delete(visit, name, form)
     if do in ("copy", "move") and name:
-        return await many.move(visit, name, form)
+        return await bulk.move(visit, name, form)
     if do == "import" and kind == "folder":
-        return await many.take_file(visit, name, form)
+        return await bulk.take_file(visit, name, form)
     if kind == "key":
-        return await one.act(visit, name, form)
+        return await single_key.act(visit, name, form)
     raise BadRequestError("The form does not say what to do")
 
 
 PAGES = (
     Page("kv/*", view, menu="Keys", place=40, act=act),
-    Page("download/*", many.download, live=False),
-    Page("export/*", many.export, live=False),
+    Page("download/*", bulk.download, live=False),
+    Page("export/*", bulk.export, live=False),
 )

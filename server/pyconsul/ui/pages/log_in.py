@@ -2,32 +2,32 @@
 
 from __future__ import annotations
 
+from pyconsul.types.acl import ACLTokenGetRequest
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.tokens import ACLTokenGetRequest
-from pyconsul.ui.addresses import tail
 from pyconsul.ui.cookies import THEME, TOKEN
 from pyconsul.ui.forms import Form
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
+from pyconsul.ui.urls import tail
 
 
-def _shown(following: str, wrong: str = "") -> Shown:
+def _shown(following: str, wrong: str = "") -> TemplateResponse:
     context = {"next": following, "wrong": wrong}
-    return Shown("log_in.html", lambda: context, 403 if wrong else 200)
+    return TemplateResponse("log_in.html", lambda: context, 403 if wrong else 200)
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show the form."""
     return _shown(visit.query.get("next"))
 
 
-async def act(visit: Visit, form: Form) -> Outcome:
+async def act(visit: PageRequest, form: Form) -> Outcome:
     """Keep a token or forget it, then go on to where the visitor came from."""
-    following = Moved("./" + tail(form.get("next").lstrip("/")))
+    following = Redirect("./" + tail(form.get("next").lstrip("/")))
     if "theme" in form:
-        return Moved(following.address, {THEME: form.get("theme")})
+        return Redirect(following.address, {THEME: form.get("theme")})
     token = form.get("token").strip()
     if not token:
-        return Moved(following.address, {TOKEN: ""})
+        return Redirect(following.address, {TOKEN: ""})
     visit.token = token
     try:
         await visit.read(
@@ -40,13 +40,13 @@ async def act(visit: Visit, form: Form) -> Outcome:
         return _shown(form.get("next"), "The servers do not know this token.")
     except ConsulError as error:
         return _shown(form.get("next"), f"The token could not be checked: {error}.")
-    return Moved(following.address, {TOKEN: token})
+    return Redirect(following.address, {TOKEN: token})
 
 
-async def colours(visit: Visit) -> Outcome:
+async def colours(visit: PageRequest) -> Outcome:
     """Let one choose a colour scheme."""
     context = {"next": visit.query.get("next")}
-    return Shown("colours.html", lambda: context)
+    return TemplateResponse("colours.html", lambda: context)
 
 
 PAGES = (

@@ -8,15 +8,15 @@ from typing import Any
 
 from pyconsul.types.coordinates import Coordinate, round_trip
 from pyconsul.types.errors import NotFoundError
+from pyconsul.types.internal import NodeInfo, ServiceDump
 from pyconsul.types.messages import ChecksInStateRequest, NodeSpecificRequest, Row
 from pyconsul.types.records import HealthCheck, Node, Session
-from pyconsul.types.ui import NodeInfo, ServiceDump
-from pyconsul.ui.ages import ages
-from pyconsul.ui.atlas import atlas, places
-from pyconsul.ui.health import PROXY, bad, state_of
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.filters import rank
+from pyconsul.ui.models.check_ages import ages
+from pyconsul.ui.models.health import PROXY, bad, state_of
+from pyconsul.ui.models.network_map import atlas, places
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul.ui.words import rank
 
 RULE = 'node_prefix "" { policy = "read" }'
 
@@ -31,7 +31,7 @@ class Shape:
     away: float
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show the nodes, as far as they are from one that can be chosen."""
     listed: Sequence[Row] = await visit.read("Catalog.ListNodes", rule=RULE)
     visit.need(listed, RULE)
@@ -93,10 +93,10 @@ async def view(visit: Visit) -> Outcome:
             "map": atlas(at, states, metas, start),
         }
 
-    return Shown("nodes.html", make)
+    return TemplateResponse("nodes.html", make)
 
 
-async def one_node(visit: Visit) -> Outcome:
+async def one_node(visit: PageRequest) -> Outcome:
     """Show a node: checks, instances, locks, what is near."""
     name = visit.names[0]
     found: Sequence[NodeInfo] = await visit.read(
@@ -148,15 +148,15 @@ async def one_node(visit: Visit) -> Outcome:
             "ages": known,
         }
 
-    return Shown("node.html", make)
+    return TemplateResponse("node.html", make)
 
 
-async def tab(visit: Visit) -> Outcome:
+async def tab(visit: PageRequest) -> Outcome:
     """Lead an address of Consul's UI to the part of our page."""
     part = {"health-checks": "checks", "service-instances": "instances"}
     part |= {"lock-sessions": "locks", "metadata": "meta", "rtt": "near"}
     anchor = part.get(visit.names[1].split("/")[0], "")
-    return Moved(visit.link("nodes", visit.names[0]) + (anchor and f"#{anchor}"))
+    return Redirect(visit.link("nodes", visit.names[0]) + (anchor and f"#{anchor}"))
 
 
 PAGES = (

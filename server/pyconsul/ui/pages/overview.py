@@ -6,22 +6,22 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul.types.coordinates import Coordinate
+from pyconsul.types.internal import Change, ServiceDump
 from pyconsul.types.messages import ChecksInStateRequest, Row
-from pyconsul.types.operations import AutopilotHealth
+from pyconsul.types.operator import AutopilotHealth
 from pyconsul.types.records import HealthCheck, Node
-from pyconsul.types.ui import Change, ServiceDump
-from pyconsul.ui.ages import ages
-from pyconsul.ui.atlas import atlas, places
-from pyconsul.ui.causes import causes
-from pyconsul.ui.health import services, state_of
-from pyconsul.ui.page import Outcome, Page, Shown, Visit
+from pyconsul.ui.models.check_ages import ages
+from pyconsul.ui.models.failure_causes import causes
+from pyconsul.ui.models.health import services, state_of
+from pyconsul.ui.models.network_map import atlas, places
+from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 from pyconsul.ui.pages.services import RULE
 
 CAUSES = 12
 LATELY = 8
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show the whole datacenter."""
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
     visit.need(dump.rows, RULE)
@@ -54,7 +54,7 @@ async def view(visit: Visit) -> Outcome:
             "map": _map(listed, every, coordinates),
         }
 
-    return Shown("overview.html", make)
+    return TemplateResponse("overview.html", make)
 
 
 def folded(changes: Sequence[Change]) -> list[tuple[Change, int]]:

@@ -10,12 +10,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.acl.explanations import written
-from pyconsul.acl.holders import MANAGEMENT_ID
 from pyconsul.acl.identities import SIDECAR
 from pyconsul.acl.rules import Rule, parse
-from pyconsul.types.errors import ConsulError
-from pyconsul.types.messages import Row
-from pyconsul.types.tokens import (
+from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.types.acl import (
     ACLPolicy,
     ACLPolicyDeleteRequest,
     ACLPolicyGetRequest,
@@ -24,15 +22,19 @@ from pyconsul.types.tokens import (
     ACLRole,
     ACLRoleListRequest,
 )
-from pyconsul.ui.access import Farewell, began, called, named, tokens_with
-from pyconsul.ui.editing import attempt_if, words
-from pyconsul.ui.forms import Form
-from pyconsul.ui.grants import (
-    READ,
-    WRITE,
-    needs_acls,
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Row
+from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
+from pyconsul.ui.editors.acl_records import (
+    DeleteConfirmation,
+    began,
+    called,
+    named,
+    tokens_with,
 )
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.editors.common import attempt_if, words
+from pyconsul.ui.forms import Form
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
 _BEGINNING = """\
@@ -55,7 +57,7 @@ class Touched:
     names: Sequence[str] | None
 
 
-async def _touched(visit: Visit, rules: str) -> list[Touched]:
+async def _touched(visit: PageRequest, rules: str) -> list[Touched]:
     try:
         parsed = parse(rules)
     except ConsulError:
@@ -84,7 +86,7 @@ async def _touched(visit: Visit, rules: str) -> list[Touched]:
 
 
 @needs_acls
-async def policies(visit: Visit) -> Outcome:
+async def policies(visit: PageRequest) -> Outcome:
     """List the policies, each with how many tokens and roles have it."""
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
     tokens = await tokens_with(visit)
@@ -107,10 +109,10 @@ async def policies(visit: Visit) -> Outcome:
         )
         return {"table": shown, "counts": counts}
 
-    return Shown("policies.html", make)
+    return TemplateResponse("policies.html", make)
 
 
-async def _policy(visit: Visit) -> ACLPolicy | None:
+async def _policy(visit: PageRequest) -> ACLPolicy | None:
     found: ACLPolicy | None = await named(
         visit, "policy", "ACL.PolicyRead", ACLPolicyGetRequest, "policy_id"
     )
@@ -118,7 +120,7 @@ async def _policy(visit: Visit) -> ACLPolicy | None:
 
 
 async def _policy_form(
-    visit: Visit, policy: ACLPolicy | None, given: ACLPolicy, wrong: str = ""
+    visit: PageRequest, policy: ACLPolicy | None, given: ACLPolicy, wrong: str = ""
 ) -> Outcome:
     tokens = await tokens_with(visit, policy=policy.id) if policy else ()
     roles: Sequence[ACLRole] = ()
@@ -136,17 +138,17 @@ async def _policy_form(
         "all": policy is not None and policy.id == MANAGEMENT_ID,
         "wrong": wrong,
     }
-    return Shown("policy.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("policy.html", lambda: context, 409 if wrong else 200)
 
 
 @needs_acls
-async def one_policy(visit: Visit) -> Outcome:
+async def one_policy(visit: PageRequest) -> Outcome:
     """Show a policy in its form, who has it and what it touches."""
     policy = await _policy(visit)
     return await _policy_form(visit, policy, policy or ACLPolicy(rules=_BEGINNING))
 
 
-async def save_policy(visit: Visit, form: Form) -> Outcome:
+async def save_policy(visit: PageRequest, form: Form) -> Outcome:
     """Write a policy, if it is still the one that the form began with."""
     policy = await _policy(visit)
     given = replace(
@@ -168,16 +170,16 @@ async def save_policy(visit: Visit, form: Form) -> Outcome:
     done = await attempt_if(form, began(policy), write)
     if done.refused:
         return await _policy_form(visit, policy, given, done.refused)
-    return Moved(visit.link("acls", "policies"))
+    return Redirect(visit.link("acls", "policies"))
 
 
 @needs_acls
-async def ask_policy(visit: Visit) -> Outcome:
+async def ask_policy(visit: PageRequest) -> Outcome:
     """Ask before a policy goes, and name who loses it."""
     return (await _farewell_policy(visit)).ask()
 
 
-async def _farewell_policy(visit: Visit) -> Farewell:
+async def _farewell_policy(visit: PageRequest) -> DeleteConfirmation:
     policy = await _policy(visit)
     assert policy is not None
     tokens = await tokens_with(visit, policy=policy.id)
@@ -185,7 +187,7 @@ async def _farewell_policy(visit: Visit) -> Farewell:
         "ACL.RoleList", ACLRoleListRequest, policy=policy.id
     )
     going = [f"role {one.name}" for one in roles] + [called(one) for one in tokens]
-    return Farewell(
+    return DeleteConfirmation(
         f"policy “{policy.name}”",
         ("acls", "policies", policy.id),
         began(policy),
@@ -194,7 +196,7 @@ async def _farewell_policy(visit: Visit) -> Farewell:
     )
 
 
-async def delete_policy(visit: Visit, form: Form) -> Outcome:
+async def delete_policy(visit: PageRequest, form: Form) -> Outcome:
     """Delete a policy, if it is still the one that was shown."""
 
     def write() -> Awaitable[Any]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.types.tokens import (
+from pyconsul.types.acl import (
     ACLPolicyListStub,
     ACLRole,
     ACLRoleDeleteRequest,
@@ -17,10 +17,7 @@ from pyconsul.types.tokens import (
     ACLRoleSetRequest,
     ACLTokenPolicyLink,
 )
-from pyconsul.ui.access import Farewell, began, called, named, tokens_with
-from pyconsul.ui.editing import attempt_if
-from pyconsul.ui.forms import Form
-from pyconsul.ui.grants import (
+from pyconsul.ui.editors.acl_links import (
     READ,
     WRITE,
     choice,
@@ -31,12 +28,21 @@ from pyconsul.ui.grants import (
     read_services,
     services_text,
 )
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.editors.acl_records import (
+    DeleteConfirmation,
+    began,
+    called,
+    named,
+    tokens_with,
+)
+from pyconsul.ui.editors.common import attempt_if
+from pyconsul.ui.forms import Form
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
 
 @needs_acls
-async def roles(visit: Visit) -> Outcome:
+async def roles(visit: PageRequest) -> Outcome:
     """List the roles."""
     found: Sequence[ACLRole] = await visit.read(
         "ACL.RoleList", ACLRoleListRequest, rule=READ
@@ -57,10 +63,10 @@ async def roles(visit: Visit) -> Outcome:
         )
         return {"table": shown, "counts": counts}
 
-    return Shown("roles.html", make)
+    return TemplateResponse("roles.html", make)
 
 
-async def _role(visit: Visit) -> ACLRole | None:
+async def _role(visit: PageRequest) -> ACLRole | None:
     found: ACLRole | None = await named(
         visit, "role", "ACL.RoleRead", ACLRoleGetRequest, "role_id"
     )
@@ -68,7 +74,7 @@ async def _role(visit: Visit) -> ACLRole | None:
 
 
 async def _role_form(
-    visit: Visit, role: ACLRole | None, given: ACLRole, wrong: str = ""
+    visit: PageRequest, role: ACLRole | None, given: ACLRole, wrong: str = ""
 ) -> Outcome:
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
     held = [one.name for one in given.policies or ()]
@@ -83,17 +89,17 @@ async def _role_form(
         "called": called,
         "wrong": wrong,
     }
-    return Shown("role.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("role.html", lambda: context, 409 if wrong else 200)
 
 
 @needs_acls
-async def one_role(visit: Visit) -> Outcome:
+async def one_role(visit: PageRequest) -> Outcome:
     """Show a role in its form, and who has it."""
     role = await _role(visit)
     return await _role_form(visit, role, role or ACLRole())
 
 
-async def save_role(visit: Visit, form: Form) -> Outcome:
+async def save_role(visit: PageRequest, form: Form) -> Outcome:
     """Write a role, if it is still the one that the form began with."""
     role = await _role(visit)
     given = replace(
@@ -111,20 +117,20 @@ async def save_role(visit: Visit, form: Form) -> Outcome:
     done = await attempt_if(form, began(role), write)
     if done.refused:
         return await _role_form(visit, role, given, done.refused)
-    return Moved(visit.link("acls", "roles"))
+    return Redirect(visit.link("acls", "roles"))
 
 
 @needs_acls
-async def ask_role(visit: Visit) -> Outcome:
+async def ask_role(visit: PageRequest) -> Outcome:
     """Ask before a role goes, and name who loses it."""
     return (await _farewell_role(visit)).ask()
 
 
-async def _farewell_role(visit: Visit) -> Farewell:
+async def _farewell_role(visit: PageRequest) -> DeleteConfirmation:
     role = await _role(visit)
     assert role is not None
     going = [called(one) for one in await tokens_with(visit, role=role.id)]
-    return Farewell(
+    return DeleteConfirmation(
         f"role “{role.name}”",
         ("acls", "roles", role.id),
         began(role),
@@ -133,7 +139,7 @@ async def _farewell_role(visit: Visit) -> Farewell:
     )
 
 
-async def delete_role(visit: Visit, form: Form) -> Outcome:
+async def delete_role(visit: PageRequest, form: Form) -> Outcome:
     """Delete a role, if it is still the one that was shown."""
 
     def write() -> Awaitable[Any]:

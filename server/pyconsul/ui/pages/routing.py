@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul.types.discovery import DiscoveryChain, DiscoveryChainRequest
+from pyconsul.types.discovery_chain import DiscoveryChain, DiscoveryChainRequest
 from pyconsul.types.errors import ConnectDisabledError
 from pyconsul.types.messages import Row, ServiceSpecificRequest
-from pyconsul.ui.health import state_of
-from pyconsul.ui.journeys import journey, named
-from pyconsul.ui.page import Outcome, Page, Shown, Visit
-from pyconsul.ui.words import rank
+from pyconsul.ui.filters import rank
+from pyconsul.ui.models.chain_tree import journey, named
+from pyconsul.ui.models.health import state_of
+from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
 _COUNTED = 20
 """Targets whose instances are counted."""
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Draw the discovery chain of a service."""
     name = visit.names[0]
     try:
@@ -29,7 +29,7 @@ async def view(visit: Visit) -> Outcome:
             evaluate_in_datacenter=visit.datacenter,
         )
     except ConnectDisabledError:
-        return Shown("mesh_off.html", lambda: {"name": name})
+        return TemplateResponse("mesh_off.html", lambda: {"name": name})
     tree = journey(found)
     states: dict[str, list[str]] = {}
     for target in tree.targets[:_COUNTED]:
@@ -49,7 +49,7 @@ async def view(visit: Visit) -> Outcome:
     def make() -> Mapping[str, Any]:
         return {"tree": tree, "states": states, "name": name, "named": named}
 
-    return Shown("routing.html", make)
+    return TemplateResponse("routing.html", make)
 
 
 PAGES = (Page("services/{}/routing", view),)

@@ -8,10 +8,7 @@ from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Any
 
-from pyconsul.types.config_entries import ConfigEntryQuery
-from pyconsul.types.intentions import IntentionListRequest, Intentions
-from pyconsul.types.messages import EmptyRequest, KeyListRequest, Row
-from pyconsul.types.tokens import (
+from pyconsul.types.acl import (
     ACLAuthMethodListStub,
     ACLPolicyListStub,
     ACLRole,
@@ -19,8 +16,11 @@ from pyconsul.types.tokens import (
     ACLTokenListRequest,
     ACLTokenListStub,
 )
-from pyconsul.ui.access import called
-from pyconsul.ui.page import Outcome, Page, Shown, Visit
+from pyconsul.types.config_entries import ConfigEntryQuery
+from pyconsul.types.intentions import IntentionListRequest, Intentions
+from pyconsul.types.messages import EmptyRequest, KeyListRequest, Row
+from pyconsul.ui.editors.acl_records import called
+from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
 SHOWN = 20
 """Names of each kind; the rest is counted."""
@@ -57,12 +57,12 @@ def best(names: Iterable[str], words: Sequence[str]) -> tuple[list[str], int]:
     return nsmallest(SHOWN, found, key=order), len(found)
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Look in everything that the token may read."""
     text = visit.query.get("q").strip()
     words = text.casefold().split()
     if not words:
-        return Shown("search.html", lambda: {"text": text, "found": ()})
+        return TemplateResponse("search.html", lambda: {"text": text, "found": ()})
     services: dict[str, list[str]] = await visit.read_or({}, "Catalog.ListServices")
     nodes: list[Row] = await visit.read_or([], "Catalog.ListNodes")
     keys: Sequence[str] = await visit.read_or([], "KVS.ListKeys", KeyListRequest)
@@ -129,7 +129,7 @@ async def view(visit: Visit) -> Outcome:
         found.sort(key=lambda one: not _is_exact(one, text))
         return {"text": text, "found": found}
 
-    return Shown("search.html", make)
+    return TemplateResponse("search.html", make)
 
 
 def _every(service: str) -> str:
@@ -140,7 +140,7 @@ def _is_exact(found: Found, text: str) -> bool:
     return found.places[0][0].casefold() == text.casefold()
 
 
-async def _access(visit: Visit) -> dict[str, dict[str, tuple[str, str]]]:
+async def _access(visit: PageRequest) -> dict[str, dict[str, tuple[str, str]]]:
     """Return tokens, policies and the like; nothing to who may not read them."""
     tokens: list[ACLTokenListStub] = await visit.read_or(
         [],

@@ -15,24 +15,24 @@ from pyconsul.types.intentions import (
     IntentionMatchEntry,
     IntentionQueryMatch,
     IntentionQueryRequest,
-    place,
+    precedence_key,
 )
-from pyconsul.types.ui import ServiceDump
-from pyconsul.ui.addresses import segment
-from pyconsul.ui.ages import Ages, ages
-from pyconsul.ui.atlas import places
-from pyconsul.ui.causes import says
-from pyconsul.ui.health import Instance, Service, bad, calls, services
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.types.internal import ServiceDump
+from pyconsul.ui.filters import rank
+from pyconsul.ui.models.check_ages import Ages, ages
+from pyconsul.ui.models.failure_causes import says
+from pyconsul.ui.models.health import Instance, Service, bad, calls, services
+from pyconsul.ui.models.network_map import places
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul.ui.words import rank
+from pyconsul.ui.urls import segment
 
 RULE = 'service_prefix "" { policy = "read" }'
 TABS = ("instances", "topology", "intentions", "tags")
 """Tabs of Consul's page that are parts of ours."""
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show the services that the token may read."""
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
     visit.need(dump.rows, RULE)
@@ -64,7 +64,7 @@ async def view(visit: Visit) -> Outcome:
             "ages": known,
         }
 
-    return Shown("services.html", make)
+    return TemplateResponse("services.html", make)
 
 
 def _meta(service: Service) -> Iterator[tuple[str, str]]:
@@ -84,7 +84,7 @@ def _trouble(service: Service, known: Ages) -> Mapping[str, Any]:
     }
 
 
-async def one_service(visit: Visit) -> Outcome:
+async def one_service(visit: PageRequest) -> Outcome:
     """Show a service: its instances, why some fail, and whom it talks to."""
     name = visit.names[0]
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
@@ -129,10 +129,10 @@ async def one_service(visit: Visit) -> Outcome:
             "ages": known,
         }
 
-    return Shown("service.html", make)
+    return TemplateResponse("service.html", make)
 
 
-async def _rules(visit: Visit, name: str) -> Sequence[Intention]:
+async def _rules(visit: PageRequest, name: str) -> Sequence[Intention]:
     """Return the intentions to a service, the first that fits decides."""
     wanted = IntentionMatchEntry(namespace=NAMESPACE, name=name)
     match = IntentionQueryMatch(type="destination", entries=[wanted])
@@ -140,7 +140,7 @@ async def _rules(visit: Visit, name: str) -> Sequence[Intention]:
     found = await visit.read_or(
         nothing, "Intention.Match", IntentionQueryRequest, match=match
     )
-    return sorted(found[0], key=place) if found else ()
+    return sorted(found[0], key=precedence_key) if found else ()
 
 
 def _decide(rules: Sequence[Intention], source: str) -> Intention | None:
@@ -148,18 +148,18 @@ def _decide(rules: Sequence[Intention], source: str) -> Intention | None:
     return next((one for one in rules if one.source_name in (source, WILDCARD)), None)
 
 
-async def tab(visit: Visit) -> Outcome:
+async def tab(visit: PageRequest) -> Outcome:
     """Lead an address of Consul's UI to the part of our page."""
     name, part = visit.names
     part = part.split("/")[0]
     anchor = f"#{part}" if part in TABS else ""
-    return Moved(f"{visit.link('services', name)}{anchor}")
+    return Redirect(f"{visit.link('services', name)}{anchor}")
 
 
-async def old_instance(visit: Visit) -> Outcome:
+async def old_instance(visit: PageRequest) -> Outcome:
     """Lead ``services/NAME/instances/NODE/ID/...`` to the instance."""
     name, node, one = visit.names[:3]
-    return Moved(
+    return Redirect(
         f"{visit.link('services', name, open=one)}#{segment(f'i-{node}-{one}')}"
     )
 

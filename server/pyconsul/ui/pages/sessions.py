@@ -14,12 +14,12 @@ from pyconsul.types.messages import (
     SessionSpecificRequest,
 )
 from pyconsul.types.records import Session
+from pyconsul.ui.filters import counted
 from pyconsul.ui.forms import Form
-from pyconsul.ui.kv.reading import key_ages
-from pyconsul.ui.kv.shelf import SHELF
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.kv.reads import key_ages
+from pyconsul.ui.kv.undo import SHELF
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
-from pyconsul.ui.words import counted
 
 RULE = 'session_prefix "" { policy = "read" }'
 
@@ -37,7 +37,7 @@ class Holder:
         return self.session.name or self.session.id
 
 
-async def _locks(visit: Visit) -> Sequence[Row]:
+async def _locks(visit: PageRequest) -> Sequence[Row]:
     """Return all keys; only a server has them at hand, to look again at each change."""
     nothing: Sequence[Row] = ()
     return await visit.read_or(
@@ -53,7 +53,7 @@ def _held(rows: Sequence[Row]) -> Mapping[str, list[str]]:
     return held
 
 
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """Show all sessions, those that hold something first."""
     sessions: Sequence[Session] = await visit.read("Session.List", rule=RULE)
     rows = await _locks(visit)
@@ -82,10 +82,10 @@ async def view(visit: Visit) -> Outcome:
             "rule": RULE if visit.options.acl_enabled and not sessions else "",
         }
 
-    return Shown("sessions.html", make)
+    return TemplateResponse("sessions.html", make)
 
 
-async def _one(visit: Visit) -> Holder:
+async def _one(visit: PageRequest) -> Holder:
     name = visit.names[0]
     found: Sequence[Session] = await visit.read(
         "Session.Get", SessionSpecificRequest, session_id=name, follow=False
@@ -95,13 +95,13 @@ async def _one(visit: Visit) -> Holder:
     return Holder(found[0], _held(await _locks(visit)).get(name, ()))
 
 
-async def ending(visit: Visit) -> Outcome:
+async def ending(visit: PageRequest) -> Outcome:
     """Show what the end of a session frees."""
     holder = await _one(visit)
-    return Shown("session_end.html", lambda: {"one": holder})
+    return TemplateResponse("session_end.html", lambda: {"one": holder})
 
 
-async def end(visit: Visit, _: Form) -> Outcome:
+async def end(visit: PageRequest, _: Form) -> Outcome:
     """End a session."""
     holder = await _one(visit)
     await visit.write(
@@ -114,7 +114,7 @@ async def end(visit: Visit, _: Form) -> Outcome:
     what = "deleted" if holder.session.behavior == "delete" else "released"
     freed = f": {counted(len(holder.keys), 'lock')} {what}" if holder.keys else ""
     done = SHELF.put(visit, f"Ended {holder.label}{freed}.")
-    return Moved(visit.link("sessions", done=done))
+    return Redirect(visit.link("sessions", done=done))
 
 
 PAGES = (

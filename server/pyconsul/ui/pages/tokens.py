@@ -7,11 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.acl.holders import MANAGEMENT_ID
 from pyconsul.acl.rules import INTENTION, NAMED, SINGLE
-from pyconsul.types.durations import DurationError, parse_duration
-from pyconsul.types.errors import AclNotFoundError, NotFoundError
-from pyconsul.types.tokens import (
+from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLExplainRequest,
     ACLPolicy,
@@ -28,10 +26,9 @@ from pyconsul.types.tokens import (
     ACLTokenSetRequest,
     TokenAnswer,
 )
-from pyconsul.ui.access import Farewell, began, called, tokens_with
-from pyconsul.ui.editing import CHANGED, attempt
-from pyconsul.ui.forms import Form
-from pyconsul.ui.grants import (
+from pyconsul.types.durations import DurationError, parse_duration
+from pyconsul.types.errors import AclNotFoundError, NotFoundError
+from pyconsul.ui.editors.acl_links import (
     READ,
     WRITE,
     Grant,
@@ -45,7 +42,15 @@ from pyconsul.ui.grants import (
     read_services,
     services_text,
 )
-from pyconsul.ui.page import Moved, Outcome, Page, Shown, Visit
+from pyconsul.ui.editors.acl_records import (
+    DeleteConfirmation,
+    began,
+    called,
+    tokens_with,
+)
+from pyconsul.ui.editors.common import CHANGED, attempt
+from pyconsul.ui.forms import Form
+from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
 OWN = "self"
@@ -56,7 +61,7 @@ RESOURCES = (*_FIRST, *(one for one in (*NAMED, *SINGLE) if one not in _FIRST))
 
 
 @needs_acls
-async def view(visit: Visit) -> Outcome:
+async def view(visit: PageRequest) -> Outcome:
     """List the tokens."""
     tokens = await tokens_with(visit)
 
@@ -81,13 +86,13 @@ async def view(visit: Visit) -> Outcome:
         )
         return {"table": shown, "called": called}
 
-    return Shown("tokens.html", make)
+    return TemplateResponse("tokens.html", make)
 
 
 # -- one token
 
 
-async def _read(visit: Visit, wanted: str) -> ACLToken:
+async def _read(visit: PageRequest, wanted: str) -> ACLToken:
     by, rule = ("secret", "") if wanted == OWN else ("accessor", READ)
     answer: TokenAnswer = await visit.read(
         "ACL.TokenRead",
@@ -101,7 +106,7 @@ async def _read(visit: Visit, wanted: str) -> ACLToken:
     return answer.token
 
 
-async def _grants(visit: Visit, token: ACLToken) -> list[Grant]:
+async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
     """Return all rules of a token, as far as the visitor may read policies."""
     nobody: list[ACLRole] = []
     roles = await visit.read_or(
@@ -129,7 +134,7 @@ async def _grants(visit: Visit, token: ACLToken) -> list[Grant]:
 
 
 @needs_acls
-async def one_token(visit: Visit) -> Outcome:
+async def one_token(visit: PageRequest) -> Outcome:
     """Show a token: what it may do, and what gives it that."""
     token = await _read(visit, visit.names[0])
     grants = await _grants(visit, token)
@@ -163,10 +168,10 @@ async def one_token(visit: Visit) -> Outcome:
             "own": visit.names[0] == OWN,
         }
 
-    return Shown("token.html", make)
+    return TemplateResponse("token.html", make)
 
 
-async def clone(visit: Visit, form: Form) -> Outcome:
+async def clone(visit: PageRequest, form: Form) -> Outcome:
     """Make another token that may do the same."""
     token = await _read(visit, visit.names[0])
     made: ACLToken = await visit.write(
@@ -177,14 +182,14 @@ async def clone(visit: Visit, form: Form) -> Outcome:
             accessor_id=token.accessor_id, description=f"{token.description} (another)"
         ),
     )
-    return Moved(visit.link("acls", "tokens", made.accessor_id, secret=1))
+    return Redirect(visit.link("acls", "tokens", made.accessor_id, secret=1))
 
 
 # -- forms
 
 
 async def _form(
-    visit: Visit, token: ACLToken | None, given: ACLToken, wrong: str = ""
+    visit: PageRequest, token: ACLToken | None, given: ACLToken, wrong: str = ""
 ) -> Outcome:
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
     roles: Sequence[ACLRole] = await visit.read(
@@ -205,23 +210,23 @@ async def _form(
         "nodes": nodes_text(given.node_identities),
         "wrong": wrong,
     }
-    return Shown("token_edit.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("token_edit.html", lambda: context, 409 if wrong else 200)
 
 
 @needs_acls
-async def new(visit: Visit) -> Outcome:
+async def new(visit: PageRequest) -> Outcome:
     """Show the form of a new token."""
     return await _form(visit, None, ACLToken())
 
 
 @needs_acls
-async def edit(visit: Visit) -> Outcome:
+async def edit(visit: PageRequest) -> Outcome:
     """Show a token in its form."""
     token = await _read(visit, visit.names[0])
     return await _form(visit, token, token)
 
 
-async def save(visit: Visit, form: Form) -> Outcome:
+async def save(visit: PageRequest, form: Form) -> Outcome:
     """Make a token, or change one that is still what the form began with."""
     token = await _read(visit, visit.names[0]) if visit.names else None
     given = replace(
@@ -254,21 +259,21 @@ async def save(visit: Visit, form: Form) -> Outcome:
         return await _form(visit, token, given, done.refused)
     made: ACLToken = done.value
     shown = "" if token else "1"  # a new secret is what one came for
-    return Moved(visit.link("acls", "tokens", made.accessor_id, secret=shown))
+    return Redirect(visit.link("acls", "tokens", made.accessor_id, secret=shown))
 
 
 @needs_acls
-async def ask(visit: Visit) -> Outcome:
+async def ask(visit: PageRequest) -> Outcome:
     """Ask before a token goes."""
     try:
         return (await _farewell(visit)).ask()
     except AclNotFoundError:
-        return Moved(visit.link("acls", "tokens"))
+        return Redirect(visit.link("acls", "tokens"))
 
 
-async def _farewell(visit: Visit) -> Farewell:
+async def _farewell(visit: PageRequest) -> DeleteConfirmation:
     token = await _read(visit, visit.names[0])
-    return Farewell(
+    return DeleteConfirmation(
         f"token “{called(token)}”",
         ("acls", "tokens", token.accessor_id),
         began(token),
@@ -276,7 +281,7 @@ async def _farewell(visit: Visit) -> Farewell:
     )
 
 
-async def delete(visit: Visit, form: Form) -> Outcome:
+async def delete(visit: PageRequest, form: Form) -> Outcome:
     """Delete a token, if it is still the one that was shown."""
     farewell = await _farewell(visit)
 
@@ -289,9 +294,9 @@ async def delete(visit: Visit, form: Form) -> Outcome:
     return await farewell.delete(visit, form, write)
 
 
-async def to_tokens(visit: Visit) -> Outcome:
+async def to_tokens(visit: PageRequest) -> Outcome:
     """Lead ``acls`` to the tokens."""
-    return Moved(visit.link("acls", "tokens"))
+    return Redirect(visit.link("acls", "tokens"))
 
 
 PAGES = (

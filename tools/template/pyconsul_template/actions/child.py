@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_client.process import Child as Running
 from pyconsul_client.process import StartError
-from pyconsul_client.tool.supervised import Program, Supervised
-from pyconsul_client.tool.supervision import Action, ChildRules
+from pyconsul_client.tool.supervised_child import Program, Supervised
+from pyconsul_client.tool.supervisor_rules import Action, ChildRules
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError
 from pyconsul_template.settings.plans import RELOAD, RESTART, ChildPlan, Command, Filter

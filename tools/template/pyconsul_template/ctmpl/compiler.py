@@ -18,8 +18,8 @@ from typing import Any, cast
 from msgspec import Struct
 
 from pyconsul_template.ctmpl.calls import Function
-from pyconsul_template.ctmpl.kept import asked, has_loop, jumps_of, keep
 from pyconsul_template.ctmpl.lexer import line_starts
+from pyconsul_template.ctmpl.loop_cache import asked, has_loop, jumps_of, keep
 from pyconsul_template.ctmpl.nodes import (
     Action,
     Branch,

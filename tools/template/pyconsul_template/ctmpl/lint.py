@@ -22,7 +22,7 @@ from pyconsul_template.ctmpl.nodes import (
     Tree,
     Variable,
 )
-from pyconsul_template.data.kinds import GIVEN, Records
+from pyconsul_template.data.lookup_types import GIVEN, Records
 
 
 def misuses(tree: Tree) -> list[tuple[int, str]]:

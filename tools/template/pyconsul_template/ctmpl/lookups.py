@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_template.ctmpl.values import NodeNotFound, Strings
+from pyconsul_template.data.extra_lookups import MoreLookups
 from pyconsul_template.data.pending import PENDING
-from pyconsul_template.data.rare_lookups import MoreLookups
 from pyconsul_template.errors import GoExecError
 
 

@@ -8,8 +8,8 @@ from pyconsul_template.errors import GoExecError
 def evaluate(*texts: str) -> str:
     """Return what a template's action gives: ``GetPrivateIP``, pipelines of filters."""
     # Imported when called: few templates ask.
-    from pyconsul_client.interfaces import interfaces
-    from pyconsul_client.sockaddr import SockaddrError, evaluate
+    from pyconsul_client.formats.sockaddr import SockaddrError, evaluate
+    from pyconsul_client.system.interfaces import interfaces
 
     text = " ".join(texts).strip()
     if not text.startswith("{{"):

@@ -15,7 +15,7 @@ import zlib
 from typing import Any, cast
 from urllib.parse import urlsplit
 
-from pyconsul_client.goregex import compile_regex, replaced
+from pyconsul_client.formats.goregex import compile_regex, replaced
 from pyconsul_template.ctmpl.sprig import text_of, whole
 from pyconsul_template.ctmpl.values import (
     StringMap,

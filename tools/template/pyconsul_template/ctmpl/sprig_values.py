@@ -18,7 +18,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
-from pyconsul_client.durations import SECOND, format_duration, parse_seconds
+from pyconsul_client.formats.durations import SECOND, format_duration, parse_seconds
 from pyconsul_template.ctmpl import encode
 from pyconsul_template.ctmpl.sprig import list_of, map_of, moment_of, real, whole
 from pyconsul_template.ctmpl.values import Long, type_name

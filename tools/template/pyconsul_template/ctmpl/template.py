@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pyconsul_client.text_file import decoded
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
+from pyconsul_client.system.text_file import decoded
 from pyconsul_template.ctmpl.calls import Function, bound
 from pyconsul_template.ctmpl.compiler import Program, compile_tree
 from pyconsul_template.ctmpl.errors import GoSyntaxError

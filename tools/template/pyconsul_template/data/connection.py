@@ -14,9 +14,9 @@ from typing import Any
 from pyconsul_client.client import Client
 from pyconsul_client.options import Options
 from pyconsul_client.queries import Query
+from pyconsul_client.system.file_watcher import stamp
 from pyconsul_client.transport import HttpTransport
 from pyconsul_client.view import Rules, Views
-from pyconsul_client.watched_files import stamp
 from pyconsul_template.settings.plans import Settings
 
 ONCE_POLL_S = 1.0

@@ -9,7 +9,8 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul_client.key_maps import Written, keys_below, plain, written
+from pyconsul_client.formats.kv_maps import Written, keys_below, plain, written
+from pyconsul_client.formats.yaml_load import YamlError, parse_yaml
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
     AgentService,
@@ -19,8 +20,7 @@ from pyconsul_client.records import (
     NodeServices,
     ServiceEntry,
 )
-from pyconsul_client.text_file import read_text
-from pyconsul_client.yaml_parse import YamlError, parse_yaml
+from pyconsul_client.system.text_file import read_text
 from pyconsul_template.data.lookups import BadLookupError
 from pyconsul_template.data.source import Answer
 from pyconsul_template.errors import ConfigError

@@ -16,11 +16,11 @@ import anyio
 import anyio.lowlevel
 
 from pyconsul_client.queries import Query
-from pyconsul_client.watched_files import WatchedFiles
+from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_template.data.result import Rendered, TemplateLike
 from pyconsul_template.data.source import Entry, Source, ViewsLike, describe
 from pyconsul_template.engine.core import Engine
-from pyconsul_template.engine.limits import Limits, named
+from pyconsul_template.engine.key_timeouts import Limits, named
 from pyconsul_template.errors import (
     ConfigError,
     DataError,

@@ -19,7 +19,7 @@ from jinja2.sandbox import SandboxedEnvironment
 from msgspec import Struct
 
 from pyconsul_client.records import HealthCheck
-from pyconsul_template.data.kinds import Records
+from pyconsul_template.data.lookup_types import Records
 from pyconsul_template.data.pending import Pending
 from pyconsul_template.data.records import (
     Instance,
@@ -31,7 +31,7 @@ from pyconsul_template.data.records import (
     spellings,
 )
 from pyconsul_template.jinja.functions import Functions, OnlyCalled, refusal
-from pyconsul_template.jinja.loops import KeptTexts, lookup
+from pyconsul_template.jinja.loop_cache import LoopCache, lookup
 
 RECORDS: tuple[type[Struct], ...] = (
     *(Instance, ServiceName, Pair, NodeRecord, NodeService, NodeDetail),
@@ -226,7 +226,7 @@ class TemplateEnvironment(SandboxedEnvironment):
             bytecode_cache=_Compiled((left, right)),
             **options,
         )
-        self.kept = KeptTexts()
+        self.kept = LoopCache()
         """What loops over lookups said."""
         self.own: frozenset[int] = frozenset()
         """Functions to call as they are, by identity."""

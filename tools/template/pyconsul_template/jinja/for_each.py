@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from jinja2 import Undefined
 from msgspec.structs import replace
 
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Record
 from pyconsul_template.data.result import NO_VARIABLES, Made, Outcome, Written

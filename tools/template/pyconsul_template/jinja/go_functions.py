@@ -23,7 +23,7 @@ def to_toml(value: Any) -> str:
 
 def parse_yaml(text: str) -> Any:
     """Return the value of a YAML text, an empty map for an empty one."""
-    from pyconsul_client.yaml_parse import parse_yaml
+    from pyconsul_client.formats.yaml_load import parse_yaml
 
     return parse_yaml(text)
 

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from jinja2 import nodes
 from msgspec import Struct
 
-from pyconsul_template.data.kinds import GIVEN, Records
+from pyconsul_template.data.lookup_types import GIVEN, Records
 from pyconsul_template.jinja.functions import refusal
 
 SAME = frozenset(

@@ -30,10 +30,10 @@ from jinja2.loaders import split_template_path
 from jinja2.meta import find_undeclared_variables
 from jinja2.nodes import Name
 
-from pyconsul_client.text_file import decoded
+from pyconsul_client.system.text_file import decoded
+from pyconsul_template.data.extra_lookups import MoreLookups
 from pyconsul_template.data.lookups import LOOKUP_FILTERS
 from pyconsul_template.data.pending import absorbing
-from pyconsul_template.data.rare_lookups import MoreLookups
 from pyconsul_template.data.records import did_you_mean
 from pyconsul_template.data.result import (
     NO_VARIABLES,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Timers
 from pyconsul_template.actions.processes import run_command
-from pyconsul_template.actions.quiet import Quiet, limit_s
+from pyconsul_template.actions.quiescence import Quiescence, limit_s
 from pyconsul_template.data.result import Made, Output
 from pyconsul_template.errors import CommandError, OutputError, RefusedError, RunError
 from pyconsul_template.output import folder_swap as swapping
@@ -34,7 +34,7 @@ class _Set(Struct):
 
     plan: SwapPlan
     members: dict[int, TemplatePlan]
-    quiet: Quiet
+    quiet: Quiescence
     texts: dict[int, dict[str, Text]]
     """The newest files of each template, by their name below the folder."""
     was_due: bool = False
@@ -56,7 +56,7 @@ class Swaps:
             plans = enumerate(settings.templates)
             members = {index: p for index, p in plans if p.folder == swap.name}
             waits = [p.wait.max_s for p in members.values() if p.wait is not None]
-            quiet = Quiet(members, swap.window_s, limit_s(swap.window_s, waits))
+            quiet = Quiescence(members, swap.window_s, limit_s(swap.window_s, waits))
             self._sets[swap.name] = _Set(swap, members, quiet, {})
 
     def take(self, output: Output, now: float) -> bool:

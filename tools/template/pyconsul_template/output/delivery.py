@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups, Timers
 from pyconsul_template.actions.haproxy_socket import HaproxyError
-from pyconsul_template.actions.quiet import WINDOW_S, Quiet, limit_s
+from pyconsul_template.actions.quiescence import WINDOW_S, Quiescence, limit_s
 from pyconsul_template.data.result import Made, Output, Rendered, Written
 from pyconsul_template.data.source import Entry
 from pyconsul_template.errors import OutputError, RefusedError, RunError
@@ -80,7 +80,7 @@ class Delivery:
         """What changes that they were not told of yet do to the children."""
         waits = [plan.wait.max_s for plan in settings.templates if plan.wait]
         members = range(len(settings.templates))
-        self._news = Quiet(members, WINDOW_S, limit_s(WINDOW_S, waits))
+        self._news = Quiescence(members, WINDOW_S, limit_s(WINDOW_S, waits))
         self._is_told = False
         """Whether they know of what was there at their start."""
 

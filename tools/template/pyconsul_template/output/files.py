@@ -26,7 +26,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from pyconsul_client.files import open_aside, sync_folder
+from pyconsul_client.system.atomic_files import open_aside, sync_folder
 from pyconsul_template.errors import OutputError
 from pyconsul_template.settings.plans import Target
 

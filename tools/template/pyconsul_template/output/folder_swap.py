@@ -19,7 +19,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from pyconsul_client.files import sync_folder
+from pyconsul_client.system.atomic_files import sync_folder
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output.files import NEW_DIRECTORY_MODE, NEW_FILE_MODE
 from pyconsul_template.settings.plans import Target

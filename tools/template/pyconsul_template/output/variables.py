@@ -8,10 +8,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.groups import Timers
-from pyconsul_template.actions.quiet import WINDOW_S, Quiet, limit_s
+from pyconsul_template.actions.quiescence import WINDOW_S, Quiescence, limit_s
 from pyconsul_template.data.lookups import BadLookupError
 from pyconsul_template.data.result import Output, Rendered
 from pyconsul_template.errors import (
@@ -38,7 +38,7 @@ class Variables:
         self._plans = {index: plan for index, plan in plans if plan.variable}
         self._states = states
         waits = [p.wait.max_s for p in self._plans.values() if p.wait is not None]
-        self._quiet = Quiet(self._plans, WINDOW_S, limit_s(WINDOW_S, waits))
+        self._quiet = Quiescence(self._plans, WINDOW_S, limit_s(WINDOW_S, waits))
         self._once = settings.once
         self._new: dict[int, str] = {}
         self._given: dict[int, str] | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_client.host_port import divide, split_host_port
+from pyconsul_client.formats.host_port import partition_host_port, split_host_port
 from pyconsul_client.tool.addresses import split_address
 from pyconsul_template.errors import ConfigError
 
@@ -45,7 +45,7 @@ def may_read(host: str, shown: str) -> bool:
     if shown != LOCAL or not host:
         return shown != NO
     try:
-        return _is_here(divide(host)[0])
+        return _is_here(partition_host_port(host)[0])
     except ValueError:
         return False
 

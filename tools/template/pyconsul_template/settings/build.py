@@ -33,6 +33,7 @@ from pyconsul_template.settings.commands import (
 )
 from pyconsul_template.settings.files import KEYS
 from pyconsul_template.settings.folders import expand, is_folder
+from pyconsul_template.settings.output_checks import Shape, check_encoding
 from pyconsul_template.settings.plans import (
     DEFAULT_TIMEOUT_S,
     SYNTAXES,
@@ -59,7 +60,6 @@ from pyconsul_template.settings.sets_and_variables import (
     variables,
     with_commands,
 )
-from pyconsul_template.settings.shape import Shape, check_encoding
 
 if TYPE_CHECKING:
     from pyconsul_client.tool.schema import Values

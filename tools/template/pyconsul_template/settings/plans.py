@@ -13,8 +13,8 @@ from msgspec import Struct, field
 
 from pyconsul_client.options import Options
 from pyconsul_client.tool.common import Syslog
+from pyconsul_template.settings.output_checks import Shape
 from pyconsul_template.settings.schema import LogFileBlock, TelemetryBlock
-from pyconsul_template.settings.shape import Shape
 
 SYNTAXES = {
     "auto": None,

@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from pyconsul_client.tool.page import JSON, PLAIN, Answer
 from pyconsul_client.tool.prometheus import CONTENT_TYPE, exposition
+from pyconsul_client.tool.status_http import JSON, PLAIN, Answer
 from pyconsul_template.settings.addresses import NO, may_read
 from pyconsul_template.status.report import Status, metrics
 

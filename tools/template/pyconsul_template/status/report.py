@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import anyio
 import msgspec
 
-from pyconsul_client.terminal import printable
+from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.prometheus import Metric
 from pyconsul_template.actions.child import Child
 from pyconsul_template.data.source import describe

@@ -11,14 +11,14 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
-from pyconsul.acl import refusals
+from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.http.reads import token_of
 from pyconsul.http.routing import Answer, Handler, Request, Response, StreamSink
+from pyconsul.lib.futures import succeed, then
 from pyconsul.mesh.intentions import Decision
 from pyconsul.types.errors import PermissionDeniedError
-from pyconsul.types.futures import succeed, then
 from pyconsul.types.mesh import IssuedCert
 from pyconsul.types.records import HealthCheck, NodeService, UserEvent
 
@@ -213,7 +213,7 @@ Judged = Callable[[Request, Authorizer], Answer]
 """A handler that is given the rights of the request's token, too."""
 
 
-def judged(agent: AgentApi, handler: Judged) -> Handler:
+def with_authorizer(agent: AgentApi, handler: Judged) -> Handler:
     """Return what finds out those rights first."""
 
     def judge(request: Request) -> Answer:
@@ -227,7 +227,7 @@ def judged(agent: AgentApi, handler: Judged) -> Handler:
         try:
             return handler(request, who)
         except PermissionDeniedError:
-            refusals.tell(who, f"{request.method} {request.path}")
+            denial_log.tell(who, f"{request.method} {request.path}")
             raise
 
     return judge

@@ -8,7 +8,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.decoding import STRING, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import token_of
-from pyconsul.http.routes.agent.api import AgentApi, allow, judged
+from pyconsul.http.routes.agent.api import AgentApi, allow, with_authorizer
 from pyconsul.http.routing import Answer, Request, Response, Routes
 from pyconsul.mesh.intentions import NotAServiceError, caller
 from pyconsul.types.errors import BadRequestError, ConnectDisabledError
@@ -43,4 +43,4 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
 
         return asyncio.get_running_loop().create_task(answer())
 
-    routes.add("agent/connect/authorize", POST=judged(agent, authorize))
+    routes.add("agent/connect/authorize", POST=with_authorizer(agent, authorize))

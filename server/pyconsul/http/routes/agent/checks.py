@@ -8,7 +8,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.config.definitions import CHECK_STATES, CheckDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import check_view
-from pyconsul.http.bodies.listing import map_listing
+from pyconsul.http.bodies.json_stream import map_listing
 from pyconsul.http.reads import check_edition, token_of
 from pyconsul.http.routes.agent.api import (
     AgentApi,
@@ -16,10 +16,10 @@ from pyconsul.http.routes.agent.api import (
     allow,
     allow_service,
     empty_when,
-    judged,
+    with_authorizer,
 )
 from pyconsul.http.routes.agent.filter import filtered
-from pyconsul.http.routes.agent.shapes import CHECK, CHECK_UPDATE
+from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
 from pyconsul.http.routing import Answer, Request, Routes
 from pyconsul.types.errors import BadRequestError, ConsulError
 
@@ -118,7 +118,7 @@ class _Checks:
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes of checks."""
     handlers = _Checks(agent)
-    by_rights = partial(judged, agent)
+    by_rights = partial(with_authorizer, agent)
     routes.add("agent/checks", GET=by_rights(handlers.listed))
     routes.add("agent/check/register", PUT=by_rights(handlers.register))
     routes.add("agent/check/deregister/", PUT=by_rights(handlers.deregister))

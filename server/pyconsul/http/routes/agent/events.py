@@ -8,11 +8,11 @@ from typing import Any
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import token_of, wait_options
-from pyconsul.http.routes.agent.api import AgentApi, judged, wait_for
+from pyconsul.http.routes.agent.api import AgentApi, wait_for, with_authorizer
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.futures import then
 from pyconsul.types.records import UserEvent
 
 DEFAULT_WAIT_S = 600.0
@@ -87,4 +87,4 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes of events."""
     handlers = _Events(agent)
     routes.add("event/fire/", body_limit=MAX_PAYLOAD, PUT=handlers.fire)
-    routes.add("event/list", GET=judged(agent, handlers.listed))
+    routes.add("event/list", GET=with_authorizer(agent, handlers.listed))

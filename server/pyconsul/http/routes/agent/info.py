@@ -8,8 +8,8 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.decoding import decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import bool_parameter, token_of
-from pyconsul.http.routes.agent.api import AgentApi, allow, empty_when, judged
-from pyconsul.http.routes.agent.shapes import TOKEN
+from pyconsul.http.routes.agent.api import AgentApi, allow, empty_when, with_authorizer
+from pyconsul.http.routes.agent.schemas import TOKEN
 from pyconsul.http.routing import (
     Answer,
     Request,
@@ -133,7 +133,7 @@ class _Info:
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes of the agent itself."""
     handlers = _Info(agent)
-    by_rights = partial(judged, agent)
+    by_rights = partial(with_authorizer, agent)
     routes.add("agent/self", GET=by_rights(handlers.self_))
     routes.add("agent/members", GET=by_rights(handlers.members))
     routes.add("agent/metrics", GET=by_rights(handlers.metrics))

@@ -18,7 +18,7 @@ from pyconsul.http.bodies.encoding import (
     sorted_map,
     weights_view,
 )
-from pyconsul.http.bodies.listing import map_listing
+from pyconsul.http.bodies.json_stream import map_listing
 from pyconsul.http.reads import (
     bool_parameter,
     check_edition,
@@ -30,12 +30,12 @@ from pyconsul.http.routes.agent.api import (
     allow,
     allow_service,
     empty_when,
-    judged,
     wait_for,
+    with_authorizer,
 )
 from pyconsul.http.routes.agent.content_hash import content_hash
 from pyconsul.http.routes.agent.filter import filtered
-from pyconsul.http.routes.agent.shapes import SERVICE
+from pyconsul.http.routes.agent.schemas import SERVICE
 from pyconsul.http.routing import (
     PLAIN,
     Answer,
@@ -45,9 +45,9 @@ from pyconsul.http.routing import (
     header_line,
     text_response,
 )
+from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
-from pyconsul.types.futures import then
 from pyconsul.types.records import HealthCheck, NodeService
 
 DEFAULT_WAIT_S = 300.0
@@ -323,7 +323,7 @@ def _wait_of(request: Request) -> float:
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes of services."""
     handlers = _Services(agent)
-    by_rights = partial(judged, agent)
+    by_rights = partial(with_authorizer, agent)
     routes.add("agent/services", GET=by_rights(handlers.listed))
     routes.add("agent/service/", GET=by_rights(handlers.read))
     routes.add("agent/service/register", PUT=by_rights(handlers.register))

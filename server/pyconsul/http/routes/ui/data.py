@@ -12,16 +12,16 @@ from pyconsul.http.bodies.encoding import (
     stored_service_view,
     time_text,
 )
-from pyconsul.http.bodies.listing import Listing, list_listing
+from pyconsul.http.bodies.json_stream import JsonStream, list_listing
 from pyconsul.http.reads import listing_view, read, read_options, value_view
 from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.lib.futures import then_shielded
+from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import BadRequestError
-from pyconsul.types.futures import committed
+from pyconsul.types.internal import Changes, NodeInfo, ServiceDump
 from pyconsul.types.messages import DCSpecificRequest, NodeSpecificRequest, Reply, Row
 from pyconsul.types.records import CheckServiceNode, HealthCheck, NodeService
-from pyconsul.types.turns import Unfinished, Work, finish
-from pyconsul.types.ui import Changes, NodeInfo, ServiceDump
 
 _SOURCE = "external-source"
 _COUNTS = {
@@ -79,12 +79,12 @@ def _record(record: NodeService | HealthCheck | None) -> bytes:
     return encode(stored_check_view(record))
 
 
-def _all_parts(found: list[NodeInfo]) -> Listing[_Part]:
-    return Listing([part for info in found for part in _parts(info)], _write)
+def _all_parts(found: list[NodeInfo]) -> JsonStream[_Part]:
+    return JsonStream([part for info in found for part in _parts(info)], _write)
 
 
 _nodes = listing_view(_all_parts)
-_one_node = listing_view(lambda found: Listing(_parts(found[0]), _write, b"", b""))
+_one_node = listing_view(lambda found: JsonStream(_parts(found[0]), _write, b"", b""))
 
 
 def nodes(request: Request) -> Answer:
@@ -115,12 +115,12 @@ def services(request: Request) -> Answer:
 
 def summaries(rows: Iterable[Row]) -> list[dict[str, Any]]:
     """Return ``summarise`` at once."""
-    return finish(summarise(rows))
+    return run_to_end(summarise(rows))
 
 
 def summarise(
     rows: Iterable[Row], gateways: Iterable[GatewayService] = ()
-) -> Work[list[dict[str, Any]]]:
+) -> SlicedWork[list[dict[str, Any]]]:
     """Return ``ServiceSummary`` views of ``CheckServiceNode`` rows, by name.
 
     A node's own checks count once per service, however many instances it has;
@@ -217,21 +217,21 @@ def _unite(summary: dict[str, Any], name: str, values: Sequence[str]) -> None:
         summary[name].update(dict.fromkeys(values))
 
 
-def _listed(dump: ServiceDump) -> Work[Listing[dict[str, Any]]]:
+def _listed(dump: ServiceDump) -> SlicedWork[JsonStream[dict[str, Any]]]:
     found = yield from summarise(dump.rows, dump.gateways)
     return list_listing(found, dict)
 
 
 def _services(request: Request, reply: Reply, headers: bytes) -> Answer:
     """Answer with the summaries, which equal waiters share."""
-    encoded: tuple[object, Unfinished[Listing[Any]]] | None = reply.encoded
+    encoded: tuple[object, LazyValue[JsonStream[Any]]] | None = reply.encoded
     if encoded is None or encoded[0] is not summarise:
-        encoded = (summarise, Unfinished(_listed(reply.value)))
+        encoded = (summarise, LazyValue(_listed(reply.value)))
         reply.encoded = encoded
     listing = encoded[1].make()
-    if isinstance(listing, Listing):
+    if isinstance(listing, JsonStream):
         return listing.answer(request, headers)
-    return committed(listing, lambda found: found.answer(request, headers))
+    return then_shielded(listing, lambda found: found.answer(request, headers))
 
 
 def changes(request: Request) -> Answer:

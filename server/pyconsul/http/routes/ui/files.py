@@ -12,7 +12,7 @@ import os
 from functools import partial
 
 from pyconsul.http.routing import Answer, Request, Response, Routes, header_line
-from pyconsul_client.tool.limits import Limit
+from pyconsul_client.limits import Limit
 
 FILE_BYTES_MAX = Limit(32 << 20, "ui_file_bytes")
 """A file of `ui_config.dir`; it is not served."""

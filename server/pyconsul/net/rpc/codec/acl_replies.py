@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyconsul.net.rpc.codec.forms import (
+from pyconsul.net.rpc.codec.reply_formats import (
     BOOLEAN,
     TEXT,
-    Answer,
+    ReplyFormat,
     bare,
     indexed,
     meta_record,
@@ -15,8 +15,7 @@ from pyconsul.net.rpc.codec.forms import (
     record_list,
 )
 from pyconsul.net.rpc.codec.values import items, plain_list
-from pyconsul.types.gomsgpack import from_plain, to_plain
-from pyconsul.types.tokens import (
+from pyconsul.types.acl import (
     ACL,
     ACLAuthMethod,
     ACLAuthMethodListStub,
@@ -32,9 +31,10 @@ from pyconsul.types.tokens import (
     TokenAnswer,
     TokenBatchAnswer,
 )
+from pyconsul.types.gomsgpack import from_plain, to_plain
 
 
-def _one(member: str, kind: type[Any]) -> Answer:
+def _one(member: str, kind: type[Any]) -> ReplyFormat:
     """Return the form of a record, or of none, beside ``QueryMeta``'s fields."""
     return indexed(
         member,
@@ -51,7 +51,7 @@ _authorized = bare(
 )
 _policies, _roles = record_list("Policies", ACLPolicy), record_list("Roles", ACLRole)
 
-ANSWERS: dict[str, Answer] = {
+ANSWERS: dict[str, ReplyFormat] = {
     "ACL.Apply": TEXT,
     "ACL.AuthMethodDelete": BOOLEAN,
     "ACL.AuthMethodList": record_list("AuthMethods", ACLAuthMethodListStub),

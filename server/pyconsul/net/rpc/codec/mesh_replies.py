@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
-from pyconsul.net.rpc.codec.forms import (
-    Answer,
+from pyconsul.net.rpc.codec.reply_formats import (
+    ReplyFormat,
     as_it_is,
     bare,
     indexed,
@@ -35,9 +35,9 @@ from pyconsul.net.rpc.codec.values import (
     raw_parts,
     single_floats,
 )
-from pyconsul.state.config_entries import wire_entry
+from pyconsul.state.tables.config_entries import wire_entry
 from pyconsul.types.auto_config import AutoConfigResponse
-from pyconsul.types.discovery import DiscoveryChain
+from pyconsul.types.discovery_chain import DiscoveryChain
 from pyconsul.types.durations import SECOND
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
 from pyconsul.types.gotime import read_time, write_time
@@ -52,7 +52,7 @@ from pyconsul.types.mesh import (
     SignedResponse,
 )
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.passed import PASSED
+from pyconsul.types.passthrough import PASSED
 from pyconsul.types.records import CheckServiceNode, Node, NodeService
 from pyconsul.types.topology import IndexedServiceTopology
 
@@ -240,21 +240,25 @@ _names = indexed("Services", _names_to_plain, _names_from_plain)
 _passed = bare(as_it_is, as_it_is)
 _intentions = meta_record(Intentions)
 
-ANSWERS: dict[str, Answer] = {
+ANSWERS: dict[str, ReplyFormat] = {
     **dict.fromkeys(PASSED, _passed),
     "AutoConfig.InitialConfiguration": bare(_told_to_plain, _told_from_plain),
     "AutoEncrypt.Sign": record(SignedResponse),
     "Catalog.ServiceList": _names,
-    "ConfigEntry.ListAll": Answer(_entries_to_plain, _entries_from_plain),
-    "ConfigEntry.ResolveServiceConfig": Answer(_config_to_plain, _config_from_plain),
+    "ConfigEntry.ListAll": ReplyFormat(_entries_to_plain, _entries_from_plain),
+    "ConfigEntry.ResolveServiceConfig": ReplyFormat(
+        _config_to_plain, _config_from_plain
+    ),
     "ConnectCA.ConfigurationGet": record(CAConfiguration),
     "ConnectCA.ConfigurationSet": bare(as_it_is, as_it_is),
     "ConnectCA.Roots": meta_record(CARoots),
     "ConnectCA.Sign": record(IssuedCert),
     "ConnectCA.SignIntermediate": bare(as_it_is, as_it_is),
-    "DiscoveryChain.Get": Answer(_chain_to_plain, meta_record(DiscoveryChain).read),
+    "DiscoveryChain.Get": ReplyFormat(
+        _chain_to_plain, meta_record(DiscoveryChain).read
+    ),
     "FederationState.Apply": bare(as_it_is, as_it_is),
-    "FederationState.Get": Answer(_states_to_plain, _state_from_plain),
+    "FederationState.Get": ReplyFormat(_states_to_plain, _state_from_plain),
     "FederationState.List": record_list("States", FederationState),
     "FederationState.ListMeshGateways": indexed(
         "DatacenterNodes", _gateways_to_plain, _gateways_from_plain

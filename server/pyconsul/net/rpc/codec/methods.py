@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from pyconsul.net.rpc.codec.forms import QUERY_NOT_FOUND
 from pyconsul.net.rpc.codec.replies import ANSWERS
+from pyconsul.net.rpc.codec.reply_formats import QUERY_NOT_FOUND
 from pyconsul.net.rpc.codec.requests import ARGUMENTS
 from pyconsul.types.messages import Reply
-from pyconsul.types.passed import ACL_WRITES
+from pyconsul.types.passthrough import ACL_WRITES
 
 
 @dataclass(frozen=True, slots=True)

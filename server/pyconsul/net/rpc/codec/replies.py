@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from pyconsul.net.rpc.codec import acl_replies
 from pyconsul.net.rpc.codec import mesh_replies as rpc_mesh
-from pyconsul.net.rpc.codec.forms import (
+from pyconsul.net.rpc.codec.reply_formats import (
     BOOLEAN,
     DONE,
     QUERY_NOT_FOUND,
     TEXT,
     TEXTS,
-    Answer,
+    ReplyFormat,
     as_it_is,
     bare,
     indexed,
@@ -60,14 +60,16 @@ from pyconsul.net.rpc.codec.values import (
     texts,
     time_from_plain,
 )
-from pyconsul.state.config_entries import wire_entry
+from pyconsul.state.tables.config_entries import wire_entry
 from pyconsul.types.areas import Area, AreaJoin, AreaMember
 from pyconsul.types.coordinates import Coordinate, DatacenterMap, MeasuredTrips
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
 from pyconsul.types.gotime import write_time
+from pyconsul.types.internal import Changes, NodeInfo, RaftConfiguration, ServiceDump
+from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
 from pyconsul.types.messages import Reply, Row, TxnResponse
-from pyconsul.types.operations import (
+from pyconsul.types.operator import (
     SERF_STATUSES,
     AutopilotConfig,
     AutopilotHealth,
@@ -78,10 +80,8 @@ from pyconsul.types.operations import (
     ServerHealth,
     ServerState,
 )
-from pyconsul.types.plain_entries import entry_from_plain, entry_to_plain
-from pyconsul.types.queries import PreparedQuery, QueryDns, QueryResult
+from pyconsul.types.prepared_queries import PreparedQuery, QueryDns, QueryResult
 from pyconsul.types.records import HealthCheck, Node, Session
-from pyconsul.types.ui import Changes, NodeInfo, RaftConfiguration, ServiceDump
 
 # -- key-value
 
@@ -400,7 +400,7 @@ def _read_server(plain: Any) -> ServerState:
 # -- network areas
 
 
-def _bare_list(kind: type[Any]) -> Answer:
+def _bare_list(kind: type[Any]) -> ReplyFormat:
     """Return the form of a list of one record without ``QueryMeta``."""
     return bare(lambda value: plain_list(value, to_plain), records("reply", kind))
 
@@ -417,7 +417,7 @@ _sessions = record_list("Sessions", Session)
 _coordinates = record_list("Coordinates", Coordinate)
 _infos = record_list("Dump", NodeInfo)
 
-ANSWERS: dict[str, Answer] = {
+ANSWERS: dict[str, ReplyFormat] = {
     **acl_replies.ANSWERS,
     **rpc_mesh.ANSWERS,
     "Area.Apply": TEXT,
@@ -447,8 +447,8 @@ ANSWERS: dict[str, Answer] = {
     ),
     "ConfigEntry.Apply": BOOLEAN,
     "ConfigEntry.Delete": DONE,
-    "ConfigEntry.Get": Answer(_entry_to_plain, _entry_from_plain),
-    "ConfigEntry.List": Answer(_entries_to_plain, _entries_from_plain),
+    "ConfigEntry.Get": ReplyFormat(_entry_to_plain, _entry_from_plain),
+    "ConfigEntry.List": ReplyFormat(_entries_to_plain, _entries_from_plain),
     "Coordinate.ListDatacenters": _bare_list(DatacenterMap),
     "Coordinate.ListNodes": _coordinates,
     "Coordinate.Node": _coordinates,
@@ -457,14 +457,16 @@ ANSWERS: dict[str, Answer] = {
     "Health.ChecksInState": _checks,
     "Health.NodeChecks": _checks,
     "Health.ServiceChecks": _checks,
-    "Health.ServiceNodes": Answer(_healthy.write, _healthy_from_plain, many="Nodes"),
+    "Health.ServiceNodes": ReplyFormat(
+        _healthy.write, _healthy_from_plain, many="Nodes"
+    ),
     "Internal.Changes": meta_record(Changes),
-    "Internal.EventFire": Answer(_fired_to_plain, _fired_from_plain),
-    "Internal.KeyringOperation": Answer(_keyring_to_plain, _keyring.read),
+    "Internal.EventFire": ReplyFormat(_fired_to_plain, _fired_from_plain),
+    "Internal.KeyringOperation": ReplyFormat(_keyring_to_plain, _keyring.read),
     "Internal.NodeDump": _infos,
     "Internal.NodeInfo": _infos,
-    "Internal.ServiceDump": Answer(_dump_to_plain, _dump_from_plain),
-    "KVS.Apply": Answer(_applied_to_plain, _applied_from_plain),
+    "Internal.ServiceDump": ReplyFormat(_dump_to_plain, _dump_from_plain),
+    "KVS.Apply": ReplyFormat(_applied_to_plain, _applied_from_plain),
     "KVS.Get": indexed("Entries", _one_entry, _read_one_entry),
     "KVS.List": indexed("Entries", _entries, rows("Entries", entry_from_plain)),
     "KVS.ListKeys": indexed(
@@ -472,7 +474,7 @@ ANSWERS: dict[str, Answer] = {
     ),
     "Operator.AutopilotGetConfiguration": record(AutopilotConfig),
     # Consul's servers answer with false where nothing was compared (observed).
-    "Operator.AutopilotSetConfiguration": Answer(
+    "Operator.AutopilotSetConfiguration": ReplyFormat(
         BOOLEAN.write,
         lambda plain, args: Reply(as_bool(plain, "reply") or not args.cas),
     ),
@@ -489,16 +491,18 @@ ANSWERS: dict[str, Answer] = {
     ),
     "Intention.Apply": TEXT,
     "PreparedQuery.Apply": TEXT,
-    "PreparedQuery.Execute": Answer(
+    "PreparedQuery.Execute": ReplyFormat(
         _result_to_plain, _result_from_plain, lambda: cast(Any, None)
     ),
-    "PreparedQuery.ExecuteRemote": Answer(_result_to_plain, _result_from_plain),
-    "PreparedQuery.Explain": Answer(
+    "PreparedQuery.ExecuteRemote": ReplyFormat(_result_to_plain, _result_from_plain),
+    "PreparedQuery.Explain": ReplyFormat(
         _explained_to_plain, _explained_from_plain, lambda: cast(Any, None)
     ),
-    "PreparedQuery.Get": Answer(_query_to_plain, _queries.read, list[PreparedQuery]),
+    "PreparedQuery.Get": ReplyFormat(
+        _query_to_plain, _queries.read, list[PreparedQuery]
+    ),
     "PreparedQuery.List": _queries,
-    "Session.Apply": Answer(_session_to_plain, _session_from_plain),
+    "Session.Apply": ReplyFormat(_session_to_plain, _session_from_plain),
     "Session.Get": _sessions,
     "Session.List": _sessions,
     "Session.NodeSessions": _sessions,
@@ -507,9 +511,9 @@ ANSWERS: dict[str, Answer] = {
     "Status.Peers": TEXTS,
     "Status.Ping": DONE,
     "Status.RaftStats": record(RaftStats),
-    "Txn.Apply": Answer(
+    "Txn.Apply": ReplyFormat(
         lambda reply, args: _txn_to_plain(reply.value), record(TxnResponse).read
     ),
-    "Txn.Read": Answer(_txn_read_to_plain, _txn_read_from_plain),
+    "Txn.Read": ReplyFormat(_txn_read_to_plain, _txn_read_from_plain),
 }
 """How the reply of each method crosses the wire."""

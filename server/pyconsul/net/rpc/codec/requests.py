@@ -21,59 +21,8 @@ from pyconsul.net.rpc.codec.values import (
     pack_parts,
     single_floats,
 )
-from pyconsul.state.config_entries import decode_record, wire_entry
-from pyconsul.types.areas import AreaJoinRequest, AreaQuery, AreaRequest
-from pyconsul.types.auto_config import AutoConfigRequest
-from pyconsul.types.config_entries import ConfigEntryQuery, ConfigEntryRequest
-from pyconsul.types.coordinates import CoordinateUpdateRequest, RoundTripsRequest
-from pyconsul.types.discovery import DiscoveryChainRequest
-from pyconsul.types.errors import BadRequestError
-from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
-from pyconsul.types.intentions import (
-    IntentionListRequest,
-    IntentionQueryRequest,
-    IntentionRequest,
-)
-from pyconsul.types.mesh import (
-    CARequest,
-    CASignRequest,
-    ConfigEntryListAllRequest,
-    FederationStateQuery,
-    FederationStateRequest,
-    ServiceConfigRequest,
-)
-from pyconsul.types.messages import (
-    ChecksInStateRequest,
-    DCSpecificRequest,
-    DeregisterRequest,
-    EmptyRequest,
-    KeyListRequest,
-    KeyRequest,
-    KVSRequest,
-    NodeSpecificRequest,
-    RegisterRequest,
-    ServiceSpecificRequest,
-    SessionRequest,
-    SessionSpecificRequest,
-    TxnReadRequest,
-    TxnRequest,
-)
-from pyconsul.types.operations import (
-    AutopilotSetConfigRequest,
-    EventFireRequest,
-    KeyringRequest,
-    RaftRemovePeerRequest,
-    RaftTransferLeaderRequest,
-)
-from pyconsul.types.passed import PASSED, PassedRequest
-from pyconsul.types.plain_entries import entry_from_plain, entry_to_plain
-from pyconsul.types.queries import (
-    PreparedQueryExecuteRemoteRequest,
-    PreparedQueryExecuteRequest,
-    PreparedQueryRequest,
-    PreparedQuerySpecificRequest,
-)
-from pyconsul.types.tokens import (
+from pyconsul.state.tables.config_entries import decode_record, wire_entry
+from pyconsul.types.acl import (
     ACLAuthMethodDeleteRequest,
     ACLAuthMethodGetRequest,
     ACLAuthMethodSetRequest,
@@ -101,6 +50,57 @@ from pyconsul.types.tokens import (
     ACLTokenListRequest,
     ACLTokenSetRequest,
     RemoteACLAuthorizationRequest,
+)
+from pyconsul.types.areas import AreaJoinRequest, AreaQuery, AreaRequest
+from pyconsul.types.auto_config import AutoConfigRequest
+from pyconsul.types.config_entries import ConfigEntryQuery, ConfigEntryRequest
+from pyconsul.types.coordinates import CoordinateUpdateRequest, RoundTripsRequest
+from pyconsul.types.discovery_chain import DiscoveryChainRequest
+from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
+from pyconsul.types.intentions import (
+    IntentionListRequest,
+    IntentionQueryRequest,
+    IntentionRequest,
+)
+from pyconsul.types.kv_codec import entry_from_plain, entry_to_plain
+from pyconsul.types.mesh import (
+    CARequest,
+    CASignRequest,
+    ConfigEntryListAllRequest,
+    FederationStateQuery,
+    FederationStateRequest,
+    ServiceConfigRequest,
+)
+from pyconsul.types.messages import (
+    ChecksInStateRequest,
+    DCSpecificRequest,
+    DeregisterRequest,
+    EmptyRequest,
+    KeyListRequest,
+    KeyRequest,
+    KVSRequest,
+    NodeSpecificRequest,
+    RegisterRequest,
+    ServiceSpecificRequest,
+    SessionRequest,
+    SessionSpecificRequest,
+    TxnReadRequest,
+    TxnRequest,
+)
+from pyconsul.types.operator import (
+    AutopilotSetConfigRequest,
+    EventFireRequest,
+    KeyringRequest,
+    RaftRemovePeerRequest,
+    RaftTransferLeaderRequest,
+)
+from pyconsul.types.passthrough import PASSED, PassthroughRequest
+from pyconsul.types.prepared_queries import (
+    PreparedQueryExecuteRemoteRequest,
+    PreparedQueryExecuteRequest,
+    PreparedQueryRequest,
+    PreparedQuerySpecificRequest,
 )
 
 Write = Callable[[Any], Any]
@@ -279,16 +279,16 @@ def _empty_from_plain(plain: Any) -> EmptyRequest:
 # -- methods of features that are off
 
 
-def _passed_to_plain(args: PassedRequest) -> Plain:
+def _passed_to_plain(args: PassthroughRequest) -> Plain:
     return args.plain
 
 
-def _passed_from_plain(plain: Any) -> PassedRequest:
+def _passed_from_plain(plain: Any) -> PassthroughRequest:
     held = as_map(plain, "arguments")
-    return replace(from_plain({**held, "Plain": None}, PassedRequest), plain=held)
+    return replace(from_plain({**held, "Plain": None}, PassthroughRequest), plain=held)
 
 
-_passed = Arguments(PassedRequest, _passed_to_plain, _passed_from_plain)
+_passed = Arguments(PassthroughRequest, _passed_to_plain, _passed_from_plain)
 _empty = _query(EmptyRequest)
 _none = Arguments(EmptyRequest, _nothing, _empty_from_plain)
 _datacenter = _query(DCSpecificRequest)

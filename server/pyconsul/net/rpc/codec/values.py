@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from pyconsul.state.config_entries import entry_of
+from pyconsul.state.tables.config_entries import entry_of
 from pyconsul.types.config_entries import ConfigEntry, GatewayService
 from pyconsul.types.gomsgpack import (
     MsgpackError,

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul.types.protobuf import (
+from pyconsul.lib.protobuf import (
     DecodeError,
     decode,
     mapping,

@@ -13,6 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.lib.grpc import Status
+from pyconsul.lib.protobuf import DecodeError
+from pyconsul.net.rpc.streaming.grpc_server import StatusError
 from pyconsul.net.rpc.streaming.messages import (
     SERVICE_HEALTH,
     SERVICE_HEALTH_CONNECT,
@@ -23,12 +26,9 @@ from pyconsul.net.rpc.streaming.messages import (
     new_snapshot,
     read_subscription,
 )
-from pyconsul.net.rpc.streaming.port import StatusError
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.grpc import Status
 from pyconsul.types.messages import Caller, Reply, Row, ServiceSpecificRequest
-from pyconsul.types.protobuf import DecodeError
 
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
 WAIT = 10 * MINUTE

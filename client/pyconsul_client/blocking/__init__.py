@@ -1,0 +1,1 @@
+"""Blocking queries behind ``view.py``: rules, driver, multiplexing."""

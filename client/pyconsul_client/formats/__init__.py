@@ -1,0 +1,1 @@
+"""Parsers and writers of the text formats of Go programs."""

@@ -1,0 +1,64 @@
+"""Keys and values as a plain map: maps are folders.
+
+A number stays as it was written: 1.10 is no 1.1, and 0123 no 83.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import cast
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from yaml.events import ScalarEvent
+
+
+class Written:
+    """A value that is no text, and how it stands in a file."""
+
+    __slots__ = ("text", "value")
+
+    def __init__(self, text: str, value: object) -> None:
+        self.text = text
+        self.value = value
+
+
+def written(event: ScalarEvent) -> object:
+    """Return a value of YAML, for ``parse_yaml``."""
+    from .yaml_load import scalar
+
+    value = scalar(event)
+    if value is None or isinstance(value, str):
+        return value
+    return Written(event.value, value)
+
+
+def keys_below(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
+    """Yield the keys below a value: maps are folders, lists stay JSON."""
+    if isinstance(value, dict):
+        for name, inner in cast("dict[str, object]", value).items():
+            yield from keys_below(inner, f"{key}/{name}" if key else name)
+        return
+    if isinstance(value, str):
+        text = value
+    elif isinstance(value, Written):
+        text = value.text
+    elif value is None:
+        text = ""
+    else:
+        text = json.dumps(value, default=plain, ensure_ascii=False)
+    yield key, text.encode("utf-8", "surrogateescape")
+
+
+def plain(value: object) -> object:
+    """Return a value without how it was written."""
+    if isinstance(value, Written):
+        return value.value
+    if isinstance(value, dict):
+        items = cast("dict[str, object]", value).items()
+        return {name: plain(inner) for name, inner in items}
+    if isinstance(value, list):
+        return [plain(inner) for inner in cast("list[object]", value)]
+    return value

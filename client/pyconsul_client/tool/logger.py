@@ -1,0 +1,86 @@
+"""The log of a tool: lines on stderr, and in syslog if wanted.
+
+Lines look like those of consul-template and envconsul:
+``2026/11/21 10:18:13.012173 [ERR] (cli) message``. Neither ``logging`` nor
+``datetime`` is imported, for the start-up budget.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import suppress
+
+from ..system.terminal import printable
+from .standard_streams import StreamWriter
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from .syslog import Syslog
+
+LEVELS = {"trace": 0, "debug": 1, "info": 2, "warn": 3, "err": 4}
+DEFAULT_LEVEL = "warn"
+DEFAULT_FACILITY = "LOCAL0"
+_SEVERITIES = (7, 7, 6, 4, 3)
+"""Syslog's, by level."""
+_TAGS = {0: "TRACE", 1: "DEBUG", 2: "INFO", 3: "WARN", 4: "ERR"}
+
+
+def level_of(text: str) -> int:
+    """Return the number of a level's name; ValueError names the known ones."""
+    name = text.lower().replace("warning", "warn").replace("error", "err")
+    if name not in LEVELS:
+        known = ", ".join(LEVELS)
+        raise ValueError(f'invalid log level "{text}" (one of {known})')
+    return LEVELS[name]
+
+
+class ToolLogger:
+    """Writes lines at or above a level; may be called from any thread."""
+
+    def __init__(self, level: int = LEVELS[DEFAULT_LEVEL], topic: str = "cli") -> None:
+        self.level = level
+        self._topic = topic
+        self._output = StreamWriter(2)
+        self._syslog: Syslog | None = None
+
+    def to_syslog(self, name: str, facility: str = DEFAULT_FACILITY) -> None:
+        """Write to syslog as well; ValueError for a facility not known."""
+        from .syslog import Syslog
+
+        self._syslog = Syslog(name, facility)
+
+    def trace(self, text: str) -> None:
+        """Log what only the author wants to know."""
+        self._write(0, text)
+
+    def debug(self, text: str) -> None:
+        """Log a detail."""
+        self._write(1, text)
+
+    def info(self, text: str) -> None:
+        """Log something normal."""
+        self._write(2, text)
+
+    def warn(self, text: str) -> None:
+        """Log something to look at."""
+        self._write(3, text)
+
+    def error(self, text: str) -> None:
+        """Log a failure."""
+        self._write(4, text)
+
+    def _write(self, level: int, text: str) -> None:
+        if level < self.level:
+            return
+        # Data can neither pass for a line of ours nor steer a terminal.
+        text = printable(text)
+        now = time.time()
+        stamp = time.strftime("%Y/%m/%d %H:%M:%S", time.localtime(now))
+        micros = int(now % 1 * 1e6)
+        line = f"{stamp}.{micros:06d} [{_TAGS[level]}] ({self._topic}) {text}\n"
+        with suppress(OSError, ValueError):
+            sys.stderr.flush()
+        self._output.write(line.encode("utf-8", "surrogateescape"))
+        if self._syslog is not None:
+            self._syslog.send(_SEVERITIES[level], text)

@@ -1,0 +1,109 @@
+"""The status page of a tool: small answers to GET, by TCP or on a unix socket.
+
+:func:`respond` is pure, :func:`serving` moves its bytes on an event loop, and
+``status.StatusServer`` runs that in a thread. Whoever can connect can read: an
+address beyond loopback is the user's choice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import stat
+from collections.abc import AsyncGenerator, Callable
+from http import HTTPStatus
+
+from ..system.listen import place
+from .addresses import split_address
+from .exits import ERROR, ToolError
+
+Answer = tuple[int, str, bytes]
+"""Status, content type, body."""
+Find = Callable[[str, str], Answer]
+"""Gives the answer to a path (without its query) and the ``Host`` asked for."""
+
+HEAD_BYTES_MAX = 8192
+REQUEST_S = 5.0
+"""Seconds a client may take to ask and to read."""
+CONNECTIONS_MAX = 32
+JSON = "application/json"
+PLAIN = "text/plain; charset=utf-8"
+
+
+def respond(head: bytes, find: Find) -> bytes:
+    """Return the whole response to a request's head."""
+    first, *fields = head.decode("latin-1").split("\r\n")
+    words = first.split(" ")
+    if len(words) != 3 or not words[2].startswith("HTTP/1."):
+        status, kind, body = 400, PLAIN, b"malformed request\n"
+    elif words[0] not in ("GET", "HEAD"):
+        status, kind, body = 405, PLAIN, b"only GET\n"
+    else:
+        pairs = [field.partition(":")[::2] for field in fields]
+        hosts = [text for name, text in pairs if name.strip().lower() == "host"]
+        host = hosts[0].strip() if hosts else ""
+        status, kind, body = find(words[1].partition("?")[0], host)
+    answer = (
+        f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {kind}\r\n"
+        f"Content-Length: {len(body)}\r\nConnection: close\r\n"
+        "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n\r\n"
+    )
+    return answer.encode() + (b"" if words[0] == "HEAD" else body)
+
+
+@contextlib.asynccontextmanager
+async def serving(
+    address: str, find: Find, *, failure: int = ERROR
+) -> AsyncGenerator[int]:
+    """Serve while the block runs; gives the TCP port, 0 without one.
+
+    ``address`` is ``HOST:PORT`` or ``unix:PATH``; an empty one serves nothing.
+    Raises ToolError, with the status ``failure``, when it cannot listen.
+    """
+    if not address:
+        yield 0
+        return
+    open_connections = 0
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal open_connections
+        open_connections += 1
+        try:
+            if open_connections <= CONNECTIONS_MAX:
+                async with asyncio.timeout(REQUEST_S):
+                    head = await reader.readuntil(b"\r\n\r\n")
+                    writer.write(respond(head, find))
+                    await writer.drain()
+        except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError):
+            pass  # Whoever asked has gone, or does not speak HTTP.
+        finally:
+            open_connections -= 1
+            writer.close()
+
+    try:
+        path, host, port = split_address(address)
+        if path:
+            _remove_socket(path)
+            server = await asyncio.start_unix_server(serve, path, limit=HEAD_BYTES_MAX)
+        else:
+            where = place(host, port)
+            server = await asyncio.start_server(serve, **where, limit=HEAD_BYTES_MAX)
+            port = int(server.sockets[0].getsockname()[1])
+    except (OSError, ValueError) as error:
+        reason = (getattr(error, "strerror", None) or str(error)).lower()
+        text = f"cannot serve the status page at {address}: {reason}"
+        raise ToolError(failure, text) from error
+    try:
+        yield port
+    finally:
+        server.close()
+        if path:
+            _remove_socket(path)
+
+
+def _remove_socket(path: str) -> None:
+    """Remove a socket, left over or ours; anything else stays."""
+    with contextlib.suppress(OSError):
+        if stat.S_ISSOCK(os.lstat(path).st_mode):
+            os.unlink(path)

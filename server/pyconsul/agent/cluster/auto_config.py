@@ -1,0 +1,223 @@
+"""Both sides of ``auto_config``: what servers tell new agents, and who asks them.
+
+Between them the settings have the names of Consul's message; ``fetch_auto_config``
+gives them those of configuration files. What an agent was told it keeps, as its token
+is good for one start only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+
+from pyconsul.agent.cluster.pools import pause_s
+from pyconsul.agent.tls_files import AgentTls
+from pyconsul.config.model import AgentConfig
+from pyconsul.config.tls import tls_settings
+from pyconsul.endpoints.auto_config import check
+from pyconsul.endpoints.context import AutoConfigOptions
+from pyconsul.net.rpc.insecure_client import call_without_certificate
+from pyconsul.serf.member import Status
+from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
+from pyconsul.types.durations import SECOND, format_duration
+from pyconsul.types.errors import ConsulError, StartError, os_reason
+from pyconsul_client.formats.host_port import join_host_port, split_host_port
+from pyconsul_client.system.atomic_files import replace_file
+
+if TYPE_CHECKING:
+    from pyconsul.agent.cluster.pools import Pools
+
+log = logging.getLogger("agent.auto_config")
+_Config = dict[str, Any]
+FILE = "auto-config.json"
+VARIABLE = "CONSUL_INTRO_TOKEN"
+_METHOD = {
+    "bound_audiences": "BoundAudiences",
+    "bound_issuer": "BoundIssuer",
+    "claim_mappings": "ClaimMappings",
+    "clock_skew_leeway": "ClockSkewLeeway",
+    "expiration_leeway": "ExpirationLeeway",
+    "jwks_ca_cert": "JWKSCACert",
+    "jwks_url": "JWKSURL",
+    "jwt_supported_algs": "JWTSupportedAlgs",
+    "jwt_validation_pub_keys": "JWTValidationPubKeys",
+    "list_claim_mappings": "ListClaimMappings",
+    "not_before_leeway": "NotBeforeLeeway",
+    "oidc_discovery_ca_cert": "OIDCDiscoveryCACert",
+    "oidc_discovery_url": "OIDCDiscoveryURL",
+}
+"""Names in files of what an auth method's ``Config`` has, too."""
+_TOLD = {
+    ("Datacenter",): "datacenter",
+    ("PrimaryDatacenter",): "primary_datacenter",
+    ("SegmentName",): "segment",
+    ("ACL", "Enabled"): "acl.enabled",
+    ("ACL", "DefaultPolicy"): "acl.default_policy",
+    ("ACL", "DownPolicy"): "acl.down_policy",
+    ("ACL", "TokenTTL"): "acl.token_ttl",
+    ("ACL", "EnableKeyListPolicy"): "acl.enable_key_list_policy",
+    ("ACL", "EnableTokenPersistence"): "acl.enable_token_persistence",
+    ("ACL", "Tokens", "Agent"): "acl.tokens.agent",
+    ("Gossip", "Encryption", "Key"): "encrypt",
+    ("Gossip", "Encryption", "VerifyIncoming"): "encrypt_verify_incoming",
+    ("Gossip", "Encryption", "VerifyOutgoing"): "encrypt_verify_outgoing",
+    ("Gossip", "RetryJoinLAN"): "retry_join",
+    ("TLS", "VerifyOutgoing"): "verify_outgoing",
+    ("TLS", "VerifyServerHostname"): "verify_server_hostname",
+    ("TLS", "MinVersion"): "tls_min_version",
+    ("TLS", "CipherSuites"): "tls_cipher_suites",
+}
+"""Where a setting is in the message, and in files."""
+
+
+# -- servers
+
+
+def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
+    """Return what ``auto_config.authorization`` says; raises ``StartError``."""
+    told: Mapping[str, Any] = config.raw.get("auto_config", {}).get("authorization", {})
+    static: Mapping[str, Any] = told.get("static", {})
+    tls = tls_settings(config.raw, "internal_rpc")
+
+    def settings() -> dict[str, Any]:
+        return {
+            "Datacenter": config.datacenter,
+            "PrimaryDatacenter": config.primary_datacenter or config.datacenter,
+            "ACL": {
+                "Enabled": config.acl_enabled,
+                "DefaultPolicy": config.acl_default_policy,
+                "DownPolicy": config.acl_down_policy,
+                "TokenTTL": format_duration(config.acl_token_ttl),
+                "EnableKeyListPolicy": config.acl_key_lists,
+                "EnableTokenPersistence": config.acl_keeps_tokens,
+            },
+            "Gossip": {
+                "Encryption": {
+                    "Key": pools.lan.encryption_key,
+                    "VerifyIncoming": config.encrypt_verify_incoming,
+                    "VerifyOutgoing": config.encrypt_verify_outgoing,
+                },
+                "RetryJoinLAN": [
+                    join_host_port(one.host, one.port)
+                    for one in pools.lan.members()
+                    if one.status is Status.ALIVE and one.tags.get("role") == "consul"
+                ],
+            },
+            "TLS": {
+                "VerifyOutgoing": tls.verify_outgoing,
+                "VerifyServerHostname": tls.verify_server_hostname,
+                "MinVersion": tls.min_version,
+                "CipherSuites": tls.cipher_suites,
+            },
+        }
+
+    options = AutoConfigOptions(
+        enabled=bool(told.get("enabled")),
+        method={_METHOD[key]: static[key] for key in _METHOD.keys() & static.keys()},
+        assertions=tuple(static.get("claim_assertions", ())),
+        settings=settings,
+    )
+    try:
+        check(options)
+    except ConsulError as error:
+        raise StartError(str(error)) from None
+    return options
+
+
+# -- new agents
+
+
+async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
+    """Return what servers tell this agent, as a configuration file would say it.
+
+    Goes on until one does. Raises ``StartError`` for a file that cannot be used.
+    """
+    path = Path(config.data_dir) / FILE if config.data_dir else None
+    if path is not None and path.exists():
+        try:
+            return as_settings(msgspec.json.decode(path.read_bytes(), type=_Config))
+        except (OSError, msgspec.DecodeError) as error:
+            raise StartError(
+                f"{path}: {error}: remove it to be introduced again"
+            ) from None
+    attempt = 0
+    while (told := await _ask(config)) is None:
+        attempt += 1
+        pause = pause_s(attempt, config.retry_interval / SECOND)
+        log.error(
+            "No servers successfully responded to the auto-config request: "
+            "retry_interval=%gs",
+            pause,
+        )
+        await asyncio.sleep(pause)
+    if path is not None:
+        try:
+            replace_file(path, msgspec.json.encode(told))
+        except OSError as error:
+            raise StartError(f"{path}: {os_reason(error)}") from None
+    return as_settings(told)
+
+
+def as_settings(told: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a message says, as a configuration file would say it."""
+    found: dict[str, Any] = {}
+    for path, key in _TOLD.items():
+        value: Any = told
+        for part in path:
+            known = isinstance(value, dict)
+            value = cast("_Config", value).get(part) if known else None
+        if value in (None, "", []):
+            continue
+        *sections, name = key.split(".")
+        section = found
+        for one in sections:
+            section = section.setdefault(one, {})
+        section[name] = value
+    return found
+
+
+def _token(config: AgentConfig) -> str:
+    """Return the token that introduces the agent; raises ``ConsulError``."""
+    settings: Mapping[str, Any] = config.raw["auto_config"]
+    if given := settings.get("intro_token") or os.environ.get(VARIABLE, ""):
+        return str(given)
+    path = str(settings.get("intro_token_file", ""))
+    try:
+        return Path(path).read_text("utf-8").strip()
+    except (OSError, ValueError) as error:
+        raise ConsulError(f"auto_config.intro_token_file: {error}") from None
+
+
+async def _ask(config: AgentConfig) -> dict[str, Any] | None:
+    """Ask all servers that are named, once."""
+    try:
+        token = await asyncio.to_thread(_token, config)
+    except ConsulError as error:
+        log.error("%s", error)
+        return None
+    tls = AgentTls(config).outgoing()
+    args = AutoConfigRequest(
+        datacenter=config.datacenter,
+        node=config.node_name,
+        segment=config.segment,
+        jwt=token,
+    )
+    for one in config.raw["auto_config"].get("server_addresses", ()):
+        address = join_host_port(*split_host_port(one, config.ports.server))
+        method = "AutoConfig.InitialConfiguration"
+        try:
+            response: AutoConfigResponse = (
+                await call_without_certificate(address, tls, method, args)
+            ).value
+        except ConsulError as error:
+            log.error('%s RPC failed: addr=%s error="%s"', method, address, error)
+        else:
+            log.info("discovered settings: addr=%s", address)
+            return response.config or {}
+    return None

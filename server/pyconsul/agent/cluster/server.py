@@ -1,0 +1,473 @@
+"""A server's half of an agent: log, state, endpoints, RPC and duties.
+
+Made before the gossip pools start, since their events go here; begun in two
+steps around them: first the RPC port listens, so that who hears of this server
+can reach it, then, once members are known, Raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+from asyncio import Future
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from pyconsul import CONSUL_VERSION
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.agent.cluster.areas import Areas
+from pyconsul.agent.cluster.auto_config import auto_config_options
+from pyconsul.agent.cluster.client import asked_settings, call_times
+from pyconsul.agent.cluster.first_tokens import first_tokens
+from pyconsul.agent.metrics.collectors import Collectors
+from pyconsul.agent.metrics.gauges import RaftGauges
+from pyconsul.agent.metrics.registry import Metrics
+from pyconsul.agent.metrics.telemetry import limit
+from pyconsul.agent.tls_files import AgentTls, tls_files
+from pyconsul.calls.acl_cache import CachingAclResolver
+from pyconsul.calls.rate_limit import RequestLimits
+from pyconsul.config.addresses import ANY
+from pyconsul.config.model import AgentConfig, Limits
+from pyconsul.config.tls import signs_agents
+from pyconsul.endpoints.acl.resolver import TokenResolver
+from pyconsul.endpoints.acl.secondary import SecondaryAclResolver
+from pyconsul.endpoints.context import AclOptions, ConnectOptions, ServerOptions
+from pyconsul.endpoints.federation.datacenters import known_datacenters
+from pyconsul.endpoints.leader.bootstrap import Bootstrap
+from pyconsul.endpoints.leader.gossip_pools import join_host_port, server_of
+from pyconsul.endpoints.server import Server
+from pyconsul.net.disk.store import LogStore, MemoryStore
+from pyconsul.net.disk.writer import DiskStore
+from pyconsul.net.gossip.pool import GossipPool
+from pyconsul.net.raft.driver import RaftDriver
+from pyconsul.net.raft.recovery import PEERS_FILE
+from pyconsul.net.raft.transport import RaftTransport
+from pyconsul.net.rpc.forwarder import LeaderForwarder
+from pyconsul.net.rpc.pool import RpcPool, RpcPoolLimits
+from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
+from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
+from pyconsul.net.rpc.wan_caller import WAN_LIMITS, WanCaller
+from pyconsul.net.snapshot_routing import ServerSnapshots
+from pyconsul.net.tls import OutgoingTls
+from pyconsul.raft.messages import Settings
+from pyconsul.serf.consul import server_info
+from pyconsul.serf.member import MemberEvent, Status
+from pyconsul.state.store import StateStore
+from pyconsul.types.coordinates import WAN
+from pyconsul.types.durations import SECOND
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Caller
+
+if TYPE_CHECKING:
+    from pyconsul.agent.cluster.pools import Pools
+
+log = logging.getLogger("server")
+RESET_FILE = "acl-bootstrap-reset"
+LEAVE_RAFT_S = 5.0
+"""How long a server that leaves waits to be out of the Raft configuration."""
+_LEAVE_POLL_S = 0.05
+
+
+def request_limits(limits: Limits) -> RequestLimits:
+    """Return what ``limits.request_limits`` says."""
+    return RequestLimits(
+        limits.request_limits_mode,
+        limits.request_limits_read_rate,
+        limits.request_limits_write_rate,
+    )
+
+
+def acl_options(config: AgentConfig) -> AclOptions:
+    """Return what ``acl`` says."""
+    return AclOptions(
+        enabled=config.acl_enabled,
+        asked=asked_settings(config),
+        opens=config.acl_default_policy == "allow",
+        copies_tokens=config.acl_copies_tokens,
+        key_lists=config.acl_key_lists,
+        initial_management=config.acl_tokens.get("initial_management", ""),
+        first_tokens=tuple(first_tokens(config)),
+        reset_file=str(Path(config.data_dir) / RESET_FILE) if config.data_dir else "",
+    )
+
+
+def connect_options(config: AgentConfig) -> ConnectOptions:
+    """Return what ``connect`` says."""
+    connect = config.raw.get("connect", {})
+    files = tls_files(config)
+    return ConnectOptions(
+        enabled=config.connect_enabled,
+        provider=connect.get("ca_provider") or ConnectOptions().provider,
+        ca_config=connect.get("ca_config") or {},
+        signs_agents=signs_agents(config.raw),
+        ca_file=files.ca_file,
+        ca_path=files.ca_path,
+        verify_server_hostname=bool(config.raw.get("verify_server_hostname")),
+    )
+
+
+class ServerDelegate:
+    """``Side`` of a server; everything ends with ``closing``."""
+
+    def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
+        self._config = config
+        self._tls = own
+        self.signs_agents = signs_agents(config.raw)
+        self._pools = pools
+        self._requests = request_limits(config.limits)
+        scale = config.performance.raft_multiplier
+        hold_s = config.performance.rpc_hold_timeout / SECOND
+        address = join_host_port(config.advertise_addr, config.ports.server)
+        tls = own.outgoing()
+        self.transport = RaftTransport(
+            config.node_id, address, timeout_s=max(1.0 * scale, 1.0), tls=tls
+        )
+        self.state = StateStore()
+        store: LogStore = MemoryStore()
+        peers_file: Path | None = None
+        if config.data_dir:
+            folder = Path(config.data_dir) / "raft"
+            folder.mkdir(parents=True, exist_ok=True)
+            store = DiskStore(folder)
+            peers_file = folder / PEERS_FILE
+        self.driver = RaftDriver(
+            store,
+            self.state,
+            config.node_id,
+            address,
+            bootstrap=config.bootstrap or config.raw.get("bootstrap", config.dev_mode),
+            peers_file=peers_file,
+            transport=self.transport,
+            settings=Settings(
+                election_timeout=1.0 * scale,
+                founding_spread=0.25 * scale,
+                heartbeat_interval=0.15 * scale,
+                lease_timeout=0.5 * scale,
+            ),
+            snapshot_threshold=config.raft_snapshot_threshold,
+            snapshot_interval=config.raft_snapshot_interval / SECOND,
+            trailing_logs=config.raft_trailing_logs,
+        )
+        times = self._times = call_times(config)
+        self.rpc_pool = RpcPool(
+            RpcPoolLimits(idle_streams=64), datacenter=config.datacenter, tls=tls
+        )
+        self.server = Server(
+            self.driver,
+            self.state,
+            ServerOptions(
+                datacenter=config.datacenter,
+                primary_datacenter=config.primary_datacenter,
+                node_name=config.node_name,
+                node_id=config.node_id,
+                address=config.advertise_addr,
+                server_port=config.ports.server,
+                version=CONSUL_VERSION,
+                acl=acl_options(config),
+                connect=connect_options(config),
+                auto_config=auto_config_options(config, pools),
+                session_ttl_min_s=config.session_ttl_min / SECOND,
+                default_query_time_s=config.default_query_time / SECOND,
+                max_query_time_s=config.max_query_time / SECOND,
+                coordinate_period_s=0.1 if config.dev_mode else 5.0,
+                rpc_hold_timeout_s=hold_s,
+                heartbeat_s=0.15 * scale,
+                autopilot=config.autopilot,
+                request_limits=request_limits(config.limits),
+            ),
+            forwarder=LeaderForwarder(self.rpc_pool, hold_s, times),
+            times=times,
+        )
+        self.server.cluster.attach(pools.lan, pools.wan, self.rpc_pool, pools.segments)
+        self.areas = Areas(
+            config, self.state, pools.lan.members, self._on_other_servers, own
+        )
+        everywhere = OutgoingTls(own, self._names_at)
+        self._wan_pool = RpcPool(WAN_LIMITS, tls=everywhere)
+        self.wan = self.server.wan = WanCaller(self._wan_pool, Random(), times)
+        self._wan_pool.on_silent = self.wan.suspect
+        self.server.cluster.areas = self.areas
+        self.driver.on_restored.extend((self.server.on_restored, _freeze))
+        self.driver.on_leader_change.append(_freeze)
+        self.caller: Caller = self.server
+        self.on_leader_change = self.driver.on_leader_change
+        self.on_server: list[Callable[[], None]] = []
+        folder = Path(config.data_dir) if config.data_dir else None
+        self.snapshots = ServerSnapshots(
+            self.server,
+            self.driver,
+            SnapshotClient(datacenter=config.datacenter, tls=everywhere),
+            folder=folder,
+            hold_s=hold_s,
+        )
+        self.snapshots.elsewhere = self.wan.address_in
+        self.rpc_server = RpcServer(
+            self.server,
+            raft=self.transport,
+            gossip=self.areas,
+            snapshot=partial(serve_snapshots, self.snapshots, folder),
+            tls=own,
+            raft_names=self._raft_names(),
+            limits=RpcServerLimits(
+                max_conns_per_client=config.limits.rpc_max_conns_per_client,
+                handshake_timeout_s=config.limits.rpc_handshake_timeout / SECOND,
+            ),
+        )
+        own.on_change.append(self._renew_tls)
+        self._bootstrap = Bootstrap(
+            self.driver,
+            pools.lan,
+            self.rpc_pool,
+            datacenter=config.datacenter,
+            node_id=config.node_id,
+            expect=config.bootstrap_expect,
+        )
+
+    def _raft_names(self) -> Sequence[str]:
+        """Return what servers show that replicate to this one."""
+        return (self._tls.names() or ()) if self._tls.verify_incoming else ()
+
+    def _renew_tls(self) -> None:
+        """Have new calls use what is new; those under way go on as they are."""
+        self.rpc_server.raft_names = self._raft_names()
+        self.rpc_pool.renew()
+        self._wan_pool.renew()
+
+    def _names_at(self, host: str, port: int) -> Sequence[str] | None:
+        """Return what a server's certificate has to name, wherever it is."""
+        if names := self.areas.names_at(host, port):
+            return names
+        datacenter = self._config.datacenter
+        for member in () if self._pools.wan is None else self._pools.wan.members():
+            found = server_info(member)
+            if found is not None and (found.host, found.port) == (host, port):
+                datacenter = found.datacenter
+        return self._tls.names(datacenter)
+
+    async def listen(self, closing: contextlib.AsyncExitStack) -> None:
+        """Listen for RPC; raises ``StartError``."""
+        closing.push_async_callback(self.rpc_pool.close)
+        closing.push_async_callback(self._wan_pool.close)
+        closing.callback(self.wan.stop)
+        closing.push_async_callback(self.transport.close)
+        if self._config.ports.server > 0:
+            config = self._config
+            more = {one.bind for one in config.segments if one.rpc_listener}
+            if config.bind_addr in ANY:
+                more.clear()
+            await self.rpc_server.start(
+                config.bind_addr, config.ports.server, *(more - {config.bind_addr})
+            )
+            closing.push_async_callback(self.rpc_server.stop)
+
+    async def start(self, closing: contextlib.AsyncExitStack) -> None:
+        """Begin with Raft; raises ``StartError``."""
+        await self.driver.start()
+        _freeze()
+        closing.push_async_callback(self.driver.stop)
+        closing.callback(self.server.stop)
+        closing.callback(self._bootstrap.stop)
+        self._bootstrap.start()
+        following = asyncio.create_task(self.areas.run())
+
+        async def stop() -> None:
+            following.cancel()
+            await asyncio.gather(following, return_exceptions=True)
+
+        closing.push_async_callback(stop)
+
+    def rights(self, token: str) -> Authorizer | Future[Authorizer]:
+        """Return what a token may do; raises ``PermissionDeniedError``."""
+        resolver = self.server.resolver
+        return resolver.prepare(token) or resolver.resolve(token)
+
+    def copy_with(self, secret: str) -> None:
+        """Copy from the primary datacenter with this token."""
+        self.server.replication.use_token(secret)
+        self.server.gateways.token = secret
+
+    def use_known(self, known: Mapping[str, Authorizer]) -> None:
+        """Take tokens whose rights are known here alone."""
+        resolver = self.server.resolver
+        if isinstance(
+            resolver, TokenResolver | CachingAclResolver | SecondaryAclResolver
+        ):
+            resolver.known = known
+
+    def server_addresses(self) -> Sequence[str]:
+        """A server asks others by what Raft and gossip say."""
+        return ()
+
+    def leads(self) -> bool:
+        """Whether this server leads its datacenter."""
+        return self.driver.is_leader
+
+    def stats(self) -> Mapping[str, Mapping[str, str]]:
+        """Return what it adds to the groups of ``info``."""
+        return {
+            "consul": {
+                "bootstrap": str(self._config.bootstrap).lower(),
+                "known_datacenters": str(len(known_datacenters(self.server))),
+                "leader": str(self.driver.is_leader).lower(),
+                "leader_addr": self.driver.leader_address,
+            },
+            "raft": self.driver.stats(),
+        }
+
+    def measured(self, rooms: Collectors) -> Caller:
+        """Measure Raft, the state, sessions, waiting queries and the RPC port."""
+        driver, server = self.driver, self.server
+        rooms.collectors.append(
+            RaftGauges(driver.stats, lambda: driver.is_leader, driver.last_contact_ms)
+        )
+        driver.on_leader_change.append(RaftGauges.on_leader_change(rooms.metrics))
+        driver.waiting.on_commit = rooms.metrics.samples("raft.commitTime").add
+        service = self.rpc_server.service
+        service.caller = rooms.metered(service.caller, "rpc.request")
+
+        def collect(metrics: Metrics) -> None:
+            gauge = metrics.gauge
+            for name, count in self.state.usage().items():
+                gauge(f"state.{name}", count)
+            gauge("session_ttl.active", len(server.session_timers))
+            gauge("rpc.queries_blocking", server.blocking.waiters + rooms.subscribers())
+            gauge("rpc.query_groups", len(server.blocking))
+            gauge("rpc.calls_waiting", service.running)
+            gauge("rpc.connections", self.rpc_server.connections)
+            gauge("area.connections.outgoing", self.areas.connections)
+            most = self.rpc_server.limits.max_conns_per_client
+            used = self.rpc_server.most_connections
+            limit(metrics, "rpc_conns_per_client", used, most)
+            if driver.is_leader:
+                health = server.cluster.autopilot.health()
+                gauge("autopilot.healthy", int(health.healthy))
+                gauge("autopilot.failure_tolerance", health.failure_tolerance)
+
+        rooms.collectors.append(collect)
+        return rooms.metered(server, "rpc.local")
+
+    def reconfigure(self, config: AgentConfig) -> None:
+        """Take new limits (reload)."""
+        limits = config.limits
+        self._times.answer_s = limits.rpc_client_timeout / SECOND
+        requests = request_limits(limits)
+        if requests != self._requests:
+            self._requests = requests
+            self.server.limiter.configure(requests)
+        self.rpc_server.limits = msgspec.structs.replace(
+            self.rpc_server.limits,
+            max_conns_per_client=limits.rpc_max_conns_per_client,
+        )
+        self.driver.limit_snapshots(
+            threshold=config.raft_snapshot_threshold,
+            interval=config.raft_snapshot_interval / SECOND,
+            trailing_logs=config.raft_trailing_logs,
+        )
+
+    def may_keep(self) -> bool:
+        """Whether answers once given may be given again without asking anew.
+
+        Where reads are limited each one has to be counted.
+        """
+        return not self.server.limiter.limits_reads and self.driver.has_lease()
+
+    def kept_contact_ms(self) -> int:
+        """Age of stale answers that may be given again; -1: none may."""
+        return (
+            -1 if self.server.limiter.limits_reads else self.server.stale_contact_ms()
+        )
+
+    def on_members(self, event: MemberEvent) -> None:
+        """Members of the LAN pool changed."""
+        for member in event.members:
+            found = server_of(member, self._config.datacenter)
+            if found is not None and found.status is Status.ALIVE:
+                self.driver.addresses[found.id] = found.address
+                if event.kind == "join":
+                    self.areas.look_for_neighbours()
+        self.server.cluster.on_members(event)
+        self._bootstrap.on_members()
+
+    def on_datacenters(self, event: MemberEvent) -> None:
+        """Members of the WAN pool changed."""
+        self._on_other_servers(WAN, event)
+
+    def area_pools(self) -> Iterable[GossipPool]:
+        """Return the pools of network areas."""
+        return self.areas.pools.values()
+
+    def _on_other_servers(self, path: str, event: MemberEvent) -> None:
+        """Members changed of the WAN or of a network area, which ``path`` names.
+
+        Who is in several pools is known by each: what one of them loses is still
+        asked because of the others.
+        """
+        own = self._config.datacenter
+        if event.kind == "join" and path != WAN:
+            self._wan_pool.renew()  # the area may want TLS
+        for member in event.members:
+            server = server_info(member)
+            if server is None or server.datacenter == own:
+                continue
+            where = server.datacenter, f"{path}/{member.name}"
+            if event.kind in ("leave", "reap"):
+                self.wan.remove_server(*where)
+            elif event.kind == "failed":
+                self.wan.doubt_server(*where)
+            elif server.status is Status.ALIVE:
+                self.wan.add_server(*where, join_host_port(server.host, server.port))
+                if server.datacenter == self._config.primary_datacenter:
+                    self._on_primary()
+
+    def _on_primary(self) -> None:
+        """Do what has to wait for the primary datacenter: copy, and use its tokens."""
+        if isinstance(self.server.resolver, CachingAclResolver | SecondaryAclResolver):
+            self.server.resolver.ask_anew()
+        self.server.replication.try_again()
+        for callback in self.on_server:
+            callback()
+
+    async def hand_over(self) -> None:
+        """Have another server lead, before this one leaves."""
+        await self.areas.leave()
+        if not self.driver.is_leader:
+            return
+        voters = self.driver.configuration.voters()
+        if len(voters) < 2:
+            return
+        try:
+            self.driver.transfer_leadership()
+        except ConsulError as error:
+            log.warning('failed to transfer leadership: error="%s"', error)
+            return
+        for _ in range(int(LEAVE_RAFT_S / _LEAVE_POLL_S)):
+            if not self.driver.is_leader and self.driver.leader_address:
+                return
+            await asyncio.sleep(_LEAVE_POLL_S)
+
+    async def drain(self) -> None:
+        """Let clients turn to others, and the leader remove it from the peers."""
+        await asyncio.sleep(self._config.performance.leave_drain_time / SECOND)
+        if len(self.driver.configuration.servers) < 2:
+            return
+        for _ in range(int(LEAVE_RAFT_S / _LEAVE_POLL_S)):
+            if self.driver.configuration.get(self._config.node_id) is None:
+                return
+            await asyncio.sleep(_LEAVE_POLL_S)
+        log.warning("failed to leave raft configuration gracefully, timeout")
+
+
+def _freeze(leads: bool = True) -> None:
+    """Take what there is out of the collector's hands.
+
+    The state stays, and frees itself; passes over it would hold the loop.
+    """
+    if leads:
+        gc.freeze()

@@ -1,0 +1,138 @@
+"""The faces of one agent: HTTP, and DNS on each of its addresses."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from dataclasses import replace
+
+from pyconsul.agent.cluster.delegate import AgentDelegate
+from pyconsul.agent.listener_options import (
+    dns_options,
+    http_options,
+    listening,
+    own_socket,
+    ui_path,
+)
+from pyconsul.agent.local.tokens import AgentTokens
+from pyconsul.agent.metrics.collectors import Collectors
+from pyconsul.agent.tls_files import AgentTls
+from pyconsul.config.model import AgentConfig
+from pyconsul.dns.options import DnsOptions
+from pyconsul.dns.server import DnsServer
+from pyconsul.http.routes import debug, snapshot
+from pyconsul.http.routes.agent.api import AgentApi
+from pyconsul.http.routes.all import add_agent_routes, build_routes
+from pyconsul.http.wire.server import HttpServer
+from pyconsul.types.durations import SECOND
+from pyconsul.types.messages import Caller
+from pyconsul.ui import routes as ui
+
+log = logging.getLogger("agent")
+
+
+class Listeners:
+    """``http`` and the DNS servers, over one ``Caller``."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        caller: Caller,
+        agent: AgentApi,
+        side: AgentDelegate,
+        rooms: Collectors,
+        tokens: AgentTokens,
+        tls: AgentTls,
+    ) -> None:
+        self._config = config
+        self._tls = tls
+        options = http_options(config)
+        routes = build_routes(options, ui_path=ui_path(config), ui_folder=config.ui_dir)
+        add_agent_routes(routes, agent)
+        if ui_path(config) and not config.ui_dir:
+            ui.add_routes(routes, ui_path(config))
+        snapshot.add_routes(routes, side.snapshots)
+        if config.enable_debug or config.dev_mode:
+            debug.add_routes(routes, agent)
+        self.http = HttpServer(caller, routes, options)
+        self.http.app.leads = side.may_keep
+        self.http.app.contact_ms = side.kept_contact_ms
+        rooms.add_http(self.http)
+        self._tokens = tokens
+        self._dns: list[DnsServer] = []
+        for _ in config.dns_addrs if config.ports.dns > 0 else ():
+            server = DnsServer(caller, self._dns_options(config))
+            rooms.add_dns(server, config.node_name)
+            self._dns.append(server)
+        # Kept answers hold while this server leads, whatever the cells say.
+        side.on_leader_change.append(lambda _: self._forget())
+
+        tokens.on_change.append(self._take_tokens)
+        self._take_tokens()
+
+    def _take_tokens(self) -> None:
+        """Have requests and questions without a token use the agent's own."""
+        self.http.app.default_token = self._tokens.default
+        for server in self._dns:
+            server.reconfigure(self._dns_options(self._config))
+
+    def _dns_options(self, config: AgentConfig) -> DnsOptions:
+        return replace(dns_options(config), token=self._tokens.dns)
+
+    def _forget(self) -> None:
+        self.http.app.forget()
+        for server in self._dns:
+            server.hot.clear()
+
+    async def start(self, closing: contextlib.AsyncExitStack) -> None:
+        """Listen until ``closing`` ends; raises ``StartError``."""
+        config = self._config
+        for address, server in zip(config.dns_addrs, self._dns, strict=False):
+            host = address.strip("[]")
+            with listening("udp", host, config.ports.dns):
+                await server.start(host, config.ports.dns)
+            closing.push_async_callback(server.stop)
+            log.info("Started DNS server: address=%s:%d", address, config.ports.dns)
+        closing.push_async_callback(self.http.stop)
+        port = config.ports.http
+        for address in config.http_addrs if port > 0 else ():
+            if address.startswith("unix://"):
+                path = address.removeprefix("unix://")
+                with listening("unix", path, 0):
+                    await self.http.start_unix(path)
+                own_socket(path, config.raw.get("unix_sockets") or {})
+                continue
+            host = address.strip("[]")
+            with listening("tcp", host, port):
+                await self.http.start(host, port)
+            log.info(
+                "Starting server: address=%s:%d network=tcp protocol=http",
+                address,
+                port,
+            )
+        port = config.ports.https
+        patience_s = config.limits.https_handshake_timeout / SECOND
+        for address in config.https_addrs if port > 0 else ():
+            host = address.strip("[]")
+            with listening("tcp", host, port):
+                await self.http.start(host, port, self._tls.https_context, patience_s)
+            log.info(
+                "Starting server: address=%s:%d network=tcp protocol=https",
+                address,
+                port,
+            )
+
+    def reconfigure(self, config: AgentConfig) -> None:
+        """Take new settings (reload)."""
+        self._config = config
+        app = self.http.app
+        app.options = replace(
+            app.options,
+            max_conns_per_client=config.limits.http_max_conns_per_client,
+            discovery_max_stale=config.discovery_max_stale,
+        )
+        cache = config.cache
+        app.recent.limit(cache.entry_fetch_rate, cache.entry_fetch_max_burst)
+        app.forget()
+        for server in self._dns:
+            server.reconfigure(self._dns_options(config))

@@ -1,0 +1,135 @@
+"""What the rooms of an agent tell about themselves, once an interval.
+
+``Collectors`` adds the collectors and the few callbacks of pools and faces to a
+``Telemetry``; a server's or client's half adds its own (``Side.measured``).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from pyconsul.agent.metrics.calls import MeteredCaller
+from pyconsul.agent.metrics.gauges import (
+    MemberCounts,
+    member_gauges,
+    pool_gauges,
+)
+from pyconsul.agent.metrics.registry import Metrics, Series
+from pyconsul.agent.metrics.telemetry import Telemetry, limit
+from pyconsul.dns.server import PENDING_MAX, TCP_CONNECTIONS_MAX, DnsServer
+from pyconsul.gossip.messages import STREAMS_MAX
+from pyconsul.http.routing import Request, Route
+from pyconsul.http.wire.server import HttpServer
+from pyconsul.http.wire.slow_clients import UNREAD
+from pyconsul.net.gossip.pool import GossipPool
+from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
+from pyconsul.types.messages import Caller
+
+ROUTES_MAX = 512
+"""Kinds of request that are told apart; further ones are counted together."""
+
+
+class Collectors:
+    """Adds to ``telemetry`` what each room has to tell."""
+
+    def __init__(self, telemetry: Telemetry) -> None:
+        self.collectors = telemetry.collectors
+        """Asked once an interval."""
+        self.metrics = telemetry.metrics
+        self._members = MemberCounts(telemetry.metrics)
+        self.subscribers: Callable[[], int] = lambda: 0
+        """How many blocking queries wait along with an equal one."""
+
+    def metered(self, caller: Caller, name: str) -> Caller:
+        """Return a caller that counts what goes through it as ``name``."""
+        return MeteredCaller(caller, self.metrics, name, time.perf_counter)
+
+    def add_pools(
+        self,
+        pools: Mapping[str, GossipPool],
+        members: Callable[[], Sequence[Member]],
+    ) -> None:
+        """Add gossip pools by name, and the members of the datacenter."""
+        collectors = self.collectors
+        for name, pool in pools.items():
+            collectors.append(pool_gauges(name, pool, STREAMS_MAX))
+
+        def tags() -> list[Mapping[str, str]]:
+            return [one.tags for one in members() if one.status is Status.ALIVE]
+
+        collectors.append(member_gauges(tags))
+
+    def on_lan(self, event: MemberEvent | UserEvent) -> None:
+        """Take an event of the LAN pool."""
+        self._members(event)
+
+    def add_http(self, http: HttpServer) -> None:
+        """Add times of requests, connections and kept answers."""
+        http.measure = RequestTimes(self.metrics)
+        hot = http.app.hot
+        self.subscribers = lambda: http.flights.subscribers
+
+        def collect(metrics: Metrics) -> None:
+            hot.tell()
+            metrics.gauge("http.connections", http.connections)
+            metrics.gauge("http.kept_answers", len(hot.answers))
+            most = http.app.options.max_conns_per_client
+            limit(metrics, "http_conns_per_client", http.most_connections, most)
+            limit(metrics, "http_kept_answer_bytes", hot.kept_bytes, hot.max_bytes)
+            limit(metrics, "http_unread_bytes", http.unread.size, UNREAD)
+
+        self.collectors.append(collect)
+
+    def add_dns(self, dns: DnsServer, node: str) -> None:
+        """Add times of questions (milliseconds), what is under way and kept."""
+        labels = (("node", node),)
+        names = self.metrics.samples("dns.domain_query", labels)
+        reverse = self.metrics.samples("dns.ptr_query", labels)
+
+        def measure(count: int, milliseconds: float, is_reverse: bool) -> None:
+            (reverse if is_reverse else names).add_many(count, milliseconds)
+
+        dns.measure = measure
+
+        def collect(metrics: Metrics) -> None:
+            metrics.gauge("dns.kept_answers", len(dns.hot))
+            limit(metrics, "dns_pending", dns.pending, PENDING_MAX)
+            limit(metrics, "dns_tcp", dns.tcp_connections, TCP_CONNECTIONS_MAX)
+
+        self.collectors.append(collect)
+
+
+class RequestTimes:
+    """Times of HTTP requests by method and route (``api.http``), milliseconds."""
+
+    def __init__(
+        self, metrics: Metrics, clock: Callable[[], float] = time.perf_counter
+    ) -> None:
+        self._metrics = metrics
+        self._clock = clock
+        self._series: dict[tuple[str, Route | None], Series] = {}
+
+    def __call__(self, request: Request, began: float) -> None:
+        """Take a request that is answered now; ``began`` on the same clock."""
+        self.tally(request).add((self._clock() - began) * 1000)
+
+    def tally(self, request: Request) -> Series:
+        """Return what counts requests of this method and route."""
+        key = (request.method, request.route)
+        series = self._series.get(key)
+        return self._new(key, request) if series is None else series
+
+    def _new(self, key: tuple[str, Route | None], request: Request) -> Series:
+        method = request.method if len(request.method) <= 16 else "other"
+        path = "unknown"
+        if request.route is not None and len(self._series) < ROUTES_MAX:
+            path = request.path
+            if request.argument and path.endswith(request.argument):
+                path = path.removesuffix(request.argument)
+            path = path.strip("/").replace("/", "_") + ("_" if path[-1:] == "/" else "")
+        labels = (("method", method), ("path", path))
+        series = self._metrics.samples("api.http", labels)
+        if len(self._series) < ROUTES_MAX:
+            self._series[key] = series
+        return series

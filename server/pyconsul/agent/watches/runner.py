@@ -1,0 +1,94 @@
+"""Watches of the configuration; the mechanism is that of ``pyconsul watch``.
+
+They ask the agent's own HTTP face, and what they have to say is in its log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+import anyio
+
+from pyconsul.agent.watches.local_transport import InnerHttp
+from pyconsul.http.app import HttpApp
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ClientError
+from pyconsul_client.options import Options
+from pyconsul_client.watches.handlers import CommandHandler, Done, RequestHandler
+from pyconsul_client.watches.plans import WatchPlan
+from pyconsul_client.watches.runner import Watches
+from pyconsul_client.watches.watcher import Watcher, WatchOptions
+
+log = logging.getLogger("agent")
+
+
+class Logged:
+    """What a watch has to say, in the log."""
+
+    def __init__(self, plan: WatchPlan) -> None:
+        self._type = plan.type
+        self._handler = "http" if plan.http is not None else " ".join(plan.argv)
+
+    def handled(self, done: Done) -> None:
+        """Log the end of a call."""
+        if done.reason:
+            text = "Failed to run watch handler: watch_handler=%s error=%s"
+            log.error(text, self._handler, done.reason)
+        if done.output:
+            text = "watch handler output: watch_handler=%s output=%s"
+            log.debug(text, self._handler, done.output)
+
+    def failed(self, error: ClientError, delay: float) -> None:
+        """Log why a question failed."""
+        text = 'Watch errored: type=%s error="%s" retry=%.3gs'
+        log.error(text, self._type, error, delay)
+
+    def wrong(self, text: str) -> None:
+        """Log what else went wrong."""
+        log.error("watch: type=%s %s", self._type, text)
+
+
+class ConfiguredWatches:
+    """Runs the watches of a configuration; ``configure`` may be called again."""
+
+    def __init__(self, app: HttpApp, default_token: Callable[[], str]) -> None:
+        self._app = app
+        self._default_token = default_token
+        self._plans: Sequence[WatchPlan] = ()
+        self._wanted = asyncio.Event()
+        self._watches: Watches | None = None
+
+    def configure(self, plans: Sequence[WatchPlan]) -> None:
+        """Begin new watches and end old ones; equal ones go on."""
+        self._plans = plans
+        if plans:
+            self._wanted.set()
+        if self._watches is not None:
+            self._watches.configure(plans)
+
+    async def run(self) -> None:
+        """Run them until cancelled; what their handlers run ends, too."""
+        # Most agents have none, and the first task group holds the loop for 40 ms.
+        await self._wanted.wait()
+        async with anyio.create_task_group() as group:
+            self._watches = Watches(group, _watcher, self._watch)
+            self._watches.configure(self._plans)
+            await anyio.sleep_forever()
+
+    async def _watch(self, plan: WatchPlan, watcher: Watcher) -> None:
+        http = InnerHttp(self._app, lambda: plan.token or self._default_token())
+        try:
+            await watcher.watch(Client(options=Options(), transport=http))
+        except Exception:  # One watch must not take the others with it.
+            log.exception("watch failed: type=%s", plan.type)
+
+
+def _watcher(plan: WatchPlan) -> Watcher:
+    handler = (
+        CommandHandler(plan.argv, capture=True)
+        if plan.http is None
+        else RequestHandler(plan.http)
+    )
+    return Watcher(plan, handler, WatchOptions(), Logged(plan))

@@ -1,0 +1,1 @@
+"""The path of an RPC call: blocking, forwarding, coalescing, caching, limits."""

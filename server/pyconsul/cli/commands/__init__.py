@@ -1,0 +1,1 @@
+"""The commands of ``pyconsul``, laid out as they are typed."""

@@ -1,0 +1,197 @@
+"""``acl auth-method``: who vouches for those who log in."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import BadFlagError, CommandError
+from pyconsul.cli.output import line, print_json
+from pyconsul_client.commandline import BOOL, DURATION, Flag, words
+
+from .common import METHOD, argument, end_list, field, meta, show
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+_WIDTH, _LISTED_WIDTH = 15, 14
+_META = Flag("meta", "Show indexes, too.", BOOL)
+_NAME = Flag("name", "Name of the auth method.")
+_KUBERNETES = {
+    "kubernetes-host": "Host",
+    "kubernetes-ca-cert": "CACert",
+    "kubernetes-service-account-jwt": "ServiceAccountJWT",
+}
+_CONTENT = (
+    Flag("description", "Who logs in by it."),
+    Flag("display-name", "What people read instead of the name."),
+    Flag("max-token-ttl", "How long tokens from logins are valid.", DURATION),
+    Flag(
+        "token-locality",
+        "Where tokens from logins are valid: local or global.",
+        words("local", "global"),
+    ),
+    Flag("config", "Settings of the type as JSON: text, @FILE, or - for stdin."),
+    Flag("kubernetes-host", "Address of the API of Kubernetes."),
+    Flag("kubernetes-ca-cert", "Who signs its certificate, as PEM or @FILE."),
+    Flag("kubernetes-service-account-jwt", "Token that may ask it to review others."),
+    _META,
+)
+
+
+def _pretty(method: Record, with_meta: bool) -> None:
+    field("Name", method.get("Name"), _WIDTH)
+    _fields(method, with_meta)
+    line("Config:")
+    config = cast("Record | None", method.get("Config"))
+    print_json(config and dict(sorted(config.items())), 2)
+
+
+def _fields(method: Record, with_meta: bool, indent: str = "") -> None:
+    width = _LISTED_WIDTH if indent else _WIDTH
+    field("Type", method.get("Type"), width, indent)
+    if method.get("DisplayName"):
+        field("DisplayName", method["DisplayName"], width, indent)
+    field("Description", method.get("Description"), width, indent)
+    if not indent and method.get("MaxTokenTTL"):
+        field("MaxTokenTTL", method["MaxTokenTTL"], width, indent)
+    if not indent and method.get("TokenLocality"):
+        field("TokenLocality", method["TokenLocality"], width, indent)
+    if with_meta:
+        meta(method, width, indent)
+
+
+def _config(flags: Flags, held: object, kind: object) -> object:
+    if flags.text("config"):
+        from pyconsul.config.json_text import JsonTextError, loads
+
+        failing = "Error loading configuration file: "
+        try:
+            return loads(argument(flags.text("config"), failing))
+        except JsonTextError as error:
+            raise CommandError(
+                f"Error parsing JSON configuration file: {error}"
+            ) from None
+    if kind != "kubernetes":
+        return held
+    config = dict(cast("Record | None", held) or {})
+    for flag, name in _KUBERNETES.items():
+        if flags.text(flag):
+            config[name] = argument(flags.text(flag), f"Error loading -{flag}: ")
+        if not config.get(name):
+            raise CommandError(f"Missing required '-{flag}' flag")
+    return config
+
+
+def _write(flags: Flags, held: Record, failing: str, at: str = "") -> int:
+    method: Record = {
+        "Name": flags.text("name"),
+        "Type": held["Type"],
+        "Description": flags.text("description") or held.get("Description", ""),
+        "DisplayName": flags.text("display-name") or held.get("DisplayName", ""),
+        "TokenLocality": flags.text("token-locality") or held.get("TokenLocality", ""),
+        "Config": _config(flags, held.get("Config"), held["Type"]),
+    }
+    if flags.seconds("max-token-ttl"):
+        method["MaxTokenTTL"] = f"{flags.seconds('max-token-ttl'):.9f}s"
+    elif held.get("MaxTokenTTL"):
+        method["MaxTokenTTL"] = held["MaxTokenTTL"]
+    written = METHOD.write(AgentClient(flags), method, failing, at)
+    return show(flags, written, _pretty)
+
+
+def _create(flags: Flags) -> int:
+    for flag in ("type", "name"):
+        if not flags.text(flag):
+            raise BadFlagError(f"Missing required '-{flag}' flag", flags)
+    held: Record = {"Type": flags.text("type")}
+    return _write(flags, held, "Failed to create new auth method")
+
+
+def _update(flags: Flags) -> int:
+    name = flags.text("name")
+    if not name:
+        raise CommandError(
+            "Cannot update an auth method without specifying the -name parameter"
+        )
+    held = METHOD.read(AgentClient(flags), name)
+    if flags.switch("no-merge"):
+        held = {"Type": held["Type"]}
+    return _write(flags, held, f'Error updating auth method "{name}"', name)
+
+
+def _named(flags: Flags) -> str:
+    if not flags.text("name"):
+        raise CommandError("Must specify the -name parameter")
+    return flags.text("name")
+
+
+def _read(flags: Flags) -> int:
+    name = _named(flags)
+    return show(flags, METHOD.read(AgentClient(flags), name), _pretty)
+
+
+def _list(flags: Flags) -> int:
+    failing = "Failed to retrieve the auth method list"
+    found = AgentClient(flags).get(METHOD.listing, failing=failing).records()
+    if wants_json(flags):
+        return print_json(found)
+    for method in found:
+        line(f"{method.get('Name')}:")
+        _fields(method, flags.switch("meta"), "   ")
+    end_list(found)
+    return 0
+
+
+def _delete(flags: Flags) -> int:
+    name = _named(flags)
+    return METHOD.delete(AgentClient(flags), name)
+
+
+CREATE = Command(
+    "Usage: pyconsul acl auth-method create [options] -name NAME -type TYPE\n\n"
+    "  Lets those log in for whom somebody else vouches.\n\n"
+    "      $ pyconsul acl auth-method create -name=ci -type=jwt -config=@ci.json",
+    _create,
+    (_NAME, Flag("type", "Who vouches: jwt or kubernetes."), *_CONTENT),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+UPDATE = Command(
+    "Usage: pyconsul acl auth-method update [options] -name NAME\n\n"
+    "  Changes what is given of an auth method.",
+    _update,
+    (_NAME, *_CONTENT, Flag("no-merge", "Empty what is not given.", BOOL)),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+READ = Command(
+    "Usage: pyconsul acl auth-method read [options] -name NAME\n\n"
+    "  Prints an auth method.",
+    _read,
+    (_NAME, _META),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+LIST = Command(
+    "Usage: pyconsul acl auth-method list [options]\n\n  Prints the auth methods.",
+    _list,
+    (_META,),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+DELETE = Command(
+    "Usage: pyconsul acl auth-method delete [options] -name NAME\n\n"
+    "  Deletes an auth method, with its binding rules and the tokens from its logins.",
+    _delete,
+    (_NAME,),
+    server=True,
+    namespaced=True,
+)

@@ -1,0 +1,174 @@
+"""``acl role``: policies and identities under one name."""
+
+from __future__ import annotations
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import BadFlagError, CommandError
+from pyconsul.cli.output import line, print_json
+from pyconsul_client.commandline import BOOL, Flag
+
+from .common import (
+    IDENTITIES,
+    META,
+    POLICIES,
+    POLICY,
+    ROLE,
+    end_list,
+    field,
+    links,
+    merged,
+    meta,
+    nodes,
+    references,
+    services,
+    show,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+_WIDTH = 14
+_ID = Flag("id", "ID of the role, or how it begins.")
+_NAME = Flag("name", "Name of the role.")
+_CONTENT = (Flag("description", "What the role is for."), *POLICIES, *IDENTITIES, META)
+
+
+def _pretty(role: Record, with_meta: bool) -> None:
+    field("ID", role.get("ID"), _WIDTH)
+    field("Name", role.get("Name"), _WIDTH)
+    _fields(role, with_meta)
+    line("")
+
+
+def _fields(role: Record, with_meta: bool, indent: str = "") -> None:
+    field("Description", role.get("Description"), _WIDTH, indent)
+    if with_meta:
+        meta(role, _WIDTH, indent)
+    references(role, indent)
+
+
+def _create(flags: Flags) -> int:
+    if not flags.text("name"):
+        raise BadFlagError("Missing require '-name' flag", flags)
+    given = ("policy-name", "policy-id", "service-identity", "node-identity")
+    if not any(flags.many(one) for one in given):
+        raise CommandError(
+            "Cannot create a role without specifying -policy-name, -policy-id, "
+            "-service-identity, or -node-identity at least once"
+        )
+    client = AgentClient(flags)
+    role: Record = {
+        "Name": flags.text("name"),
+        "Description": flags.text("description"),
+        "ServiceIdentities": services(flags),
+        "NodeIdentities": nodes(flags),
+        "Policies": links(client, flags, POLICY),
+    }
+    made = ROLE.write(client, role, "Failed to create new role")
+    return show(flags, made, _pretty)
+
+
+def _found(client: AgentClient, flags: Flags) -> Record:
+    """Return the role that ``-id`` or ``-name`` says."""
+    if flags.text("id"):
+        return ROLE.read(client, ROLE.find(client, flags.text("id")))
+    return ROLE.read(client, flags.text("name"), by_name=True)
+
+
+def _update(flags: Flags) -> int:
+    if not flags.text("id"):
+        raise CommandError("Cannot update a role without specifying the -id parameter")
+    client = AgentClient(flags)
+    held = _found(client, flags)
+    wanted = str(held["ID"])
+    if flags.switch("no-merge"):
+        held = {}
+    role: Record = {
+        "ID": wanted,
+        "Name": flags.text("name") or held.get("Name", ""),
+        "Description": flags.text("description") or held.get("Description", ""),
+        "Policies": merged(held.get("Policies"), links(client, flags, POLICY)),
+        "ServiceIdentities": merged(held.get("ServiceIdentities"), services(flags)),
+        "NodeIdentities": merged(held.get("NodeIdentities"), nodes(flags)),
+    }
+    changed = ROLE.write(client, role, f'Error updating role "{wanted}"', wanted)
+    return show(flags, changed, _pretty)
+
+
+def _read(flags: Flags) -> int:
+    if not flags.text("id") and not flags.text("name"):
+        raise CommandError("Must specify either the -id or -name parameters")
+    return show(flags, _found(AgentClient(flags), flags), _pretty)
+
+
+def _list(flags: Flags) -> int:
+    failing = "Failed to retrieve the role list"
+    found = AgentClient(flags).get(ROLE.listing, failing=failing).records()
+    if wants_json(flags):
+        return print_json(found)
+    for role in found:
+        line(f"{role.get('Name')}:")
+        field("ID", role.get("ID"), _WIDTH, "   ")
+        _fields(role, flags.switch("meta"), "   ")
+    end_list(found)
+    return 0
+
+
+def _delete(flags: Flags) -> int:
+    if not flags.text("id") and not flags.text("name"):
+        raise CommandError("Must specify the -id or -name parameters")
+    client = AgentClient(flags)
+    return ROLE.delete(client, ROLE.chosen(client, flags))
+
+
+CREATE = Command(
+    "Usage: pyconsul acl role create [options] -name NAME\n\n"
+    "  Makes a role of policies and identities, which tokens can have.\n\n"
+    "      $ pyconsul acl role create -name=web -policy-name=shop",
+    _create,
+    (_NAME, *_CONTENT),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+UPDATE = Command(
+    "Usage: pyconsul acl role update [options] -id ID\n\n"
+    "  Changes what is given of a role; policies and identities are added.",
+    _update,
+    (
+        _ID,
+        Flag("name", "New name of the role."),
+        *_CONTENT,
+        Flag("no-merge", "Take away what is not given.", BOOL),
+    ),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+READ = Command(
+    "Usage: pyconsul acl role read [options] -name NAME\n\n  Prints a role.",
+    _read,
+    (_ID, _NAME, META),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+LIST = Command(
+    "Usage: pyconsul acl role list [options]\n\n  Prints the roles.",
+    _list,
+    (META,),
+    server=True,
+    namespaced=True,
+    listing=True,
+)
+DELETE = Command(
+    "Usage: pyconsul acl role delete [options] -name NAME\n\n"
+    "  Deletes a role; tokens that have it lose it.",
+    _delete,
+    (_ID, _NAME),
+    server=True,
+    namespaced=True,
+)

@@ -1,0 +1,45 @@
+"""``agent`` and ``validate``, whose flags are configuration keys."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from pyconsul.cli.base import Command
+from pyconsul.config.flags import AGENT_FLAGS, VALIDATE_FLAGS, settings
+from pyconsul_client.commandline import FILE
+
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+
+def _agent(flags: Flags) -> int:
+    from pyconsul.agent.main import agent_main
+
+    return agent_main(settings(flags, AGENT_FLAGS.values()))
+
+
+def _validate(flags: Flags) -> int:
+    from pyconsul.agent.main import validate_main
+
+    return validate_main(settings(flags, VALIDATE_FLAGS.values()))
+
+
+AGENT = Command(
+    "Usage: pyconsul agent [options]\n\n"
+    "  Starts an agent and runs until an interrupt is received. The\n"
+    "  agent represents a single node in a cluster.",
+    _agent,
+    AGENT_FLAGS.values(),
+    client=False,
+)
+VALIDATE = Command(
+    "Usage: pyconsul validate [options] FILE_OR_DIRECTORY...\n\n"
+    "  Performs a thorough sanity test on Consul configuration files. For each "
+    "file\n  or directory given, the validate command will attempt to parse the "
+    'contents\n  just as the "pyconsul agent" command would, and catch any errors.'
+    "\n\n  Returns 0 if the configuration is valid, or 1 if there are problems.",
+    _validate,
+    VALIDATE_FLAGS.values(),
+    operand=FILE,
+    client=False,
+)

@@ -1,0 +1,61 @@
+"""``pyconsul changes``: what changed lately, as a server remembers it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, exactly, wants_json
+from pyconsul.cli.output import print_json, table
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+
+def _changes(flags: Flags) -> int:
+    exactly(flags, 0)
+    answer = AgentClient(flags).get(
+        "/v1/internal/ui/changes", failing="Error reading the changes"
+    )
+    found = answer.record() or {}
+    changes = cast("list[Record]", found.get("Changes") or [])
+    if wants_json(flags):
+        return print_json(changes)
+    if not changes:
+        started = _time(str(found.get("Started") or ""))
+        print(f"Nothing has changed since the server started at {started}.")
+        return 0
+    rows = [("Time", "What", "State", "Node", "Service")]
+    rows += [
+        (
+            _time(str(one["Time"])),
+            f"{one['Kind']} {one['Name']}",
+            str(one["State"]),
+            str(one["Node"] or "-"),
+            str(one["Service"] or "-"),
+        )
+        for one in reversed(changes)
+    ]
+    table(rows)
+    return 0
+
+
+def _time(text: str) -> str:
+    """Return a time of this machine, to the second."""
+    whole = text.partition(".")[0].rstrip("Z") + "+00:00"
+    return datetime.fromisoformat(whole).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+
+
+CHANGES = Command(
+    "Usage: pyconsul changes [options]\n\n"
+    "  Prints what changed lately, the latest last: states of checks, services,\n"
+    "  nodes, keys, locks and the leader. Each server remembers this while it runs;\n"
+    "  you see what your token may read.",
+    _changes,
+    (),
+    server=True,
+    listing=True,
+)

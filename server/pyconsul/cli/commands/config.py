@@ -1,0 +1,235 @@
+"""``pyconsul config``: writes, reads, lists and deletes config entries.
+
+Entries are read from files as HCL 1 or JSON, in CamelCase or snake_case, and
+checked here before they are sent, so that errors name the key.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.input_files import read_text
+from pyconsul.cli.output import line, print_json
+from pyconsul_client.commandline import BOOL, FILE, UINT, Flag, words
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.types.config_entries import ConfigEntry, Field
+    from pyconsul_client.commandline import Flags
+
+_LOADING = "Failed to load data: Failed to read file: "
+# What completes -kind; ``KINDS`` would take too long to load for every command.
+_KINDS = (
+    "ingress-gateway",
+    "mesh",
+    "proxy-defaults",
+    "service-defaults",
+    "service-intentions",
+    "service-resolver",
+    "service-router",
+    "service-splitter",
+    "terminating-gateway",
+)
+
+
+_WRITE_FLAGS = (
+    Flag("cas", "Write only if the entry is at -modify-index.", BOOL),
+    Flag(
+        "modify-index",
+        "Index of the entry's last change, for -cas; 0: there must be none.",
+        UINT,
+    ),
+)
+
+
+def _write(flags: Flags) -> int:
+    if len(flags.operands) != 1:
+        raise CommandError(
+            "Must provide exactly one positional argument to specify the config "
+            "entry to write"
+        )
+    body, entry = _decoded(read_text(flags.operands[0], _LOADING))
+    name = _named(entry)
+    query = {"cas": str(flags.number("modify-index"))} if flags.switch("cas") else {}
+    failing = f"Error writing config entry {name}"
+    answer = AgentClient(flags).put("/v1/config", query, body, failing=failing)
+    if answer.body.strip() != b"true":
+        raise CommandError(f"Config entry not updated: {name}")
+    line(f"Config entry written: {name}")
+    return 0
+
+
+def _named(entry: ConfigEntry) -> str:
+    from pyconsul.types.config_entries import FIXED_NAMES
+
+    return f"{entry.kind}/{FIXED_NAMES.get(entry.kind, entry.name)}"
+
+
+def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
+    """Return the body to send and the entry in it."""
+    import msgspec
+
+    from pyconsul.config.hcl import parse_hcl
+    from pyconsul.config.json_text import JsonTextError, loads
+    from pyconsul.http.bodies.decoding import DecodeError
+    from pyconsul.http.routes.config_entries import decode_entry
+    from pyconsul.types.config_entries import KINDS
+    from pyconsul.types.errors import ConsulError
+
+    try:
+        body = text.encode()
+        if text.lstrip().startswith("{"):
+            # Agents read the first value of a body, and a file may have two.
+            loads(text)
+        else:
+            given = cast("dict[str, object]", parse_hcl(text, "config entry"))
+            kind = given.get("Kind", given.get("kind"))
+            fields = KINDS.get(kind, ()) if isinstance(kind, str) else ()
+            body = msgspec.json.encode(_collapsed(fields, given))
+        return body, decode_entry(body)
+    except (DecodeError, JsonTextError, ConsulError) as error:
+        raise CommandError(f"Failed to decode config entry input: {error}") from None
+
+
+def _collapsed(fields: tuple[Field, ...], given: dict[str, object]) -> object:
+    """Undo HCL 1, where every object is a list of objects.
+
+    A list of one object is that object, unless the field is a list.
+    """
+    by_name = {field.name.lower(): field for field in fields}
+    result: dict[str, object] = {}
+    for key, value in given.items():
+        field = by_name.get(key.lower().replace("_", ""))
+        result[key] = _collapsed_value(field, value)
+    return result
+
+
+def _collapsed_value(field: Field | None, value: object) -> object:
+    if field is None or field.form != "list":
+        value = _only(value)
+    if isinstance(value, list):
+        return [_collapsed_value(field, item) for item in cast("list[object]", value)]
+    if not isinstance(value, dict):
+        return value
+    held = cast("dict[str, object]", value)
+    within = field.of if field is not None and isinstance(field.of, tuple) else ()
+    if field is None or field.form != "map":
+        return _collapsed(within, held)
+    members = {key: _only(member) for key, member in held.items()}
+    return {
+        key: _collapsed(within, cast("dict[str, object]", member))
+        if isinstance(member, dict)
+        else member
+        for key, member in members.items()
+    }
+
+
+def _only(value: object) -> object:
+    """Return the object of a list of one object, anything else as it is."""
+    items = cast("list[object]", value) if isinstance(value, list) else []
+    return items[0] if len(items) == 1 and isinstance(items[0], dict) else value  # pyright: ignore[reportUnknownVariableType]
+
+
+_KIND_FLAGS = (
+    Flag("kind", "Kind of the entries, such as service-defaults.", words(*_KINDS)),
+)
+
+
+_KIND_NAME_FLAGS = (
+    *_KIND_FLAGS,
+    Flag("name", "Name of the entry."),
+)
+
+
+def _kind(flags: Flags) -> str:
+    if not flags.text("kind"):
+        raise CommandError("Must specify the -kind parameter")
+    return flags.text("kind")
+
+
+def _kind_name(flags: Flags) -> str:
+    kind = _kind(flags)
+    if not flags.text("name"):
+        raise CommandError("Must specify the -name parameter")
+    return f"{kind}/{flags.text('name')}"
+
+
+def _read(flags: Flags) -> int:
+
+    name = _kind_name(flags)
+    failing = f"Error reading config entry {name}"
+    entry = AgentClient(flags).get(f"/v1/config/{name}", failing=failing).record()
+    return print_json(entry)
+
+
+def _list(flags: Flags) -> int:
+    kind = _kind(flags)
+    failing = f'Error listing config entries for kind "{kind}"'
+    found = AgentClient(flags).get(f"/v1/config/{kind}", failing=failing).records()
+    if wants_json(flags):
+        return print_json(found)
+    for entry in found:
+        line(str(entry.get("Name") or entry["Kind"]))  # there is one "mesh"
+    return 0
+
+
+_DELETE_FLAGS = (
+    Flag("filename", "File with the entry, instead of kind and name.", FILE),
+    *_KIND_NAME_FLAGS,
+)
+
+
+def _delete(flags: Flags) -> int:
+    path = flags.text("filename")
+    if path and (flags.text("kind") or flags.text("name")):
+        raise CommandError("Must specify either -filename or -kind and -name")
+    if path:
+        _, entry = _decoded(read_text(path, _LOADING))
+        name = _named(entry)
+    else:
+        name = _kind_name(flags)
+    failing = f"Error deleting config entry {name}"
+    AgentClient(flags).delete(f"/v1/config/{name}", {}, failing=failing)
+    line(f"Config entry deleted: {name}")
+    return 0
+
+
+WRITE = Command(
+    "Usage: pyconsul config write [options] FILE\n\n"
+    "  Writes the config entry in a file (HCL or JSON), or on standard input for -.\n\n"
+    "      $ pyconsul config write web-defaults.hcl",
+    _write,
+    _WRITE_FLAGS,
+    server=True,
+    namespaced=True,
+    operand=FILE,
+)
+READ = Command(
+    "Usage: pyconsul config read [options] -kind KIND -name NAME\n\n"
+    "  Prints a config entry as JSON.",
+    _read,
+    _KIND_NAME_FLAGS,
+    server=True,
+    namespaced=True,
+)
+LIST = Command(
+    "Usage: pyconsul config list [options] -kind KIND\n\n"
+    "  Prints the names of the config entries of a kind.",
+    _list,
+    _KIND_FLAGS,
+    server=True,
+    listing=True,
+    namespaced=True,
+)
+DELETE = Command(
+    "Usage: pyconsul config delete [options] -kind KIND -name NAME\n\n"
+    "  Deletes a config entry. One that does not exist counts as deleted.\n\n"
+    "      $ pyconsul config delete -filename=web-defaults.hcl",
+    _delete,
+    _DELETE_FLAGS,
+    server=True,
+    namespaced=True,
+)

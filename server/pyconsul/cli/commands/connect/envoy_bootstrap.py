@@ -1,0 +1,321 @@
+"""What Envoy reads at its start: where its agent is, and what it measures."""
+
+from __future__ import annotations
+
+import json
+import os
+
+from pyconsul.cli.errors import CommandError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from pyconsul.cli.agent_client import Record
+
+_TYPES = "type.googleapis.com/envoy."
+_MANAGER = "extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+_ROUTER = "extensions.filters.http.router.v3.Router"
+_ADMIN = "self_admin"
+_ADS: Record = {"ads": {}, "resource_api_version": "V3"}
+
+# Names of clusters are [HASH~][SUBSET.]SERVICE.NAMESPACE.DC.KIND.TRUSTDOMAIN.
+_PARTS = (
+    ("custom_hash", r"((?:([^.]+)~)?(?:[^.]+\.)?[^.]+\.[^.]+\.[^.]+\.[^.]+\.[^.]+"),
+    ("service_subset", r"((?:[^.]+~)?(?:([^.]+)\.)?[^.]+\.[^.]+\.[^.]+\.[^.]+\.[^.]+"),
+    ("service", r"((?:[^.]+~)?(?:[^.]+\.)?([^.]+)\.[^.]+\.[^.]+\.[^.]+\.[^.]+"),
+    ("namespace", r"((?:[^.]+~)?(?:[^.]+\.)?[^.]+\.([^.]+)\.[^.]+\.[^.]+\.[^.]+"),
+    ("datacenter", r"((?:[^.]+~)?(?:[^.]+\.)?[^.]+\.[^.]+\.([^.]+)\.[^.]+\.[^.]+"),
+    ("routing_type", r"((?:[^.]+~)?(?:[^.]+\.)?[^.]+\.[^.]+\.[^.]+\.([^.]+)\.[^.]+"),
+    ("trust_domain", r"((?:[^.]+~)?(?:[^.]+\.)?[^.]+\.[^.]+\.[^.]+\.[^.]+\.([^.]+)"),
+    ("target", r"(((?:[^.]+~)?(?:[^.]+\.)?[^.]+\.[^.]+\.[^.]+)\.[^.]+\.[^.]+"),
+    ("full_target", r"(((?:[^.]+~)?(?:[^.]+\.)?[^.]+\.[^.]+\.[^.]+\.[^.]+\.[^.]+)"),
+)
+_UPSTREAMS = (
+    ("service", r"(([^.]+)(?:\.[^.]+)?\.[^.]+\.)"),
+    ("datacenter", r"([^.]+(?:\.[^.]+)?\.([^.]+)\.)"),
+    ("namespace", r"([^.]+(?:\.([^.]+))?\.[^.]+\.)"),
+)
+
+
+_KEEPALIVE: Record = {
+    "keepalive_probes": 3,
+    "keepalive_time": 10,
+    "keepalive_interval": 5,
+}
+"""Envoy only listens to its agent: it would never find out that the line is dead."""
+
+
+_RUNTIME: Record = {
+    "layers": [
+        {
+            "name": "consul",
+            "static_layer": {"http_connection_manager.normalize_path": 100},
+        },
+        {"name": "admin", "admin_layer": {}},
+    ]
+}
+"""So that ``/x/../admin`` is ``/admin`` for intentions and routes, too."""
+
+
+Place = tuple[str, int] | str
+"""A host and its port, or the path of a socket."""
+
+
+class Start:
+    """All that the bootstrap is made of."""
+
+    def __init__(
+        self,
+        *,
+        proxy: str,
+        service: str,
+        datacenter: str,
+        agent: Place,
+        token: str,
+        admin: tuple[str, int],
+        admin_log: str,
+        version: str,
+        config: Record,
+    ) -> None:
+        self.proxy = proxy
+        self.service = service
+        self.datacenter = datacenter
+        self.agent = agent
+        self.token = token
+        self.admin = admin
+        self.admin_log = admin_log
+        self.version = version
+        self.config = config
+        """The proxy's free-form settings."""
+        self.agent_tls: Record | None = None
+        """How Envoy secures connections to the agent."""
+        self.ready: tuple[str, int] | None = None
+        """Where an ingress gateway says that it is ready."""
+        self.old_tags = True
+        self.scrape_path = "/metrics"
+        self.backend_port = 0
+        """Of what answers for Prometheus instead of Envoy."""
+
+
+def bootstrap(start: Start) -> Record:
+    """Return the configuration; raises ``CommandError`` for a setting that is wrong."""
+    config = start.config
+    agent: Record = {
+        "name": "local_agent",
+        "ignore_health_on_host_removal": False,
+        "connect_timeout": "1s",
+        "type": "STATIC",
+        "http2_protocol_options": {},
+        "upstream_connection_options": {"tcp_keepalive": _KEEPALIVE},
+        "loadAssignment": _only("local_agent", start.agent),
+    }
+    if start.agent_tls is not None:
+        agent["transport_socket"] = start.agent_tls
+    clusters = [agent, *_given(config, "envoy_extra_static_clusters_json")]
+    listeners = _given(config, "envoy_extra_static_listeners_json")
+    own = list(_own_listeners(start))
+    if own:
+        clusters.append(_cluster(_ADMIN, start.admin))
+    if start.backend_port:
+        clusters.append(
+            _cluster("prometheus_backend", ("127.0.0.1", start.backend_port))
+        )
+    static: Record = {"clusters": clusters}
+    if listeners or own:
+        static["listeners"] = [*listeners, *own]
+    found: Record = {
+        "admin": {
+            "access_log_path": start.admin_log,
+            "address": _address(start.admin),
+        },
+        "node": {
+            "cluster": start.service,
+            "id": start.proxy,
+            "metadata": {"namespace": "default", "envoy_version": start.version},
+        },
+        "static_resources": static,
+    }
+    if sinks := [*_sinks(config), *_given(config, "envoy_extra_stats_sinks_json")]:
+        found["stats_sinks"] = sinks
+    stats = _given(config, "envoy_stats_config_json")
+    found["stats_config"] = stats[0] if stats else _statistics(start)
+    if interval := _text(config, "envoy_stats_flush_interval"):
+        found["stats_flush_interval"] = interval
+    if tracing := _given(config, "envoy_tracing_json"):
+        found["tracing"] = tracing[0]
+    found["layered_runtime"] = _RUNTIME
+    found["dynamic_resources"] = {
+        "lds_config": _ADS,
+        "cds_config": _ADS,
+        "ads_config": {
+            "api_type": "DELTA_GRPC",
+            "transport_api_version": "V3",
+            "grpc_services": {
+                "initial_metadata": [{"key": "x-consul-token", "value": start.token}],
+                "envoy_grpc": {"cluster_name": "local_agent"},
+            },
+        },
+    }
+    return found
+
+
+def host_port(text: str, what: str) -> tuple[str, int]:
+    """Return an address; raises ``CommandError``."""
+    host, _, port = text.removeprefix("http://").rpartition(":")
+    if not port.isdecimal():
+        raise CommandError(f'{what}: "{text}" is no address such as 127.0.0.1:9102')
+    host = host.strip("[]")
+    return ("127.0.0.1" if host in ("", "localhost") else host), int(port)
+
+
+# -- what Envoy listens for itself
+
+
+def _own_listeners(start: Start) -> Iterator[Record]:
+    config = start.config
+    if place := _text(config, "envoy_prometheus_bind_addr"):
+        to: Record = {"cluster": _ADMIN, "prefix_rewrite": "/stats/prometheus"}
+        if start.backend_port:
+            to = {"cluster": "prometheus_backend", "prefix_rewrite": start.scrape_path}
+        yield _listener(
+            "envoy_prometheus_metrics_listener",
+            "envoy_prometheus_metrics",
+            host_port(place, "envoy_prometheus_bind_addr"),
+            {"match": {"path": start.scrape_path}, "route": to},
+        )
+    if place := _text(config, "envoy_stats_bind_addr"):
+        to = {"cluster": _ADMIN, "prefix_rewrite": "/stats"}
+        yield _listener(
+            "envoy_metrics_listener",
+            "envoy_metrics",
+            host_port(place, "envoy_stats_bind_addr"),
+            {"match": {"prefix": "/stats"}, "route": to},
+        )
+    if start.ready is not None:
+        to = {"cluster": _ADMIN, "prefix_rewrite": "/ready"}
+        route: Record = {"match": {"path": "/ready"}, "route": to}
+        yield _listener("envoy_ready_listener", "envoy_ready", start.ready, route)
+
+
+def _listener(
+    name: str, statistics: str, place: tuple[str, int], route: Record
+) -> Record:
+    missing: Record = {"match": {"prefix": "/"}, "direct_response": {"status": 404}}
+    hosts = [{"name": _ADMIN, "domains": ["*"], "routes": [route, missing]}]
+    router = {
+        "name": "envoy.filters.http.router",
+        # Without a type Envoy ends at once.
+        "typedConfig": {"@type": _TYPES + _ROUTER},
+    }
+    manager: Record = {
+        "@type": _TYPES + _MANAGER,
+        "stat_prefix": statistics,
+        "codec_type": "HTTP1",
+        "route_config": {"name": "self_admin_route", "virtual_hosts": hosts},
+        "http_filters": [router],
+    }
+    only = {
+        "name": "envoy.filters.network.http_connection_manager",
+        "typedConfig": manager,
+    }
+    return {
+        "name": name,
+        "address": _address(place),
+        "filter_chains": [{"filters": [only]}],
+    }
+
+
+def _cluster(name: str, place: tuple[str, int]) -> Record:
+    return {
+        "name": name,
+        "ignore_health_on_host_removal": False,
+        "connect_timeout": "5s",
+        "type": "STATIC",
+        "http_protocol_options": {},
+        "loadAssignment": _only(name, place),
+    }
+
+
+def _only(name: str, place: Place) -> Record:
+    endpoint: Record = {"endpoint": {"address": _address(place)}}
+    return {"clusterName": name, "endpoints": [{"lbEndpoints": [endpoint]}]}
+
+
+def _address(place: Place) -> Record:
+    if isinstance(place, str):
+        return {"pipe": {"path": place}}
+    host, port = place
+    return {"socket_address": {"address": host, "port_value": port}}
+
+
+# -- what it measures
+
+
+def _statistics(start: Start) -> Record:
+    tags: list[Record] = []
+    given = start.config.get("envoy_stats_tags")
+    for one in given if isinstance(given, list) else ():  # pyright: ignore[reportUnknownVariableType]
+        name, _, value = str(one).partition("=")  # pyright: ignore[reportUnknownArgumentType]
+        tags.append({"tag_name": name, "fixed_value": value or "1"})
+    tags += _patterns("consul.destination.", r"^cluster\.(?:passthrough~)?")
+    for name, pattern in _UPSTREAMS:
+        regex = r"^(?:tcp|http)\.upstream\." + pattern
+        tags.append({"regex": regex, "tag_name": f"consul.upstream.{name}"})
+    if start.old_tags:
+        tags += _patterns("consul.", r"^cluster\.")
+    for name, value in (
+        ("local_cluster", start.service),
+        ("consul.source.service", start.service),
+        ("consul.source.namespace", "default"),
+        ("consul.source.datacenter", start.datacenter),
+    ):
+        tags.append({"tag_name": name, "fixed_value": value})
+    return {"stats_tags": tags, "use_all_default_tags": True}
+
+
+def _patterns(before: str, begin: str) -> list[Record]:
+    return [
+        {"regex": rf"{begin}{pattern}\.consul\.)", "tag_name": before + name}
+        for name, pattern in _PARTS
+    ]
+
+
+def _sinks(config: Record) -> Iterator[Record]:
+    for key, name, message in (
+        ("envoy_statsd_url", "statsd", "StatsdSink"),
+        ("envoy_dogstatsd_url", "dog_statsd", "DogStatsdSink"),
+    ):
+        # The address may be one that only the machine knows, as in udp://$HOST_IP:9125.
+        url = os.path.expandvars(_text(config, key))
+        if not url:
+            continue
+        scheme, _, rest = url.partition("://")
+        if scheme == "unix" and key == "envoy_dogstatsd_url":
+            place = _address(rest)
+        elif scheme == "udp":
+            place = _address(host_port(rest, key))
+        else:
+            raise CommandError(f'{key}: "{url}" does not begin with udp://')
+        typed = {"@type": f"{_TYPES}config.metrics.v3.{message}", "address": place}
+        yield {"name": f"envoy.stat_sinks.{name}", "typedConfig": typed}
+
+
+def _text(config: Record, name: str) -> str:
+    found = config.get(name)
+    return found if isinstance(found, str) else ""
+
+
+def _given(config: Record, name: str) -> list[Record]:
+    """Return objects that somebody wrote as JSON, with commas between them."""
+    text = _text(config, name).strip().rstrip(",")
+    if not text:
+        return []
+    try:
+        found: object = json.loads(f"[{text}]")
+    except ValueError as error:
+        raise CommandError(f"{name}: {error}") from None
+    listed: list[object] = found if isinstance(found, list) else []  # pyright: ignore[reportUnknownVariableType]
+    if not all(isinstance(one, dict) for one in listed):
+        raise CommandError(f"{name}: want JSON objects")
+    return listed  # pyright: ignore[reportReturnType]

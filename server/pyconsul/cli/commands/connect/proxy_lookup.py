@@ -1,0 +1,65 @@
+"""Proxies registered with the agent, found by what people know of them."""
+
+from __future__ import annotations
+
+from pyconsul.cli.errors import CommandError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import AgentClient, Record
+
+
+def inner(record: Record, name: str) -> Record:
+    """Return an object within an object, an empty one if it is not there."""
+    found = record.get(name)
+    return found if isinstance(found, dict) else {}  # pyright: ignore[reportUnknownVariableType]
+
+
+def text(record: Record, name: str) -> str:
+    """Return a text of an object, ``""`` if it is not there."""
+    found = record.get(name)
+    return found if isinstance(found, str) else ""
+
+
+def services(client: AgentClient) -> dict[str, Record]:
+    """Return the agent's services by id."""
+    failing = "failed looking up sidecar proxy info"
+    listed = client.get("/v1/agent/services", failing=failing).record() or {}
+    return {name: inner(listed, name) for name in listed}
+
+
+def sidecar_of(client: AgentClient, service: str) -> str:
+    """Return the id of the sidecar of a service's instance."""
+    found = [
+        name
+        for name, one in services(client).items()
+        if one.get("Kind") == "connect-proxy"
+        and text(inner(one, "Proxy"), "DestinationServiceID").lower() == service.lower()
+    ]
+    if not found:
+        raise CommandError(f"No sidecar proxy registered for {service}")
+    if len(found) > 1:
+        raise CommandError(
+            f"More than one sidecar proxy registered for {service}.\n"
+            "    Start proxy with -proxy-id and one of the following IDs: "
+            + ", ".join(sorted(found))
+        )
+    return found[0]
+
+
+def gateway_of(client: AgentClient, kind: str) -> str:
+    """Return the id of the agent's only gateway of a kind."""
+    found = [name for name, one in services(client).items() if one.get("Kind") == kind]
+    if not found:
+        raise CommandError(f"No {kind} services registered with this agent")
+    if len(found) > 1:
+        raise CommandError(
+            f"Cannot lookup the {kind}'s proxy ID because multiple are registered"
+            " with the agent"
+        )
+    return found[0]
+
+
+def proxy(client: AgentClient, proxy_id: str, failing: str) -> Record:
+    """Return a proxy as it is to work."""
+    return client.get(f"/v1/agent/service/{proxy_id}", failing=failing).record() or {}

@@ -1,0 +1,215 @@
+"""``pyconsul connect redirect-traffic``: connections go through a transparent proxy.
+
+The rules are for the kernel's firewall, which ``iptables`` sets. There is no command to
+take them away: they live as long as the network namespace.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, exactly
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line
+from pyconsul_client.commandline import TEXT, UINT, Flag
+
+from .proxy_lookup import inner, proxy, text
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+_IN, _IN_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
+_OUT, _OUT_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
+_OUTBOUND_PORT = 15001
+_OPPOSITE = {"-N": "-X", "-A": "-D", "-I": "-D"}
+"""What takes back a rule or a chain."""
+_FAILING = "Failed to create configuration to apply traffic redirection rules"
+
+
+class Redirection:
+    """Which connections go to the proxy."""
+
+    def __init__(self, user: str, inbound: int, outbound: int) -> None:
+        self.user = user
+        """Whose connections are the proxy's own."""
+        self.inbound = inbound
+        self.outbound = outbound
+        self.inbound_ports: list[str] = []
+        """Ports and networks that stay as they are, and users."""
+        self.outbound_ports: list[str] = []
+        self.networks: list[str] = []
+        self.users: list[str] = []
+
+    def rules(self) -> list[list[str]]:
+        """Return the arguments of ``iptables -t nat``, in their order."""
+        to_proxy = ["-p", "tcp", "-j", "REDIRECT", "--to-port"]
+        found = [["-N", name] for name in (_IN, _IN_REDIRECT, _OUT, _OUT_REDIRECT)]
+        found += [
+            ["-A", _OUT_REDIRECT, *to_proxy, str(self.outbound)],
+            ["-A", "OUTPUT", "-p", "tcp", "-j", _OUT],
+            ["-A", _OUT, "-m", "owner", "--uid-owner", self.user, "-j", "RETURN"],
+            ["-A", _OUT, "-d", "127.0.0.1/32", "-j", "RETURN"],
+            ["-A", _OUT, "-j", _OUT_REDIRECT],
+        ]
+        for port in self.outbound_ports:
+            found.append(["-I", _OUT, "-p", "tcp", "--dport", port, "-j", "RETURN"])
+        for network in self.networks:
+            found.append(["-I", _OUT, "-d", network, "-j", "RETURN"])
+        for user in self.users:
+            found.append(
+                ["-I", _OUT, "-m", "owner", "--uid-owner", user, "-j", "RETURN"]
+            )
+        found += [
+            ["-A", _IN_REDIRECT, *to_proxy, str(self.inbound)],
+            ["-A", "PREROUTING", "-p", "tcp", "-j", _IN],
+            ["-A", _IN, "-p", "tcp", "-j", _IN_REDIRECT],
+        ]
+        for port in self.inbound_ports:
+            found.append(["-I", _IN, "-p", "tcp", "--dport", port, "-j", "RETURN"])
+        return found
+
+
+def _redirect(flags: Flags) -> int:
+    exactly(flags, 0)
+    redirection = _wanted(flags)
+    redirection.inbound_ports += flags.many("exclude-inbound-port")
+    redirection.outbound_ports += flags.many("exclude-outbound-port")
+    redirection.networks += flags.many("exclude-outbound-cidr")
+    redirection.users += flags.many("exclude-uid")
+    _check(redirection)
+    _apply(redirection.rules(), flags.text("netns"))
+    line("Successfully applied traffic redirection rules")
+    return 0
+
+
+def _wanted(flags: Flags) -> Redirection:
+    user, proxy_id = flags.text("proxy-uid"), flags.text("proxy-id")
+    inbound, outbound = (
+        flags.number("proxy-inbound-port"),
+        flags.number("proxy-outbound-port"),
+    )
+    if not user:
+        raise CommandError("==> -proxy-uid is required")
+    if not (proxy_id or inbound):
+        raise CommandError("==> either -proxy-id or -proxy-inbound-port are required")
+    if proxy_id and (inbound or outbound):
+        raise CommandError(
+            "==> -proxy-inbound-port or -proxy-outbound-port cannot be provided"
+            " together with -proxy-id. "
+        )
+    if not proxy_id:
+        return Redirection(user, inbound, outbound or _OUTBOUND_PORT)
+    failing = f"{_FAILING}: failed to fetch proxy service from Consul Agent"
+    return _of_proxy(user, proxy(AgentClient(flags), proxy_id, failing))
+
+
+def _of_proxy(user: str, found: Record) -> Redirection:
+    """Return what a registered proxy needs; its own pages stay reachable."""
+    if found.get("Kind") != "connect-proxy":
+        raise CommandError(
+            f"{_FAILING}: service {text(found, 'Service')} is not a proxy service"
+        )
+    settings = inner(found, "Proxy")
+    config = inner(settings, "Config")
+    outbound = inner(settings, "TransparentProxy").get("OutboundListenerPort")
+    made = Redirection(
+        user,
+        _number(config.get("bind_port")) or _number(found.get("Port")),
+        _number(outbound) or _OUTBOUND_PORT,
+    )
+    for key in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr"):
+        if port := text(config, key).rpartition(":")[2]:
+            made.inbound_ports.append(port)
+    paths = cast("list[Record]", inner(settings, "Expose").get("Paths") or [])
+    for path in paths:
+        if port := _number(path.get("ListenerPort")):
+            made.inbound_ports.append(str(port))
+    return made
+
+
+def _number(value: object) -> int:
+    return int(value) if isinstance(value, int | float) else 0
+
+
+def _check(redirection: Redirection) -> None:
+    """Refuse what would be taken for something else, before the first rule is set."""
+    import ipaddress
+
+    own = str(redirection.inbound), str(redirection.outbound)
+    for port in (*own, *redirection.inbound_ports, *redirection.outbound_ports):
+        if not port.isdecimal() or not 0 < int(port) < 65536:
+            raise CommandError(f'{_FAILING}: "{port}" is no port')
+    for user in (redirection.user, *redirection.users):
+        if not user.isdecimal():
+            raise CommandError(f'{_FAILING}: "{user}" is no number of a user')
+    for network in redirection.networks:
+        try:
+            ipaddress.IPv4Network(network, strict=False)
+        except ValueError as error:
+            raise CommandError(f"{_FAILING}: {error}") from None
+
+
+def _apply(rules: list[list[str]], namespace: str) -> None:
+    """Set the rules, all or none: half of them would cut the machine off."""
+    before = ["nsenter", f"--net={namespace}", "--"] if namespace else []
+    table = [*before, "iptables", "-t", "nat"]
+    for at, rule in enumerate(rules):
+        if problem := _run([*table, *rule]):
+            for done in reversed(rules[:at]):
+                _run([*table, _OPPOSITE[done[0]], *done[1:]])
+            raise CommandError(f"Error applying traffic redirection rules: {problem}")
+
+
+def _run(words: list[str]) -> str:
+    """Run a command; return what went wrong."""
+    import subprocess
+
+    try:
+        done = subprocess.run(words, capture_output=True, text=True, check=False)
+    except OSError as error:
+        return f"{words[0]}: {error.strerror}"
+    if not done.returncode:
+        return ""
+    return (
+        f"failed to run command: {' '.join(words)}, err: exit status"
+        f" {done.returncode}, output: {done.stderr.strip()}"
+    )
+
+
+REDIRECT_TRAFFIC = Command(
+    "Usage: pyconsul connect redirect-traffic [options]\n\n"
+    "  Has the kernel send all TCP connections of this network namespace through a\n"
+    "  transparent proxy. It needs iptables, and the right to use it.\n\n"
+    "      $ pyconsul connect redirect-traffic -proxy-uid=1234 -proxy-id=web-proxy",
+    _redirect,
+    (
+        Flag(
+            "exclude-inbound-port",
+            "Port that is reached without the proxy; repeatable.",
+            multiple=True,
+        ),
+        Flag(
+            "exclude-outbound-cidr",
+            "Network that is reached without it; repeatable.",
+            multiple=True,
+        ),
+        Flag(
+            "exclude-outbound-port",
+            "Port of others that is reached without it; repeatable.",
+            multiple=True,
+        ),
+        Flag("exclude-uid", "User whose connections stay; repeatable.", multiple=True),
+        Flag("netns", "Network namespace to set the rules in, by its path.", TEXT),
+        Flag("proxy-id", "The proxy; its registration has the ports."),
+        Flag("proxy-inbound-port", "Port where the proxy takes connections.", UINT),
+        Flag(
+            "proxy-outbound-port",
+            "Port where it takes the application's own, else 15001.",
+            UINT,
+        ),
+        Flag("proxy-uid", "User that the proxy runs as, by number."),
+    ),
+)

@@ -1,0 +1,137 @@
+"""``pyconsul health``: the instances of services, and how they are."""
+
+from __future__ import annotations
+
+import sys
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import GREEN, RED, YELLOW, print_json, table
+from pyconsul_client.commandline import BOOL, NODE, SERVICE, Flag
+from pyconsul_client.formats.host_port import join_host_port
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+_FAILING = "Error listing instances"
+_MAINTENANCE = ("_node_maintenance", "_service_maintenance:")
+_COLOURS = {
+    "passing": GREEN,
+    "warning": YELLOW,
+    "critical": RED,
+    "maintenance": YELLOW,
+}
+"""Of states, from the best to the worst."""
+_REASON_MAX = 80
+_FLAGS = (
+    Flag("filter", "Print instances that this expression selects."),
+    Flag("near", "Sort by the round trip from this node, or _agent.", NODE),
+    Flag("passing", "Print instances only that are well.", BOOL),
+    Flag("tag", "Print instances with this tag; repeatable.", multiple=True),
+)
+
+
+class NoInstancesError(CommandError):
+    """There is none, which scripts want to notice."""
+
+    exit_code = 2
+
+
+def _health(flags: Flags) -> int:
+    client = AgentClient(flags)
+    names = flags.operands
+    all_services = not names
+    if all_services:
+        answer = client.get("/v1/catalog/services", failing=_FAILING)
+        names = sorted(answer.record() or {})
+    query: dict[str, str | list[str]] = {}
+    for name in ("filter", "near"):
+        if flags.text(name):
+            query[name] = flags.text(name)
+    if flags.switch("passing"):
+        query["passing"] = ""
+    if flags.many("tag"):
+        query["tag"] = flags.many("tag")
+    found: list[Record] = []
+    missing: list[str] = []
+    for name in names:
+        try:
+            answer = client.get(f"/v1/health/service/{name}", query, failing=_FAILING)
+        except CommandError:
+            if name.isprintable() or not all_services:
+                raise
+            # Agents take no such address, and the others are to be seen.
+            print(
+                f"Left out, as its name cannot be asked for: {name!r}", file=sys.stderr
+            )
+        else:
+            found += (records := answer.records())
+            if not records:
+                missing.append(name)
+    if found and missing and not all_services:
+        print(_none_of(missing), file=sys.stderr)
+    if wants_json(flags):
+        print_json(found)
+        return 0 if found else NoInstancesError.exit_code
+    if not found:
+        raise NoInstancesError(_none_of(names))
+    head = ("Service", "ID", "Node", "Address", "Status", "Reason")
+    table([head, *map(_row, found)], {4: _COLOURS})
+    return 0
+
+
+def _none_of(names: list[str]) -> str:
+    return f"Found no instances of {', '.join(names)}."
+
+
+def _row(one: Record) -> list[str]:
+    node, service = cast("Record", one["Node"]), cast("Record", one["Service"])
+    checks = cast("list[Record] | None", one.get("Checks")) or []
+    address = str(service.get("Address") or node.get("Address"))
+    port = cast("int", service.get("Port") or 0)
+    told = [(_status(check), check) for check in checks]
+    worst = max(
+        (status for status, _ in told), key=[*_COLOURS].index, default="passing"
+    )
+    return [
+        str(service["Service"]),
+        str(service["ID"]),
+        str(node["Node"]),
+        join_host_port(address, port) if port else address,
+        worst,
+        "; ".join(_reason(check) for status, check in told if status != "passing"),
+    ]
+
+
+def _status(check: Record) -> str:
+    if str(check["CheckID"]).startswith(_MAINTENANCE):
+        return "maintenance"
+    status = str(check["Status"])
+    return status if status in _COLOURS else "critical"
+
+
+def _reason(check: Record) -> str:
+    """Return what a check says, in the length of a line."""
+    said = str(check.get("Output") or check.get("Notes") or "").strip()
+    text = f"{check.get('Name')}: {said}" if said else str(check.get("Name"))
+    text = text.partition("\n")[0]
+    return text if len(text) <= _REASON_MAX else text[: _REASON_MAX - 3] + "..."
+
+
+HEALTH = Command(
+    "Usage: pyconsul health [options] [SERVICE...]\n\n"
+    "  Prints the instances of services, or of all services, with their health and\n"
+    "  what their failing checks say. The exit status is 2 when there are none.\n\n"
+    "      $ pyconsul health web\n"
+    "      $ pyconsul health -passing -tag=v2 web",
+    _health,
+    _FLAGS,
+    server=True,
+    namespaced=True,
+    listing=True,
+    operand=SERVICE,
+)

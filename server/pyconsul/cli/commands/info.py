@@ -1,0 +1,33 @@
+"""``pyconsul info``."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.output import line, print_json
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+
+def _info(flags: Flags) -> int:
+    answer = AgentClient(flags).get("/v1/agent/self", failing="Error querying agent")
+    stats = (answer.record() or {}).get("Stats")
+    sections = cast("dict[str, dict[str, str]] | None", stats) or {}
+    if wants_json(flags):
+        return print_json(sections)
+    for section, values in sorted(sections.items()):
+        line(f"{section}:")
+        for key, value in sorted(values.items()):
+            line(f"\t{key} = {value}")
+    return 0
+
+
+INFO = Command(
+    "Usage: pyconsul info [options]\n\n  Prints the counters of the agent.",
+    _info,
+    listing=True,
+)

@@ -1,0 +1,106 @@
+"""``pyconsul kv export`` and ``kv import``: trees of keys as text."""
+
+from __future__ import annotations
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line, print_json
+from pyconsul_client.commandline import KEY, Flag
+
+from .get import FAILING
+from .put_delete import read_data
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+
+def _export(flags: Flags) -> int:
+    operands = flags.operands
+    if len(operands) > 1:
+        raise CommandError(f"Too many arguments (expected 1, got {len(operands)})")
+    prefix = (operands[0] if operands else "").removeprefix("/")
+    answer = AgentClient(flags).get(
+        f"/v1/kv/{prefix}", {"recurse": ""}, failing=FAILING, terse=True
+    )
+    entries = answer.records() if answer.status == 200 else []
+    exported = [
+        {
+            "key": entry["Key"],
+            "flags": entry["Flags"],
+            "value": entry.get("Value") or "",
+        }
+        for entry in entries
+    ]
+    return print_json(exported, "\t")
+
+
+_IMPORT_FLAGS = (Flag("prefix", "Put this and a slash before every key.", KEY),)
+
+
+def _import(flags: Flags) -> int:
+    operands = flags.operands
+    if len(operands) > 1:
+        raise CommandError(
+            f"Error! Too many arguments (expected 1, got {len(operands)})"
+        )
+    if not operands:
+        raise CommandError("Error! Missing DATA argument")
+    data = read_data(operands[0])
+    from pyconsul.config.kv_files import entries
+
+    try:
+        found = entries(data)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+    client = AgentClient(flags)
+    for key, number, value in found:
+        name = _joined(flags.text("prefix"), key)
+        query = {"flags": str(number)} if number else {}
+        failing = f"Error! Failed writing data for key {name}"
+        if name.startswith("/"):
+            raise CommandError(
+                f"{failing}: Invalid key. Key must not begin with a '/': {name}"
+            )
+        client.put(f"/v1/kv/{name}", query, value, failing=failing)
+        line(f"Imported: {name}")
+    return 0
+
+
+def _joined(prefix: str, key: str) -> str:
+    """Join as paths are: without empty, ``.`` and ``..`` elements.
+
+    Without a prefix the key stays as it is, so that an export can be imported.
+    """
+    if not prefix:
+        return key
+    parts: list[str] = []
+    for part in f"{prefix}/{key}".split("/"):
+        if part == "..":
+            del parts[-1:]
+        elif part not in ("", "."):
+            parts.append(part)
+    return "/".join(parts)
+
+
+EXPORT = Command(
+    "Usage: pyconsul kv export [options] [PREFIX]\n\n"
+    "  Prints all keys that begin with the prefix as JSON, values in base64.",
+    _export,
+    server=True,
+    namespaced=True,
+    operand=KEY,
+)
+IMPORT = Command(
+    "Usage: pyconsul kv import [options] DATA\n\n"
+    "  Writes the keys of an export, or of a plain map in JSON or YAML, whose inner\n"
+    "  maps are folders. DATA is the text, @ and the name of a file, or - for what\n"
+    "  comes from standard input.\n\n"
+    "      $ pyconsul kv import @backup.json\n"
+    "      $ pyconsul kv import -prefix=app @settings.yaml",
+    _import,
+    _IMPORT_FLAGS,
+    server=True,
+    namespaced=True,
+)

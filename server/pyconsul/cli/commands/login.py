@@ -1,0 +1,80 @@
+"""``login`` and ``logout``: tokens for those for whom somebody else vouches."""
+
+from __future__ import annotations
+
+import json
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.input_files import read_text
+from pyconsul_client.commandline import FILE, PAIR, Flag
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+
+def _no_operands(flags: Flags) -> None:
+    if flags.operands:
+        raise CommandError("Should have no non-flag arguments.")
+
+
+def _login(flags: Flags) -> int:
+    from pyconsul_client.system.atomic_files import replace_file
+
+    _no_operands(flags)
+    for name in ("method", "token-sink-file", "bearer-token-file"):
+        if not flags.text(name):
+            raise CommandError(f"Missing required '-{name}' flag")
+    source = flags.text("bearer-token-file")
+    bearer = read_text(source, "").strip()
+    if not bearer:
+        raise CommandError(f"No bearer token found in {source}")
+    asked = {
+        "AuthMethod": flags.text("method"),
+        "BearerToken": bearer,
+        "Meta": flags.mapping("meta"),
+    }
+    answer = AgentClient(flags).send(
+        "POST",
+        "/v1/acl/login",
+        {},
+        json.dumps(asked).encode(),
+        failing="Error logging in",
+    )
+    secret = str((answer.record() or {})["SecretID"])
+    replace_file(flags.text("token-sink-file"), secret.encode())
+    return 0
+
+
+def _logout(flags: Flags) -> int:
+    _no_operands(flags)
+    failing = "Error destroying token"
+    AgentClient(flags).send("POST", "/v1/acl/logout", {}, b"", failing=failing)
+    return 0
+
+
+LOGIN = Command(
+    "Usage: pyconsul login [options]\n\n"
+    "  Gets a token by an auth method, and writes its SecretID into a file that\n"
+    "  only you can read. 'pyconsul logout' deletes it.\n\n"
+    "      $ pyconsul login -method=ci -bearer-token-file=jwt -token-sink-file=token",
+    _login,
+    (
+        Flag("method", "Name of the auth method."),
+        Flag("bearer-token-file", "File with what proves who you are.", FILE),
+        Flag("token-sink-file", "File for the SecretID.", FILE),
+        Flag("meta", "What the token's description tells.", PAIR, multiple=True),
+        Flag("type", "Type of the auth method; the server knows it."),
+    ),
+    server=True,
+    namespaced=True,
+)
+LOGOUT = Command(
+    "Usage: pyconsul logout [options]\n\n"
+    "  Deletes the token of the request, which 'pyconsul login' has got.\n\n"
+    "      $ pyconsul logout -token-file=token",
+    _logout,
+    server=True,
+)

@@ -1,0 +1,96 @@
+"""``pyconsul maint``: take the node or a service of the agent out of use."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line, print_json
+from pyconsul_client.commandline import BOOL, SERVICE, Flag
+from pyconsul_client.system.terminal import hint
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+_NODE = "_node_maintenance"
+_SERVICE = "_service_maintenance:"
+
+
+_FLAGS = (
+    Flag("disable", "Take it back into use.", BOOL),
+    Flag("enable", "Take it out of use.", BOOL),
+    Flag("reason", "Why, for people who look.", placeholder="string"),
+    Flag("service", "ID of a service; without it, the node is meant.", SERVICE),
+)
+
+
+def _maint(flags: Flags) -> int:
+    enable, disable = flags.switch("enable"), flags.switch("disable")
+    service = flags.text("service")
+    if enable and disable:
+        raise CommandError("Only one of -enable or -disable may be provided")
+    if flags.text("reason") and not enable:
+        raise CommandError("Reason may only be provided with -enable")
+    if service and not enable and not disable:
+        raise CommandError("Service requires either -enable or -disable")
+    client = AgentClient(flags)
+    if not enable and not disable:
+        return _show(client, flags)
+    query = {"enable": "true" if enable else "false"}
+    if flags.text("reason"):
+        query["reason"] = flags.text("reason")
+    what = "service" if service else "node"
+    path = f"/v1/agent/service/maintenance/{service}"
+    client.put(
+        path if service else "/v1/agent/maintenance",
+        query,
+        failing=f"Error {'enabling' if enable else 'disabling'} {what} maintenance",
+    )
+    state = "enabled" if enable else "disabled"
+    of = f' for "{service}"' if service else ""
+    line(f"{what.capitalize()} maintenance is now {state}{of}")
+    return 0
+
+
+def _show(client: AgentClient, flags: Flags) -> int:
+    failing = "Error querying Consul agent"
+    own = client.get("/v1/agent/self", failing=failing).record() or {}
+    found = client.get("/v1/agent/checks", failing=failing).record() or {}
+    checks = {
+        identity: check
+        for identity, check in sorted(cast("dict[str, Record]", found).items())
+        if identity.startswith((_NODE, _SERVICE))
+    }
+    if wants_json(flags):
+        return print_json(list(checks.values()))
+    if not checks:
+        hint("Neither the node nor a service of it is in maintenance.")
+    for identity, check in checks.items():
+        if identity == _NODE:
+            config = cast("Record", own.get("Config") or {})
+            _block("Node", "Name", str(config.get("NodeName", "")), check)
+        else:
+            _block("Service", "ID", str(check.get("ServiceID", "")), check)
+    return 0
+
+
+def _block(kind: str, label: str, name: str, check: Record) -> None:
+    line(f"{kind}:")
+    line(f"  {label + ':':<8}{name}")
+    line(f"  Reason: {check.get('Notes', '')}")
+    line("")
+
+
+MAINT = Command(
+    "Usage: pyconsul maint [options]\n\n"
+    "  Takes the agent's node, or one of its services, out of use for maintenance, or\n"
+    "  back. Without -enable or -disable it prints what is in maintenance.\n\n"
+    '      $ pyconsul maint -enable -service=web -reason="new disk"',
+    _maint,
+    _FLAGS,
+    listing=True,
+)

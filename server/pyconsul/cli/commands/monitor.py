@@ -1,0 +1,56 @@
+"""``pyconsul monitor``: follow the log of the agent."""
+
+from __future__ import annotations
+
+import sys
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command
+from pyconsul.cli.errors import CommandError
+from pyconsul_client.commandline import BOOL, Flag, words
+from pyconsul_client.errors import TransportError
+from pyconsul_client.system.terminal import write
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+
+_FLAGS = (
+    Flag("log-json", "Print the lines as JSON.", BOOL),
+    Flag(
+        "log-level",
+        "Least level of the lines to print: trace, debug, info, warn or err.",
+        words("trace", "debug", "info", "warn", "err"),
+        default="INFO",
+        placeholder="string",
+    ),
+)
+
+
+def _monitor(flags: Flags) -> int:
+    query = {"loglevel": flags.text("log-level")}
+    if flags.switch("log-json"):
+        query["logjson"] = "true"
+    failing = "Error starting monitor"
+    try:
+        chunks = AgentClient(flags).stream("/v1/agent/monitor", query, failing=failing)
+        for chunk in chunks:
+            write(chunk)
+            sys.stdout.flush()
+    except TransportError:
+        pass  # An agent that crashes tells no more than one that ends.
+    except KeyboardInterrupt:
+        return 0
+    raise CommandError(
+        "\nRemote side ended the monitor! This usually means that the\n"
+        "remote side exited or crashed."
+    )
+
+
+MONITOR = Command(
+    "Usage: pyconsul monitor [options]\n\n"
+    "  Prints the log of the agent as it is written, until it is interrupted.",
+    _monitor,
+    _FLAGS,
+)

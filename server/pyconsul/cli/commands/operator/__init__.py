@@ -1,0 +1,1 @@
+"""``pyconsul operator``."""

@@ -1,0 +1,203 @@
+"""``operator area``: pairs of datacenters that are joined without the WAN."""
+
+from __future__ import annotations
+
+import json
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import STATES, line, print_json, table
+from pyconsul_client.commandline import BOOL, DATACENTER, TEXT, Flag, explained
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul_client.commandline import Flags
+
+_AREAS = "/v1/operator/area"
+_NONE = "(none)"
+
+_PEER = Flag("peer-datacenter", "Name of the other datacenter.", DATACENTER)
+_TLS = Flag("use-tls", "Use TLS between the servers of the area.", explained(BOOL))
+_WHICH = (Flag("id", "ID of the area."), _PEER)
+
+
+def _all(client: AgentClient) -> list[Record]:
+    return client.get(_AREAS, failing="Error listing areas").records()
+
+
+def _chosen(client: AgentClient, flags: Flags) -> Record:
+    """Return the area that ``-id`` or ``-peer-datacenter`` names."""
+    area_id, peer = flags.text("id"), flags.text("peer-datacenter")
+    if bool(area_id) == bool(peer):
+        raise CommandError("Give either -id or -peer-datacenter")
+    for area in _all(client):
+        if area_id == area["ID"] or peer == area["PeerDatacenter"]:
+            return area
+    what = f'ID "{area_id}"' if area_id else f'peer datacenter "{peer}"'
+    raise CommandError(f"No area with {what}")
+
+
+def _create(flags: Flags) -> int:
+    peer = flags.text("peer-datacenter")
+    if not peer:
+        raise CommandError("Must provide a -peer-datacenter argument")
+    area = {
+        "PeerDatacenter": peer,
+        "RetryJoin": flags.many("retry-join"),
+        "UseTLS": flags.switch("use-tls"),
+    }
+    body = json.dumps(area).encode()
+    failing = "Error creating area"
+    answer = AgentClient(flags).send("POST", _AREAS, {}, body, failing=failing)
+    area_id = (answer.record() or {}).get("ID")
+    line(f'Created area "{area_id}" with peer datacenter "{peer}"!')
+    return 0
+
+
+def _list(flags: Flags) -> int:
+    areas = _all(AgentClient(flags))
+    if wants_json(flags):
+        return print_json(areas)
+    rows = [("Area", "PeerDC", "RetryJoin")]
+    for area in areas:
+        addresses = cast("list[str] | None", area.get("RetryJoin")) or []
+        rows.append(
+            (
+                str(area["ID"]),
+                str(area["PeerDatacenter"]),
+                ",".join(addresses) or _NONE,
+            )
+        )
+    table(rows)
+    return 0
+
+
+def _join(flags: Flags) -> int:
+    if not flags.operands:
+        raise CommandError("At least one address to join must be given")
+    client = AgentClient(flags)
+    path = f"{_AREAS}/{_chosen(client, flags)['ID']}/join"
+    body = json.dumps(flags.operands).encode()
+    found = client.put(path, {}, body, failing="Error joining area").records()
+    rows = [("Address", "Joined", "Error")]
+    for one in found:
+        shown = str(one["Joined"]).lower()
+        rows.append((str(one["Address"]), shown, str(one["Error"] or _NONE)))
+    if wants_json(flags):
+        print_json(found)
+    else:
+        table(rows)
+    return 0 if all(one["Joined"] is True for one in found) else 1
+
+
+def _members(flags: Flags) -> int:
+    client = AgentClient(flags)
+    chosen = flags.text("id") or flags.text("peer-datacenter")
+    areas = [_chosen(client, flags)] if chosen else _all(client)
+    members: list[Record] = []
+    for area in areas:
+        path = f"{_AREAS}/{area['ID']}/members"
+        found = client.get(path, failing="Error listing members").records()
+        members += [{"Area": area["ID"], **member} for member in found]
+    if wants_json(flags):
+        return print_json(members)
+    head = ("Area", "Node", "Address", "Status", "Build", "Protocol", "DC", "RTT")
+    table([head, *map(_row, members)], {3: STATES})
+    return 0
+
+
+def _row(member: Record) -> tuple[str, ...]:
+    from pyconsul.types.durations import format_duration
+    from pyconsul_client.formats.host_port import join_host_port
+
+    trip = cast("int", member["RTT"])
+    return (
+        str(member["Area"]),
+        str(member["Name"]),
+        join_host_port(str(member["Addr"]), cast("int", member["Port"])),
+        str(member["Status"]),
+        str(member["Build"]),
+        str(member["Protocol"]),
+        str(member["Datacenter"]),
+        "unknown" if trip < 0 else format_duration(trip),
+    )
+
+
+def _update(flags: Flags) -> int:
+    if "use-tls" not in flags.given:
+        raise CommandError("Give -use-tls=true or -use-tls=false")
+    client = AgentClient(flags)
+    area_id = _chosen(client, flags)["ID"]
+    body = json.dumps({"UseTLS": flags.switch("use-tls")}).encode()
+    client.put(f"{_AREAS}/{area_id}", {}, body, failing="Error updating area")
+    line(f'Updated area "{area_id}"')
+    return 0
+
+
+def _delete(flags: Flags) -> int:
+    client = AgentClient(flags)
+    area_id = _chosen(client, flags)["ID"]
+    client.delete(f"{_AREAS}/{area_id}", {}, failing="Error deleting area")
+    line(f'Deleted area "{area_id}"!')
+    return 0
+
+
+CREATE = Command(
+    "Usage: pyconsul operator area create [options]\n\n"
+    "  Creates a network area with another datacenter, which has to create one,\n"
+    "  too. Their servers are then joined by operator area join.\n\n"
+    "      $ pyconsul operator area create -peer-datacenter=dc2",
+    _create,
+    (
+        _PEER,
+        Flag(
+            "retry-join",
+            "Address of a server there, tried until one was joined. May be repeated.",
+            multiple=True,
+        ),
+        _TLS,
+    ),
+    server=True,
+)
+LIST = Command(
+    "Usage: pyconsul operator area list [options]\n\n  Prints all network areas.",
+    _list,
+    server=True,
+    listing=True,
+)
+JOIN = Command(
+    "Usage: pyconsul operator area join [options] ADDRESS...\n\n"
+    "  Joins servers of the other datacenter, by the address of their RPC port.\n\n"
+    "      $ pyconsul operator area join -peer-datacenter=dc2 10.1.2.3",
+    _join,
+    _WHICH,
+    operand=TEXT,
+    server=True,
+    listing=True,
+)
+MEMBERS = Command(
+    "Usage: pyconsul operator area members [options]\n\n"
+    "  Prints the servers of one network area, or of all.",
+    _members,
+    _WHICH,
+    server=True,
+    listing=True,
+)
+UPDATE = Command(
+    "Usage: pyconsul operator area update [options]\n\n"
+    "  Changes whether a network area uses TLS.",
+    _update,
+    (*_WHICH, _TLS),
+    server=True,
+)
+DELETE = Command(
+    "Usage: pyconsul operator area delete [options]\n\n"
+    "  Leaves a network area, and deletes it here. The other datacenter keeps its\n"
+    "  own record until that is deleted there.",
+    _delete,
+    _WHICH,
+    server=True,
+)

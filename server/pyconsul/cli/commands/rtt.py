@@ -1,0 +1,142 @@
+"""``rtt``: the estimated round trip between two nodes."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command
+from pyconsul.cli.errors import CommandError, WrongUsageError
+from pyconsul.cli.output import line
+from pyconsul_client.commandline import BOOL, NODE, Flag
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from pyconsul.cli.agent_client import Record
+    from pyconsul.types.coordinates import Coordinate
+    from pyconsul_client.commandline import Flags
+
+    Segments = dict[str, Coordinate]
+
+_FAILING = "Error getting coordinates"
+
+
+_FLAGS = (
+    Flag("wan", "Use the WAN; nodes are servers, as <node name>.<datacenter>.", BOOL),
+    Flag(
+        "p99",
+        "Show what pings took, too: median and 99th percentile; means -wan.",
+        BOOL,
+    ),
+)
+
+
+def _rtt(flags: Flags) -> int:
+    names = flags.operands
+    if not 1 <= len(names) <= 2:
+        raise WrongUsageError("One or two node names must be specified")
+    wan = flags.switch("wan") or flags.switch("p99")
+    if wan and any(len(name.split(".")) != 2 for name in names):
+        raise CommandError(
+            "Node names must be specified as <node name>.<datacenter> with -wan"
+        )
+    client = AgentClient(flags)
+    if len(names) == 1:
+        names = [*names, _own_name(client, wan)]
+    found = _servers(client) if wan else _nodes(client)
+    # Consul names the first, whichever of the two is unknown on the WAN.
+    unknown = wan and not all(name.lower() in found for name in names)
+    places = [_place({} if unknown else found, name) for name in names]
+    from pyconsul.types.coordinates import distance
+
+    seconds = distance(places[0], places[1], "wan" if wan else "")
+    if seconds == float("inf"):
+        what = "network area" if wan else "network segment"
+        raise CommandError(f"The nodes have no {what} in common")
+    area = "WAN" if wan else "LAN"
+    line(
+        f"Estimated {names[0]} <-> {names[1]} rtt: {seconds * 1000:.3f} ms "
+        f"(using {area} coordinates)"
+    )
+    if flags.switch("p99"):
+        line(_measured(client, names))
+    return 0
+
+
+def _measured(client: AgentClient, names: list[str]) -> str:
+    ends = {"from": names[0], "to": names[1]}
+    failing = "Error getting round trips"
+    found = client.get("/v1/coordinate/round-trip", ends, failing=failing).record()
+    found = found or {}
+    if not found.get("Samples"):
+        return "No round trips measured yet; servers of Consul keep none"
+    median, p99 = (cast("float", found[key]) * 1000 for key in ("Median", "P99"))
+    return (
+        f"Measured by {found['MeasuredBy']}: median {median:.3f} ms, "
+        f"99th percentile {p99:.3f} ms ({found['Samples']} pings)"
+    )
+
+
+def _place(found: dict[str, Segments], name: str) -> Segments:
+    place = found.get(name.lower())
+    if place is None:
+        raise CommandError(f'Could not find a coordinate for node "{name}"')
+    return place
+
+
+def _own_name(client: AgentClient, wan: bool) -> str:
+    failing = "Unable to look up agent info"
+    answer = client.get("/v1/agent/self", failing=failing).record() or {}
+    config = cast("Record | None", answer.get("Config")) or {}
+    name = str(config.get("NodeName"))
+    return f"{name}.{config.get('Datacenter')}" if wan else name
+
+
+def _nodes(client: AgentClient) -> dict[str, Segments]:
+    answer = client.get("/v1/coordinate/nodes", failing=_FAILING)
+    return _by_name(answer.records(), "")
+
+
+def _servers(client: AgentClient) -> dict[str, Segments]:
+    answer = client.get("/v1/coordinate/datacenters", failing=_FAILING)
+    found: dict[str, Segments] = {}
+    for area in answer.records():
+        servers = cast("list[Record] | None", area.get("Coordinates")) or []
+        for name, places in _by_name(servers, f".{area.get('Datacenter')}").items():
+            # Network areas are measured apart, like segments.
+            found.setdefault(name, {})[str(area.get("AreaID"))] = places[""]
+    return found
+
+
+def _by_name(records: Iterable[Record], suffix: str) -> dict[str, Segments]:
+    """Return coordinates by node name (lower case), then segment."""
+    from pyconsul.types.coordinates import Coord, Coordinate
+
+    found: dict[str, Segments] = {}
+    for record in records:
+        held = cast("Record | None", record.get("Coord"))
+        if held is None:
+            continue
+        coord = Coord(
+            vec=cast("list[float]", held["Vec"]),
+            adjustment=cast("float", held["Adjustment"]),
+            height=cast("float", held["Height"]),
+        )
+        node, segment = str(record["Node"]), str(record.get("Segment") or "")
+        place = Coordinate(node=node, segment=segment, coord=coord)
+        found.setdefault((node + suffix).lower(), {})[segment] = place
+    return found
+
+
+RTT = Command(
+    "Usage: pyconsul rtt [options] node1 [node2]\n\n"
+    "  Estimates the round trip between two nodes from their network coordinates.\n"
+    "  Without a second node it is the agent's own.\n\n"
+    "      $ pyconsul rtt n1 n2\n"
+    "      $ pyconsul rtt -p99 s1.dc1 s1.dc2",
+    _rtt,
+    _FLAGS,
+    operand=NODE,
+)

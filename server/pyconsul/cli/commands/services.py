@@ -1,0 +1,190 @@
+"""``pyconsul services register`` and ``services deregister``.
+
+Files are read as the agent reads its configuration: JSON or HCL with ``service``
+or ``services``, where only the services count.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command
+from pyconsul.cli.errors import CommandError
+from pyconsul.cli.output import line
+from pyconsul_client.commandline import FILE, INT, PAIR, Flag
+from pyconsul_client.formats.host_port import PORT_MAX, partition_host_port
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from pyconsul.cli.agent_client import Record
+    from pyconsul.config.definitions import ServiceDefinition
+    from pyconsul_client.commandline import Flags
+
+
+_NO_FILE = (
+    "Arguments are files. Without one, 'register -name=NAME' and 'deregister -id=ID' "
+    "name the service."
+)
+_REGISTER_FLAGS = (
+    Flag("address", "Address of the service, if not that of the node."),
+    Flag("id", "ID, if not the name."),
+    Flag("kind", "Kind, such as connect-proxy."),
+    Flag("meta", "Metadata; repeatable.", PAIR, multiple=True),
+    Flag("name", "Name of the service."),
+    Flag("port", "Port of the service.", INT),
+    Flag("socket", "Unix socket of the service.", placeholder="path"),
+    Flag("tag", "Tag; repeatable.", multiple=True),
+    Flag(
+        "tagged-address",
+        "Address by another name, NAME=ADDRESS[:PORT]; repeatable.",
+        PAIR,
+        multiple=True,
+    ),
+)
+
+
+def _register(flags: Flags) -> int:
+    given, files = bool(flags.text("name")), flags.operands
+    if files and (given or flags.text("id")):
+        raise CommandError("Service registration requires arguments or -id, not both.")
+    if not given and not files:
+        raise CommandError(
+            "Service registration requires at least one argument or flags."
+        )
+    import msgspec
+
+    bodies = (
+        [(flags.text("name"), msgspec.json.encode(_from_flags(flags)))]
+        if given
+        else [
+            (one.name, msgspec.json.encode(_for_api(one))) for one in _from_files(files)
+        ]
+    )
+    client = AgentClient(flags)
+    for name, body in bodies:
+        failing = f'Error registering service "{name}"'
+        client.put("/v1/agent/service/register", {}, body, failing=failing)
+        line(f"Registered service: {name}")
+    return 0
+
+
+def _from_flags(flags: Flags) -> Record:
+    """Return the body of a registration."""
+    body: Record = {
+        "Name": flags.text("name"),
+        "ID": flags.text("id"),
+        "Kind": flags.text("kind"),
+        "Address": flags.text("address"),
+        "Port": flags.number("port"),
+        "SocketPath": flags.text("socket"),
+        "Tags": flags.many("tag"),
+        "Meta": flags.mapping("meta"),
+        "TaggedAddresses": {
+            name: _tagged_address(name, address)
+            for name, address in flags.mapping("tagged-address").items()
+        },
+    }
+    return {name: value for name, value in body.items() if value}
+
+
+def _tagged_address(name: str, text: str) -> Record:
+    """Read ``ADDRESS[:PORT]``; an IPv6 address with a port is in brackets."""
+    try:
+        address, port = partition_host_port(text)
+    except ValueError as error:
+        raise CommandError(f'Error! Tagged address "{name}": {error}') from None
+    if port is None:
+        return {"Address": address, "Port": 0}
+    if not port.isdecimal() or int(port) > PORT_MAX:
+        raise CommandError(f'Error! Invalid port "{port}" of tagged address "{name}"')
+    return {"Address": address, "Port": int(port)}
+
+
+def _from_files(files: list[str]) -> list[ServiceDefinition]:
+    from pyconsul.config.definitions import refuse_problems, service_from_config
+    from pyconsul.config.sources import read_sources
+    from pyconsul.types.errors import ConsulError
+
+    found: list[ServiceDefinition] = []
+    problems: list[str] = []
+    try:
+        for source in read_sources(files, "", _warn):
+            single = source.get("service")
+            listed: object = source.get("services") or []
+            found += [
+                service_from_config(raw, problems)
+                for raw in (single, *cast("list[Record]", listed))
+                if raw is not None
+            ]
+        refuse_problems(problems)
+    except ConsulError as error:
+        absent = "Open failed" in str(error)
+        raise CommandError(f"Error: {error}", _NO_FILE * absent) from None
+    return found
+
+
+def _for_api(service: ServiceDefinition) -> ServiceDefinition:
+    """Return a service whose checks have their id where the API looks for it."""
+    from msgspec.structs import replace
+
+    checks, connect = service.checks, service.connect
+    if checks is not None:
+        checks = [replace(one, id="", check_id=one.key) for one in checks]
+    if connect is not None and connect.sidecar_service is not None:
+        sidecar = _for_api(connect.sidecar_service)
+        connect = replace(connect, sidecar_service=sidecar)
+    return replace(service, checks=checks, connect=connect)
+
+
+def _warn(text: str) -> None:
+    import sys
+
+    sys.stderr.write(text + "\n")
+
+
+_DEREGISTER_FLAGS = (Flag("id", "ID of the service."),)
+
+
+def _deregister(flags: Flags) -> int:
+    identity, files = flags.text("id"), flags.operands
+    if files and identity:
+        raise CommandError(
+            "Service deregistration requires arguments or -id, not both."
+        )
+    if not files and not identity:
+        raise CommandError(
+            "Service deregistration requires at least one argument or -id."
+        )
+    found = [identity] if identity else [s.id or s.name for s in _from_files(files)]
+    client = AgentClient(flags)
+    for one in found:
+        failing = f'Error deregistering service "{one}"'
+        path = f"/v1/agent/service/deregister/{one}"
+        # Absent is as good as removed, for scripts that clean up.
+        client.put(path, {}, failing=failing, absent_ok=True)
+        line(f"Deregistered service: {one}")
+    return 0
+
+
+REGISTER = Command(
+    "Usage: pyconsul services register [options] [FILE...]\n\n"
+    "  Adds services to the agent: those in the files (JSON or HCL, as in the agent's\n"
+    "  configuration), or the one that the flags describe.\n\n"
+    "      $ pyconsul services register web.hcl\n"
+    "      $ pyconsul services register -name=web -port=8080 -tag=v2",
+    _register,
+    _REGISTER_FLAGS,
+    server=True,
+    namespaced=True,
+    operand=FILE,
+)
+DEREGISTER = Command(
+    "Usage: pyconsul services deregister [options] [FILE...]\n\n"
+    "  Removes services from the agent: those in the files, or the one with -id.",
+    _deregister,
+    _DEREGISTER_FLAGS,
+    server=True,
+    namespaced=True,
+    operand=FILE,
+)

@@ -1,0 +1,1 @@
+"""``pyconsul tls`` and ``pyconsul secure-init``."""

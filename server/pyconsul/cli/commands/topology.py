@@ -1,0 +1,213 @@
+"""``pyconsul topology``: who calls whom, or where nodes are, as text or a picture."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from pyconsul.cli.agent_client import AgentClient
+from pyconsul.cli.base import Command, wants_json
+from pyconsul.cli.errors import CommandError, WrongUsageError
+from pyconsul.cli.output import line, print_json, table
+from pyconsul_client.commandline import BOOL, SERVICE, Flag
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from pyconsul.cli.agent_client import Record
+    from pyconsul.types.messages import Row
+    from pyconsul.types.records import HealthCheck
+    from pyconsul_client.commandline import Flags
+
+    Calls = dict[str, list[str]]
+
+_FAILING = "Error reading the catalog"
+_FLAGS = (
+    Flag("nodes", "Show how far the nodes are from this one, not services.", BOOL),
+    Flag("svg", "Print a picture, in the colours of who looks at it.", BOOL),
+)
+
+
+def _topology(flags: Flags) -> int:
+    if len(flags.operands) > 1:
+        raise WrongUsageError("Give one service, or none for all")
+    client = AgentClient(flags)
+    nodes = client.get("/v1/internal/ui/nodes", failing=_FAILING).records()
+    if flags.switch("nodes"):
+        if flags.operands:
+            raise WrongUsageError("-nodes shows all nodes: leave the service out")
+        return _nodes(client, flags, nodes)
+    return _services(client, flags, nodes)
+
+
+# -- services
+
+
+def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
+    from pyconsul.ui.models.health import calls, services
+    from pyconsul.ui.models.map_export import Spot, services_svg, services_text
+
+    found = services(_rows(nodes))
+    called = calls(found)
+    if flags.operands:
+        name = flags.operands[0]
+        if name not in found:
+            raise CommandError(f'No instance of "{name}" is registered')
+        called = {
+            one: [to for to in some if name in (one, to)]
+            for one, some in called.items()
+            if name in (one, *some)
+        }
+    spots: dict[str, Spot] = {}
+    for name in {*called, *(to for some in called.values() for to in some)}:
+        spots[name] = Spot("critical", "no instances")
+    for name, one in found.items():
+        if name in spots or not flags.operands or name == flags.operands[0]:
+            count = one.states.count(one.state)
+            of = "" if one.state == "passing" else f" of {len(one.states)}"
+            state = one.state if one.state != "unknown" else "without checks"
+            spots[name] = Spot(one.state, f"{count}{of} {state}")
+    denied = _denied(client, called)
+    if flags.switch("svg"):
+        line(services_svg(spots, called, denied))
+    elif wants_json(flags):
+        return print_json(
+            [
+                {
+                    "Service": name,
+                    "State": spot.state,
+                    "Calls": [
+                        {"Service": one, "Denied": (name, one) in denied}
+                        for one in called.get(name, ())
+                    ],
+                }
+                for name, spot in sorted(spots.items())
+            ]
+        )
+    else:
+        line(services_text(spots, called, denied))
+    return 0
+
+
+def _rows(nodes: Sequence[Record]) -> list[Row]:
+    """Return instances as the pages of the web UI know them."""
+    from pyconsul.types.messages import Row
+    from pyconsul.types.records import CheckServiceNode, Node, NodeService
+
+    rows: list[Row] = []
+    for node in nodes:
+        name = str(node["Node"])
+        checks = _checks(node)
+        for one in cast("list[Record]", node["Services"] or []):
+            service = NodeService(
+                kind=str(one.get("Kind") or ""),
+                id=str(one["ID"]),
+                service=str(one["Service"]),
+                proxy=cast("Record | None", one.get("Proxy")),
+            )
+            own = [check for check in checks if check.service_id in ("", service.id)]
+            record = CheckServiceNode(node=Node(node=name), service=service, checks=own)
+            rows.append(Row(record))
+    return rows
+
+
+def _checks(node: Record) -> list[HealthCheck]:
+    """Return the checks of a node and of what is on it."""
+    from pyconsul.types.records import HealthCheck
+
+    return [
+        HealthCheck(
+            node=str(node["Node"]),
+            check_id=str(one["CheckID"]),
+            status=str(one["Status"]),
+            service_id=str(one["ServiceID"]),
+        )
+        for one in cast("list[Record]", node["Checks"] or [])
+    ]
+
+
+def _denied(client: AgentClient, called: Calls) -> frozenset[tuple[str, str]]:
+    """Return the calls that an intention denies; the default is not known here."""
+    path = "/v1/connect/intentions"
+    try:
+        rules = client.get(path, failing="Error reading the intentions").records()
+    except CommandError:  # the mesh is off, or the token may not see them
+        return frozenset()
+
+    def is_denied(name: str, one: str) -> bool:
+        for rule in rules:  # the most precise first
+            source, target = rule["SourceName"], rule["DestinationName"]
+            if source in (name, "*") and target in (one, "*"):
+                return rule.get("Action") == "deny"
+        return False
+
+    pairs = ((name, one) for name, some in called.items() for one in some)
+    return frozenset(pair for pair in pairs if is_denied(*pair))
+
+
+# -- nodes
+
+
+def _nodes(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
+    from pyconsul.types.coordinates import Coord, round_trip
+    from pyconsul.ui.filters import ms
+    from pyconsul.ui.models.health import state_of
+    from pyconsul.ui.models.map_export import nodes_svg
+    from pyconsul.ui.models.network_map import atlas
+
+    listed = client.get("/v1/coordinate/nodes", failing=_FAILING).records()
+    at: dict[str, Coord] = {}
+    for one in listed:
+        place = cast("Record", one["Coord"])
+        at[str(one["Node"])] = Coord(
+            vec=cast("list[float]", place["Vec"]),
+            error=cast(float, place["Error"]),
+            adjustment=cast(float, place["Adjustment"]),
+            height=cast(float, place["Height"]),
+        )
+    own = client.get("/v1/agent/self", failing=_FAILING).record() or {}
+    start = str(cast("Record", own.get("Config") or {}).get("NodeName") or "")
+    states = {
+        str(node["Node"]): state_of(
+            check for check in _checks(node) if not check.service_id
+        )
+        for node in nodes
+    }
+    if flags.switch("svg"):
+        metas = {
+            str(node["Node"]): cast("dict[str, str] | None", node["Meta"])
+            for node in nodes
+        }
+        found = atlas(at, states, metas, start)
+        if found is None:
+            raise CommandError("A map needs the coordinates of two nodes at least")
+        line(nodes_svg(found))
+        return 0
+    away = {
+        name: round_trip(at[start], at[name]) if start in at and name in at else None
+        for name in states
+    }
+    names = sorted(states, key=lambda name: (away[name] is None, away[name] or 0, name))
+    if wants_json(flags):
+        return print_json(
+            [{"Node": n, "State": states[n], "Seconds": away[n]} for n in names]
+        )
+    rows = [("Node", "State", f"There and back from {start}")]
+    for name in names:
+        seconds = away[name]
+        rows.append((name, states[name], "-" if seconds is None else ms(seconds)))
+    table(rows)
+    return 0
+
+
+TOPOLOGY = Command(
+    "Usage: pyconsul topology [options] [SERVICE]\n\n"
+    "  Shows who calls whom, as the sidecars declare it, with the state of each\n"
+    "  service and the calls that an intention denies; or around one SERVICE.\n\n"
+    "      $ pyconsul topology -svg > services.svg",
+    _topology,
+    _FLAGS,
+    operand=SERVICE,
+    server=True,
+    listing=True,
+)

@@ -1,0 +1,80 @@
+"""Files of keys: the entries of ``kv export``, or a plain map. JSON or YAML."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple, cast
+
+from pyconsul.config.json_text import JsonTextError, loads
+from pyconsul_client.formats.gobase64 import decode
+from pyconsul_client.formats.kv_maps import Written, keys_below, written
+from pyconsul_client.formats.yaml_load import parse_yaml
+from pyconsul_client.system.text_file import decoded
+
+_FLAGS_END = 1 << 64
+
+
+class Entry(NamedTuple):
+    """A key to write."""
+
+    key: str
+    flags: int
+    value: bytes
+
+
+def entries(data: bytes) -> list[Entry]:
+    """Return the keys in a text; raises ValueError if one of them is none."""
+    try:
+        text = decoded(data)
+        given = _parsed(text) if text.strip() else loads(text)
+    except ValueError as error:
+        raise _unreadable(str(error)) from None
+    if given is None:
+        return []
+    if given and isinstance(given, dict):
+        return [
+            Entry(key, 0, value) for key, value in keys_below(cast("object", given))
+        ]
+    if isinstance(given, list):
+        return [_entry(item) for item in cast("list[object]", given)]
+    raise _unreadable("a list of entries or a map of keys is expected")
+
+
+def _unreadable(why: str) -> ValueError:
+    return ValueError(f"Cannot unmarshal data: {why}")
+
+
+def _parsed(text: str) -> object:
+    """Return the value of a text, with ``Written`` ones in it."""
+    try:
+        return loads(text, number=lambda word: Written(word, json.loads(word)))
+    except JsonTextError:
+        if text.lstrip()[:1] in ("{", "["):
+            raise
+        found = parse_yaml(text, written)
+        if not isinstance(found, (dict, list)):
+            raise
+        return cast("object", found)
+
+
+def _entry(item: object) -> Entry:
+    """Return an entry of an export, whose value is in base64."""
+    if not isinstance(item, dict):
+        raise _unreadable("an entry is no object")
+    fields = {
+        str(name).lower(): value
+        for name, value in cast("dict[object, object]", item).items()
+    }
+    key, value = fields.get("key") or "", fields.get("value") or ""
+    number = fields.get("flags") or 0
+    if isinstance(number, Written):
+        number = number.value
+    if not isinstance(key, str) or not isinstance(value, str):
+        raise _unreadable("key and value are texts")
+    if type(number) is not int or not 0 <= number < _FLAGS_END:
+        raise _unreadable("flags is no number of 64 bits")
+    try:
+        return Entry(key, number, decode(value))
+    except ValueError as error:
+        text = f"Error base 64 decoding value for key {key}: {error}"
+        raise ValueError(text) from None

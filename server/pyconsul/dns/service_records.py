@@ -1,0 +1,146 @@
+"""From the instances of a service to records.
+
+There may be thousands, so this is work by turns.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from pyconsul.dns import codec
+from pyconsul.dns.codec import Record, Service
+from pyconsul.dns.names import hex_name, parse_address
+from pyconsul.dns.options import DnsOptions
+from pyconsul.dns.records import (
+    address_record,
+    is_wanted,
+    meta_records,
+    node_name,
+    weight,
+)
+from pyconsul.lib.timeslice import SlicedWork
+from pyconsul.types.messages import Row
+from pyconsul.types.records import CheckServiceNode
+from pyconsul.types.tagged_addresses import VERSIONS, lan_checked, wan_checked
+
+
+def usable(rows: list[Row], only_passing: bool) -> SlicedWork[list[CheckServiceNode]]:
+    """Return the instances that are to be given."""
+    refused = ("critical", "warning") if only_passing else ("critical",)
+    found: list[CheckServiceNode] = []
+    for row in rows:
+        yield
+        instance: CheckServiceNode = row.record
+        for check in instance.checks:
+            if check.status in refused:
+                break
+        else:
+            found.append(instance)
+    return found
+
+
+def address_records(
+    instances: list[CheckServiceNode],
+    name: str,
+    qtype: int,
+    ttl: int,
+    answers: list[Record],
+) -> SlicedWork[list[str]]:
+    """Add each address once; return the names of hosts among them."""
+    seen: set[str] = set()
+    hosts: list[str] = []
+    for instance in instances:
+        yield
+        target = instance.service.address or instance.node.address
+        if target.rstrip(".").lower() == name:  # it would point at itself
+            target = instance.node.address
+        if target in seen:
+            continue
+        seen.add(target)
+        address = parse_address(target)
+        if address is None:
+            if codec.host_name(target):
+                hosts.append(target)
+            continue
+        record = address_record(None, address, ttl)
+        if is_wanted(record, qtype):
+            answers.append(record)
+    return hosts
+
+
+def ip_versions(qtype: int) -> tuple[int, ...]:
+    """Return the versions of the addresses that answer a question."""
+    return {codec.A: (4,), codec.AAAA: (6,)}.get(qtype, VERSIONS)
+
+
+def seen_from(
+    instances: list[CheckServiceNode], versions: tuple[int, ...], *, is_far: bool
+) -> SlicedWork[list[CheckServiceNode]]:
+    """Return instances with the addresses that they have here."""
+    seen = wan_checked if is_far else lan_checked
+    found: list[CheckServiceNode] = []
+    for instance in instances:
+        yield
+        found.append(_at_own_address(instance, seen(instance, versions)))
+    return found
+
+
+def service_records(
+    instances: list[CheckServiceNode],
+    name: str,
+    ttl: int,
+    answers: list[Record],
+    options: DnsOptions,
+) -> SlicedWork[list[tuple[str, list[Record]]]]:
+    """Add an answer for each; return what belongs to them.
+
+    That is the name of a host to be looked up, if it is one, and records.
+    """
+    o = options
+    seen: set[tuple[str, str, int]] = set()
+    found: list[tuple[str, list[Record]]] = []
+    for instance in instances:
+        yield
+        node, service = instance.node, instance.service
+        own = service.address
+        if own.rstrip(".").lower() == name:
+            own = ""
+        key = (node.node, own, service.port)
+        if key in seen:
+            continue
+        seen.add(key)
+        address = parse_address(own or node.address)
+        owner = node_name(node, o)
+        if own and address is not None:
+            datacenter = node.datacenter or o.datacenter
+            target = f"{hex_name(address)}.addr.{datacenter}.{o.domain}"
+        elif address is None:
+            target = codec.host_name(own or node.address)
+        else:
+            target = owner
+            if not codec.is_encodable(target):
+                # A name that DNS cannot carry, such as one with an umlaut.
+                datacenter = node.datacenter or o.datacenter
+                target = f"{hex_name(address)}.addr.{datacenter}.{o.domain}"
+        if not codec.is_encodable(target):
+            continue
+        data = Service(1, weight(instance), service.port, target)
+        answers.append(Record(None, codec.SRV, ttl, data))
+        glue = [] if address is None else [address_record(target, address, ttl)]
+        if o.enable_additional_node_meta_txt and codec.is_encodable(owner):
+            glue += meta_records(owner, node, ttl)
+        found.append((target if address is None else "", glue))
+    return found
+
+
+def _at_own_address(
+    instance: CheckServiceNode, seen: CheckServiceNode
+) -> CheckServiceNode:
+    """Return an instance as it is seen, with an address of its own if need be.
+
+    One at another address of its node gets it, since the node's name, which SRV
+    records would give, stands for the first.
+    """
+    if seen.service.address or seen.node.address == instance.node.address:
+        return seen
+    return replace(seen, service=replace(seen.service, address=seen.node.address))

@@ -1,0 +1,61 @@
+"""UDP replies that leave from the address that was asked.
+
+A client drops a reply from elsewhere. Behind ``0.0.0.0`` or ``::`` the kernel
+would choose the address by the route back, which on a machine with several is often
+another one, so that each packet says where it arrived (``ip(7)``, RFC 3542).
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from pyconsul_client.system.listen import peer_address
+
+Where = tuple[Any, ...]
+"""Whom to answer: the peer's address, or that and where its packet arrived."""
+Receive = Callable[[int], tuple[bytes, Where]]
+Send = Callable[[bytes, Where], object]
+
+_IP_PKTINFO = 8  # <bits/in.h>; Python 3.11 has no name for it
+_V4 = struct.Struct("=i4s4s")
+_V6 = struct.Struct("=16sI")
+_CONTROL_BYTES = 128
+
+
+def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
+    """Return how to receive from and answer by a socket bound to ``host``."""
+    if host not in ("0.0.0.0", "::") or sys.platform != "linux":
+        return udp.recvfrom, udp.sendto
+    if host == "::":
+        udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    else:
+        udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+
+    def receive(size: int) -> tuple[bytes, Where]:
+        data, control, _, address = udp.recvmsg(size, _CONTROL_BYTES)
+        return data, (address, [_back(*item) for item in control])
+
+    def send(data: bytes, where: Where) -> object:
+        address, control = where
+        return udp.sendmsg([data], control, 0, address)
+
+    return receive, send
+
+
+def client(where: Where) -> str:
+    """Return the address of who asked."""
+    return peer_address(where if isinstance(where[0], str) else where[0])
+
+
+def _back(level: int, kind: int, data: bytes) -> tuple[int, int, bytes]:
+    """Turn where a packet arrived into where its answer leaves, by any interface."""
+    if level == socket.IPPROTO_IP:
+        _, local, _ = _V4.unpack(data[: _V4.size])
+        return level, kind, _V4.pack(0, local, bytes(4))
+    local, interface = _V6.unpack(data[: _V6.size])
+    is_local_link = local[:2] == b"\xfe\x80"
+    return level, kind, _V6.pack(local, interface if is_local_link else 0)

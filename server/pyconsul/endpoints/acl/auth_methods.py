@@ -1,0 +1,232 @@
+"""Auth methods, by which tokens are had for a login, and what their rules give."""
+
+from __future__ import annotations
+
+import uuid
+from asyncio import Future
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.bindings import KINDS, bound_name, selector
+from pyconsul.endpoints.acl.common import (
+    check_given_id,
+    check_id,
+    check_name,
+    check_read,
+    check_write,
+    propose,
+    propose_deletion,
+)
+from pyconsul.endpoints.acl.tokens import TTL_MAX, TTL_MIN
+from pyconsul.endpoints.authmethod.validators import TYPES, example_of, reach
+from pyconsul.endpoints.context import Context
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.state.apply_acl_mesh import KEEP_GLOBAL_TOKENS
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import AUTH_METHODS, BINDING_RULES
+from pyconsul.types.acl import (
+    ACLAuthMethod,
+    ACLAuthMethodDeleteRequest,
+    ACLAuthMethodGetRequest,
+    ACLAuthMethodListStub,
+    ACLAuthMethodSetRequest,
+    ACLBindingRule,
+    ACLBindingRuleDeleteRequest,
+    ACLBindingRuleGetRequest,
+    ACLBindingRuleListRequest,
+    ACLBindingRuleSetRequest,
+)
+from pyconsul.types.durations import format_duration
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.gomsgpack import from_plain
+from pyconsul.types.messages import DCSpecificRequest, Reply
+
+_NAME_MAX = 128
+
+
+def find_method(server: Context, name: str) -> ACLAuthMethod | None:
+    """Return an auth method by its name."""
+    record = server.state.table(AUTH_METHODS).find(name)
+    return None if record is None else from_plain(record, ACLAuthMethod)
+
+
+# -- auth methods
+
+
+def read_method(
+    server: Context, args: ACLAuthMethodGetRequest, who: Authorizer
+) -> Read:
+    """``ACL.AuthMethodRead``: ``ACLAuthMethod`` or ``None``.
+
+    ``ServiceAccountJWT`` is shown to who may read, as Consul 1.7 does: tools that
+    compare a configuration with what there is have no more than that right.
+    """
+    check_read(server, who)
+    found = find_method(server, args.auth_method_name)
+    return server.state.table(AUTH_METHODS).answer(found)
+
+
+def list_methods(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``ACL.AuthMethodList``: ``list[ACLAuthMethodListStub]`` by name."""
+    check_read(server, who)
+    table = server.state.table(AUTH_METHODS)
+    return table.answer([from_plain(one, ACLAuthMethodListStub) for one in table.all()])
+
+
+def write_method(
+    server: Context, args: ACLAuthMethodSetRequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``ACL.AuthMethodSet``: the ``ACLAuthMethod`` as it is then."""
+    check_write(server, who)
+    given = args.auth_method
+    check_name(given.name, "Auth Method", _NAME_MAX)
+    held = find_method(server, given.name)
+    if held is not None:
+        given = replace(given, type=given.type or held.type)
+        if given.type != held.type:
+            raise ConsulError("the Type field of an Auth Method is immutable")
+    if given.type not in TYPES:
+        known = " ".join(sorted(TYPES))
+        raise ConsulError(f"Invalid Auth Method: Type should be one of: [{known}]")
+    if given.token_locality not in ("", "local", "global"):
+        raise ConsulError(
+            "Invalid Auth Method: TokenLocality should be one of 'local' or 'global'"
+        )
+    options = server.options
+    primary = options.primary_datacenter or options.datacenter
+    if given.token_locality == "global" and options.datacenter != primary:
+        raise ConsulError(
+            "Invalid Auth Method: TokenLocality can be 'global' in the primary "
+            f'datacenter alone, "{primary}"'
+        )
+    ttl = given.max_token_ttl
+    shown = format_duration(ttl)
+    if ttl and ttl < TTL_MIN:
+        raise ConsulError(f"MaxTokenTTL {shown} cannot be less than 1m0s")
+    if ttl > TTL_MAX:
+        raise ConsulError(f"MaxTokenTTL {shown} cannot be more than 24h0m0s")
+    try:
+        example_of(given)
+    except ConsulError as error:
+        raise ConsulError(f"Invalid Auth Method: {error}") from None
+
+    def stored(result: object) -> Reply:
+        return Reply(find_method(server, given.name) or given)
+
+    def written(reached: object) -> Future[Reply]:
+        return then_shielded(
+            propose(server, AUTH_METHODS, "AuthMethods", [given]), stored
+        )
+
+    return then(reach(given, server.key_sets), written)
+
+
+def delete_method(
+    server: Context, args: ACLAuthMethodDeleteRequest, who: Authorizer
+) -> Future[Reply]:
+    """``ACL.AuthMethodDelete``: ``True``; its rules and tokens go with it."""
+    check_write(server, who)
+    names, options = [args.auth_method_name], server.options
+    copies = options.datacenter != (options.primary_datacenter or options.datacenter)
+    more = {KEEP_GLOBAL_TOKENS: True} if copies else {}
+    done = propose_deletion(server, AUTH_METHODS, "AuthMethodNames", names, **more)
+    return then_shielded(done, lambda _: Reply(True))
+
+
+# -- binding rules
+
+
+def read_rule(server: Context, args: ACLBindingRuleGetRequest, who: Authorizer) -> Read:
+    """``ACL.BindingRuleRead``: ``ACLBindingRule`` or ``None``."""
+    check_read(server, who)
+    check_id(args.binding_rule_id, "binding rule")
+    table = server.state.table(BINDING_RULES)
+    record = table.find(args.binding_rule_id)
+    return table.answer(None if record is None else from_plain(record, ACLBindingRule))
+
+
+def list_rules(
+    server: Context, args: ACLBindingRuleListRequest, who: Authorizer
+) -> Read:
+    """``ACL.BindingRuleList``: ``list[ACLBindingRule]`` by id."""
+    check_read(server, who)
+    table, method = server.state.table(BINDING_RULES), args.auth_method
+    records = table.where("AuthMethod", method) if method else table.all()
+    return table.answer([from_plain(one, ACLBindingRule) for one in records])
+
+
+def write_rule(
+    server: Context, args: ACLBindingRuleSetRequest, who: Authorizer
+) -> Future[Reply]:
+    """``ACL.BindingRuleSet``: the ``ACLBindingRule`` as it is then."""
+    check_write(server, who)
+    rule, table = args.binding_rule, server.state.table(BINDING_RULES)
+    if rule.id:
+        check_given_id(rule.id, "Binding Rule")
+        held = table.find(rule.id)
+        if held is None:
+            raise ConsulError(f"cannot find binding rule {rule.id}")
+        rule = replace(rule, auth_method=rule.auth_method or held["AuthMethod"])
+        if rule.auth_method != held["AuthMethod"]:
+            raise ConsulError("the AuthMethod field of an Binding Rule is immutable")
+    else:
+        rule = replace(rule, id=str(uuid.uuid4()))
+    _check_rule(server, rule)
+
+    def stored(result: object) -> Reply:
+        return Reply(from_plain(table.find(rule.id) or {}, ACLBindingRule))
+
+    return then_shielded(propose(server, BINDING_RULES, "BindingRules", [rule]), stored)
+
+
+def _check_rule(server: Context, rule: ACLBindingRule) -> None:
+    """Raise ``ConsulError`` unless a rule can be true, and give something."""
+    if not rule.auth_method:
+        raise ConsulError("Invalid Binding Rule: no AuthMethod is set")
+    method = find_method(server, rule.auth_method)
+    if method is None:
+        raise ConsulError(f'cannot find auth method with name "{rule.auth_method}"')
+    try:
+        selector(rule.selector, method.type)
+    except ConsulError as error:
+        raise ConsulError(
+            f"invalid Binding Rule: Selector is invalid: {error}"
+        ) from None
+    if not rule.bind_type:
+        raise ConsulError("Invalid Binding Rule: no BindType is set")
+    if not rule.bind_name:
+        raise ConsulError("Invalid Binding Rule: no BindName is set")
+    if rule.bind_type not in KINDS:
+        raise ConsulError(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
+    try:
+        _, is_valid = bound_name(rule.bind_type, rule.bind_name, example_of(method))
+    except ConsulError as error:
+        raise ConsulError(f"Invalid Binding Rule: invalid BindName: {error}") from None
+    if not is_valid:
+        raise ConsulError("Invalid Binding Rule: invalid BindName")
+
+
+def delete_rule(
+    server: Context, args: ACLBindingRuleDeleteRequest, who: Authorizer
+) -> Future[Reply]:
+    """``ACL.BindingRuleDelete``: ``True``; one that is not there is no error."""
+    check_write(server, who)
+    check_id(args.binding_rule_id, "binding rule")
+    ids = [args.binding_rule_id]
+    done = propose_deletion(server, BINDING_RULES, "BindingRuleIDs", ids)
+    return then_shielded(done, lambda _: Reply(True))
+
+
+READS = {
+    "ACL.AuthMethodList": list_methods,
+    "ACL.AuthMethodRead": read_method,
+    "ACL.BindingRuleList": list_rules,
+    "ACL.BindingRuleRead": read_rule,
+}
+WRITES = {
+    "ACL.AuthMethodDelete": delete_method,
+    "ACL.AuthMethodSet": write_method,
+    "ACL.BindingRuleDelete": delete_rule,
+    "ACL.BindingRuleSet": write_rule,
+}

@@ -1,0 +1,121 @@
+"""``ACL.Authorize``: what the token of a request may do, for interfaces to show."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer, Decision
+from pyconsul.acl.explanations import deciders, parts, remedy, written
+from pyconsul.acl.rules import INTENTION, NAMED, SINGLE, Level
+from pyconsul.endpoints.acl.common import check_enabled, named_policies
+from pyconsul.endpoints.acl.resolver import holder_of
+from pyconsul.endpoints.acl.tokens import find_secret
+from pyconsul.endpoints.context import Context
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import ROLES, TOKENS
+from pyconsul.types.acl import (
+    ACLAuthorizationRequest,
+    ACLAuthorizationResponse,
+    ACLExplainRequest,
+    ACLExplanation,
+    ACLRole,
+    RemoteACLAuthorizationRequest,
+)
+from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gomsgpack import from_plain
+from pyconsul.types.messages import Reply
+
+_MOST = 64
+_LEVELS = {"read": Level.READ, "list": Level.LIST, "write": Level.WRITE}
+
+
+def authorize(
+    server: Context, args: RemoteACLAuthorizationRequest, who: Authorizer
+) -> Reply:
+    """``ACL.Authorize``: ``list[ACLAuthorizationResponse]``, in order."""
+    check_enabled(server)
+    asked = args.requests or []
+    if len(asked) > _MOST:
+        raise BadRequestError(
+            f"Bad request: Refusing to process more than {_MOST} authorizations at once"
+        )
+    return Reply(
+        [
+            ACLAuthorizationResponse(
+                resource=one.resource,
+                segment=one.segment,
+                access=one.access,
+                allow=allows(who, one),
+            )
+            for one in asked
+        ]
+    )
+
+
+def allows(who: Authorizer, one: ACLAuthorizationRequest) -> bool:
+    """Answer one question; raises ``BadRequestError`` for what cannot be asked."""
+    if one.resource not in (*NAMED, *SINGLE, INTENTION):
+        raise BadRequestError(
+            f'Bad request: Invalid ACL resource requested: "{one.resource}"'
+        )
+    level = _LEVELS.get(one.access.lower())
+    if level is None or (level is Level.LIST and one.resource != "key"):
+        raise BadRequestError(
+            f"Bad request: Invalid access level for {one.resource} resource: "
+            f"{one.access}"
+        )
+    if one.resource == INTENTION:
+        asked: Callable[[str], bool] = (
+            who.intention_write if level is Level.WRITE else who.intention_read
+        )
+        return asked(one.segment)
+    return who.decide(one.resource, one.segment).level >= level
+
+
+def explain(server: Context, args: ACLExplainRequest, who: Authorizer) -> Read:
+    """``ACL.Explain``: ``ACLExplanation`` of what the token of the request may do."""
+    check_enabled(server)
+    asked = args.question
+    if asked.resource == INTENTION and asked.segment == "*":
+        raise BadRequestError("Bad request: Ask about the intentions of one service")
+    allow = allows(who, asked)
+    decision = who.decide(asked.resource, asked.segment)
+    needs, replaces = "", False
+    if not allow:
+        level = _LEVELS[asked.access.lower()]
+        needs, replaces = remedy(who, asked.resource, asked.segment, level)
+    return server.state.table(TOKENS).answer(
+        ACLExplanation(
+            allow=allow,
+            rule=written(decision.rule) if decision.rule else "",
+            decided_by=_deciders(server, args, decision),
+            needs=needs,
+            replaces=replaces,
+        )
+    )
+
+
+def _deciders(
+    server: Context, args: ACLExplainRequest, decision: Decision
+) -> list[str]:
+    token = find_secret(server, args.token)
+    if token is None:
+        return ["token of the agent alone"] if args.token else []
+    table = server.state.table(ROLES)
+    records = [table.find(link.id) for link in token.roles or ()]
+    roles = [from_plain(one, ACLRole) for one in records if one]
+    roles = [
+        replace(one, policies=named_policies(server, one.policies)) for one in roles
+    ]
+    token = replace(token, policies=named_policies(server, token.policies))
+    held = [
+        (what, holder_of(server.state, one, server.options.datacenter))
+        for what, one in parts(token, roles)
+    ]
+    return deciders(decision, held, args.question.resource, args.question.segment)
+
+
+READS = {"ACL.Explain": explain}
+LOCAL = {"ACL.Authorize": authorize}

@@ -1,0 +1,191 @@
+"""What an ACL system begins with, which its first leader writes; and bootstrap."""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from asyncio import Future
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.endpoints.acl.common import (
+    check_enabled,
+    hash_of,
+    named_policies,
+    propose,
+)
+from pyconsul.endpoints.acl.legacy import give_accessors
+from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID
+from pyconsul.endpoints.context import Context, FirstToken
+from pyconsul.lib.futures import then_shielded
+from pyconsul.state import commands
+from pyconsul.state.apply_acl_mesh import BOOTSTRAP
+from pyconsul.state.tables.declared import POLICIES, TOKENS
+from pyconsul.types.acl import ACLPolicy, ACLToken, ACLTokenPolicyLink
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.gomsgpack import from_plain, to_plain
+from pyconsul.types.gotime import Time
+from pyconsul.types.messages import DCSpecificRequest, Reply
+
+_log = logging.getLogger("server.acl")
+_BOOTSTRAP_COMMAND = 11
+_MANAGEMENT_RULES = """
+acl = "write"
+agent_prefix "" {
+\tpolicy = "write"
+}
+event_prefix "" {
+\tpolicy = "write"
+}
+key_prefix "" {
+\tpolicy = "write"
+}
+keyring = "write"
+node_prefix "" {
+\tpolicy = "write"
+}
+operator = "write"
+query_prefix "" {
+\tpolicy = "write"
+}
+service_prefix "" {
+\tpolicy = "write"
+\tintentions = "write"
+}
+session_prefix "" {
+\tpolicy = "write"
+}"""
+
+
+class AclInitializer:
+    """A duty of the leader: the built-in policy, the anonymous and the first token."""
+
+    def __init__(self, server: Context) -> None:
+        self._server = server
+
+    def start(self) -> None:
+        """Write what is missing."""
+        server, options = self._server, self._server.options
+        primary = options.primary_datacenter or options.datacenter
+        if not options.acl.enabled or primary != options.datacenter:
+            return
+        tokens, policies = server.state.table(TOKENS), server.state.table(POLICIES)
+        if policies.find(MANAGEMENT_ID) is None:
+            policy = ACLPolicy(
+                id=MANAGEMENT_ID,
+                name="global-management",
+                description="Builtin Policy that grants unlimited access",
+                rules=_MANAGEMENT_RULES,
+            )
+            policy = replace(policy, hash=hash_of(policy, "id", "rules"))
+            _note(propose(server, POLICIES, "Policies", [policy]))
+        if server.state.table_index(BOOTSTRAP) <= 1:
+            # Before the token that ends the founding, so that none is forgotten.
+            for first in options.acl.first_tokens:
+                self._first(first)
+        secret = options.acl.initial_management
+        if secret and not tokens.where("SecretID", secret):
+            _note(self._initial(secret))
+        if tokens.find(ANONYMOUS_ID) is None:
+            token = _token(ANONYMOUS_ID, ANONYMOUS, "Anonymous Token", "")
+            _note(propose(server, TOKENS, "Tokens", [token]))
+        give_accessors(server)
+
+    def _first(self, first: FirstToken) -> None:
+        server = self._server
+        if server.state.table(TOKENS).where("SecretID", first.secret):
+            return
+        named = server.state.table(POLICIES).where("Name", first.name.lower())
+        policy_id = named[0]["ID"] if named else str(uuid.uuid4())
+        if not named:
+            policy = ACLPolicy(id=policy_id, name=first.name, rules=first.rules)
+            policy = replace(policy, hash=hash_of(policy, "id", "name", "rules"))
+            _note(propose(server, POLICIES, "Policies", [policy]))
+        token = _token(str(uuid.uuid4()), first.secret, first.name, policy_id)
+        _note(propose(server, TOKENS, "Tokens", [token]))
+
+    def _initial(self, secret: str) -> Future[object]:
+        token = _token(str(uuid.uuid4()), secret, "Master Token")
+        if self._server.state.table_index(BOOTSTRAP) > 1:
+            return propose(self._server, TOKENS, "Tokens", [token])
+        return _bootstrap(self._server, token, 0)
+
+    def stop(self) -> None:
+        """Nothing goes on."""
+
+
+def _token(
+    accessor: str, secret: str, description: str, policy: str = MANAGEMENT_ID
+) -> ACLToken:
+    token = ACLToken(
+        accessor_id=accessor,
+        secret_id=secret,
+        description=description,
+        policies=[ACLTokenPolicyLink(id=policy)] if policy else None,
+        create_time=Time(time.time_ns()),
+    )
+    return replace(token, hash=hash_of(token, "accessor_id", "secret_id"))
+
+
+def _bootstrap(server: Context, token: ACLToken, reset: int) -> Future[object]:
+    body = {"ResetIndex": reset, "Token": to_plain(token)}
+    return server.log.propose(commands.encode_plain(_BOOTSTRAP_COMMAND, body))
+
+
+def _note(done: Future[object]) -> None:
+    def tell(done: Future[object]) -> None:
+        if not done.cancelled() and (error := done.exception()):
+            _log.warning('failed to set up ACLs: error="%s"', error)
+
+    done.add_done_callback(tell)
+
+
+def bootstrap(
+    server: Context, args: DCSpecificRequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``ACL.BootstrapTokens``: the first ``ACLToken`` that may do everything.
+
+    It can be had once. Who has lost it writes the index of the refusal into a file
+    on the leader, and has another.
+    """
+    check_enabled(server)
+    options = server.options
+    if options.primary_datacenter not in ("", options.datacenter):
+        # Only the primary datacenter makes a first token.
+        raise ConsulError("ACL support disabled")
+    last = server.state.table_index(BOOTSTRAP)
+    reset = _reset_index(server.options.acl.reset_file)
+    if last > 1 and reset != last:
+        if reset:
+            raise ConsulError(
+                f"Invalid bootstrap reset index (specified {reset}, "
+                f"reset index: {last})"
+            )
+        raise PermissionDeniedError(
+            f"Permission denied: ACL bootstrap no longer allowed (reset index: {last})"
+        )
+    description = "Bootstrap Token (Global Management)"
+    token = _token(str(uuid.uuid4()), str(uuid.uuid4()), description)
+
+    def made(result: object) -> Reply:
+        if reset:
+            Path(server.options.acl.reset_file).unlink(missing_ok=True)
+        record = server.state.table(TOKENS).find(token.accessor_id) or {}
+        found = from_plain(record, ACLToken)
+        return Reply(replace(found, policies=named_policies(server, found.policies)))
+
+    return then_shielded(_bootstrap(server, token, reset), made)
+
+
+def _reset_index(name: str) -> int:
+    with suppress(OSError, ValueError):
+        return int(Path(name).read_text("ascii")) if name else 0
+    return 0
+
+
+WRITES = {"ACL.BootstrapTokens": bootstrap}

@@ -1,0 +1,242 @@
+"""What tokens, policies and roles have in common: links, hashes, names, writes."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from asyncio import Future
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import blake2b
+from typing import Any, TypeVar
+
+import msgspec
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.context import Context
+from pyconsul.state import commands
+from pyconsul.state.memdb.schema import Schema
+from pyconsul.state.tables.declared import POLICIES, ROLES
+from pyconsul.types.acl import (
+    ACLNodeIdentity,
+    ACLServiceIdentity,
+    ACLTokenPolicyLink,
+    ACLTokenRoleLink,
+)
+from pyconsul.types.errors import (
+    AclDisabledError,
+    ConsulError,
+    PermissionDeniedError,
+)
+from pyconsul.types.gomsgpack import Plain, to_plain
+
+R = TypeVar("R", bound=msgspec.Struct)
+RESERVED = "00000000-0000-0000-0000-0000000000"
+"""What the ids of built-in records begin with."""
+HIDDEN = "<hidden>"
+"""Shown in place of a secret to who may only read."""
+NAME_RULE = "Only alphanumeric characters, '-' and '_' are allowed"
+_NAME = re.compile(r"[A-Za-z0-9_-]+")
+_IDENTITY = re.compile(r"[a-z0-9]([a-z0-9_-]*[a-z0-9])?")
+_IDENTITY_MAX = 256
+
+
+def check_enabled(server: Context) -> None:
+    """Raise ``AclDisabledError`` unless ACLs are on."""
+    if not server.options.acl.enabled:
+        raise AclDisabledError
+
+
+def check_read(server: Context, who: Authorizer) -> None:
+    """Raise ``ConsulError`` unless ``who`` may read what ACLs are made of."""
+    check_enabled(server)
+    if not who.acl_read():
+        raise PermissionDeniedError
+
+
+def check_write(server: Context, who: Authorizer) -> None:
+    """Raise ``ConsulError`` unless ``who`` may change what ACLs are made of."""
+    check_enabled(server)
+    if not who.acl_write():
+        raise PermissionDeniedError
+
+
+def check_name(name: str, what: str, most: int) -> None:
+    """Raise ``ConsulError`` unless ``name`` may be that of a ``Policy`` or the like."""
+    if not name:
+        raise ConsulError(f"Invalid {what}: no Name is set")
+    if len(name) > most or _NAME.fullmatch(name) is None:
+        raise ConsulError(f"Invalid {what}: invalid Name. {NAME_RULE}")
+
+
+def is_uuid(text: str) -> bool:
+    """Tell whether a text has the form of an id."""
+    try:
+        return str(uuid.UUID(text)) == text.lower()
+    except ValueError:
+        return False
+
+
+def check_id(text: str, what: str) -> None:
+    """Raise ``ConsulError`` for what no record's id can be."""
+    if len(text) != 36:
+        reason = "index error: UUID must be 36 characters"
+    elif not is_uuid(text):
+        reason = "index error: Invalid UUID"
+    else:
+        return
+    raise ConsulError(f"failed acl {what} lookup: {reason}")
+
+
+def check_given_id(text: str, what: str) -> None:
+    """Raise ``ConsulError`` for a record to change that has no id of a record."""
+    if not is_uuid(text):
+        raise ConsulError(f"{what} ID invalid UUID")
+
+
+def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
+    """Return the hash that tells whether a record has changed."""
+    values = [getattr(record, field) for field in fields]
+    return blake2b(msgspec.msgpack.encode(values), digest_size=32).digest()
+
+
+# -- links
+
+
+def link_policies(
+    server: Context, links: Iterable[ACLTokenPolicyLink] | None
+) -> list[ACLTokenPolicyLink] | None:
+    """Return links by id alone; raises ``ConsulError`` for a policy that is not."""
+    found = _linked(server, POLICIES, links or (), "policy")
+    return [ACLTokenPolicyLink(id=one) for one in found] or None
+
+
+def link_roles(
+    server: Context, links: Iterable[ACLTokenRoleLink] | None
+) -> list[ACLTokenRoleLink] | None:
+    """Return links by id alone; raises ``ConsulError`` for a role that is not."""
+    found = _linked(server, ROLES, links or (), "role")
+    return [ACLTokenRoleLink(id=one) for one in found] or None
+
+
+def _linked(
+    server: Context,
+    kind: Schema[Plain],
+    links: Iterable[ACLTokenPolicyLink | ACLTokenRoleLink],
+    what: str,
+) -> Sequence[str]:
+    table = server.state.table(kind)
+    ids: dict[str, None] = {}
+    for link in links:
+        if link.id:
+            check_id(link.id, what)
+            if table.find(link.id) is None:
+                raise ConsulError(f'No such ACL {what} with ID "{link.id}"')
+            ids[link.id] = None
+            continue
+        named = table.where("Name", link.name.lower())
+        if not named:
+            raise ConsulError(f'No such ACL {what} with name "{link.name}"')
+        ids[named[0]["ID"]] = None
+    return list(ids)
+
+
+def named_policies(
+    server: Context, links: Iterable[ACLTokenPolicyLink] | None
+) -> list[ACLTokenPolicyLink] | None:
+    """Return links with today's names; those of deleted policies are gone."""
+    found = _named(server, POLICIES, (link.id for link in links or ()))
+    return [ACLTokenPolicyLink(id=one, name=name) for one, name in found] or None
+
+
+def named_roles(
+    server: Context, links: Iterable[ACLTokenRoleLink] | None
+) -> list[ACLTokenRoleLink] | None:
+    """Return links with today's names; those of deleted roles are gone."""
+    found = _named(server, ROLES, (link.id for link in links or ()))
+    return [ACLTokenRoleLink(id=one, name=name) for one, name in found] or None
+
+
+def _named(
+    server: Context, kind: Schema[Plain], ids: Iterable[str]
+) -> Iterable[tuple[str, str]]:
+    table = server.state.table(kind)
+    for one in ids:
+        record = table.find(one)
+        if record is not None:
+            yield one, record["Name"]
+
+
+# -- identities
+
+
+def checked_services(
+    given: Iterable[ACLServiceIdentity] | None, what: str, *, local: bool = False
+) -> list[ACLServiceIdentity] | None:
+    """Return service identities by name; raises ``ConsulError`` naming ``what``."""
+    found: dict[str, ACLServiceIdentity] = {}
+    for one in given or ():
+        name = one.service_name
+        if not name:
+            raise ConsulError(
+                f"Service identity is missing the service name field on this {what}"
+            )
+        if local and one.datacenters:
+            raise ConsulError(
+                f'Service identity "{name}" cannot specify a list of datacenters on a '
+                "local token"
+            )
+        if not _is_identity(name):
+            raise ConsulError(
+                f'Service identity "{name}" has an invalid name. {NAME_RULE}'
+            )
+        known = found.get(name)
+        if known is not None and known.datacenters and one.datacenters:
+            both = sorted({*known.datacenters, *one.datacenters})
+            one = ACLServiceIdentity(service_name=name, datacenters=both)
+        elif known is not None:
+            one = ACLServiceIdentity(service_name=name)
+        found[name] = one
+    return [found[name] for name in sorted(found)] or None
+
+
+def checked_nodes(
+    given: Iterable[ACLNodeIdentity] | None, what: str
+) -> list[ACLNodeIdentity] | None:
+    """Return node identities, each once; raises ``ConsulError`` naming ``what``."""
+    found: dict[tuple[str, str], ACLNodeIdentity] = {}
+    for one in given or ():
+        if not one.node_name:
+            raise ConsulError(
+                f"Node identity is missing the node name field on this {what}"
+            )
+        if not one.datacenter:
+            raise ConsulError(
+                f"Node identity is missing the datacenter field on this {what}"
+            )
+        if not _is_identity(one.node_name):
+            raise ConsulError(f"Node identity has an invalid name. {NAME_RULE}")
+        found[one.node_name, one.datacenter] = one
+    return list(found.values()) or None
+
+
+def _is_identity(name: str) -> bool:
+    return len(name) <= _IDENTITY_MAX and _IDENTITY.fullmatch(name) is not None
+
+
+# -- writes
+
+
+def propose(
+    server: Context, kind: Schema[Plain], field: str, records: Iterable[Any]
+) -> Future[object]:
+    """Write records of a kind, whole; ``field`` is that of the request's list."""
+    plain = [to_plain(one) for one in records]
+    return server.log.propose(commands.encode_plain(kind.number, {field: plain}))
+
+
+def propose_deletion(
+    server: Context, kind: Schema[Plain], field: str, keys: Iterable[str], **more: bool
+) -> Future[object]:
+    """Delete records of a kind; ``more`` are further fields of the command."""
+    body: Mapping[str, Any] = {field: list(keys), **more}
+    return server.log.propose(commands.encode_plain(kind.number + 1, body))

@@ -1,0 +1,146 @@
+"""Tokens of before Consul 1.4, which have rules of their own, by the calls of then.
+
+There the secret is all that a token is known by: who has it may read and ask for it.
+The leader gives them accessors later, so that today's calls and logs can name them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from asyncio import Future
+from collections.abc import Iterable
+from functools import partial
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.rules import parse_old
+from pyconsul.acl.token_rules import MANAGEMENT_ID
+from pyconsul.endpoints.acl.common import (
+    check_enabled,
+    check_read,
+    check_write,
+    hash_of,
+)
+from pyconsul.endpoints.acl.resolver import ANONYMOUS
+from pyconsul.endpoints.acl.tokens import find_secret, is_over
+from pyconsul.endpoints.context import Context
+from pyconsul.lib.futures import then_shielded
+from pyconsul.state import commands
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import TOKENS
+from pyconsul.types.acl import (
+    ACL,
+    ACLRequest,
+    ACLSpecificRequest,
+    ACLToken,
+    ACLTokenPolicyLink,
+)
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
+from pyconsul.types.messages import DCSpecificRequest, Reply
+
+CLIENT, MANAGEMENT = "client", "management"
+_COMMAND = 4
+ACCESSOR_AFTER_S = 10.0
+
+
+def _old_form(token: ACLToken | None) -> list[ACL]:
+    """Return a token in the form of then, or nothing if that cannot say what it may."""
+    if token is None:
+        return []
+    kind = token.type
+    if not kind and MANAGEMENT_ID in [link.id for link in token.policies or ()]:
+        kind = MANAGEMENT
+    if not kind:
+        return []
+    return [
+        ACL(
+            id=token.secret_id,
+            name=token.description,
+            type=kind,
+            rules=token.rules,
+            create_index=token.create_index,
+            modify_index=token.modify_index,
+        )
+    ]
+
+
+def read(server: Context, args: ACLSpecificRequest, who: Authorizer) -> Read:
+    """``ACL.Get``: ``list[ACL]`` with one or none; the secret is the right to it."""
+    check_enabled(server)
+    found = _old_form(find_secret(server, args.acl) if args.acl else None)
+    return server.state.table(TOKENS).answer(found)
+
+
+def list_tokens(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``ACL.List``: ``list[ACL]`` by secret."""
+    check_read(server, who)
+    check_write(server, who)  # it shows secrets
+    table = server.state.table(TOKENS)
+    tokens = [from_plain(record, ACLToken) for record in table.all()]
+    found = [acl for one in tokens if not is_over(one) for acl in _old_form(one)]
+    return table.answer(sorted(found, key=lambda acl: acl.id))
+
+
+def write(server: Context, args: ACLRequest, who: Authorizer) -> Future[Reply]:
+    """``ACL.Apply``: the secret of the token that is written or deleted."""
+    check_write(server, who)
+    given = args.acl
+    if args.op == "set":
+        given = replace(given, id=given.id or str(uuid.uuid4()))
+        _check(server, given)
+    elif args.op != "delete":
+        raise ConsulError(f'Invalid ACL operation "{args.op}": use "set" or "delete"')
+    elif given.id == ANONYMOUS:
+        raise PermissionDeniedError("Permission denied: Cannot delete anonymous token")
+    body = {"ACL": to_plain(given), "Op": args.op}
+    done = server.log.propose(commands.encode_plain(_COMMAND, body))
+    give = partial(give_accessors, server, [given.id])
+    asyncio.get_running_loop().call_later(ACCESSOR_AFTER_S, give)
+    return then_shielded(done, lambda _: Reply(given.id))
+
+
+def give_accessors(server: Context, secrets: Iterable[str] | None = None) -> None:
+    """Give accessors to the tokens that have none, all or some; only leaders do."""
+    if not server.log.is_leader:
+        return
+    table = server.state.table(TOKENS)
+    found = table.all() if secrets is None else map(table.find, secrets)
+    tokens = [from_plain(one, ACLToken) for one in found if _is_nameless(one)]
+    if not tokens:
+        return
+    records: list[Plain] = []
+    for token in tokens:
+        token = replace(token, accessor_id=str(uuid.uuid4()))
+        if token.type == MANAGEMENT:
+            token = replace(token, policies=[ACLTokenPolicyLink(id=MANAGEMENT_ID)])
+        hashed = hash_of(token, "description", "rules", "type")
+        records.append(to_plain(replace(token, hash=hashed)))
+    # What changes or goes meanwhile stays so.
+    body = {"Tokens": records, "CAS": True}
+    server.log.propose(commands.encode_plain(TOKENS.number, body))
+
+
+def _is_nameless(record: Plain | None) -> bool:
+    return record is not None and not record.get("AccessorID")
+
+
+def _check(server: Context, given: ACL) -> None:
+    """Raise ``ConsulError`` unless a token may be written like this."""
+    if given.type not in (CLIENT, MANAGEMENT):
+        raise ConsulError("Invalid ACL Type")
+    held = server.state.table(TOKENS).where("SecretID", given.id)
+    if held and not held[0].get("Type"):
+        raise ConsulError("Cannot use legacy endpoint to modify a non-legacy token")
+    if not held and server.state.table(TOKENS).find(given.id) is not None:
+        raise ConsulError("Invalid ACL ID: it is the AccessorID of another token")
+    try:
+        parse_old(given.rules)
+    except ConsulError as error:
+        raise ConsulError(f"ACL rule compilation failed: {error}") from None
+
+
+READS = {"ACL.Get": read, "ACL.List": list_tokens}
+WRITES = {"ACL.Apply": write}

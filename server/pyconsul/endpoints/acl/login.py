@@ -1,0 +1,148 @@
+"""Login and logout: a token for whom an auth method vouches, until it is over."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from asyncio import Future
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.bindings import NODE, SERVICE, Facts, bound_name, selector
+from pyconsul.endpoints.acl.auth_methods import find_method
+from pyconsul.endpoints.acl.common import check_enabled, propose_deletion
+from pyconsul.endpoints.acl.tokens import find_secret, store
+from pyconsul.endpoints.authmethod.validators import example_of, identify
+from pyconsul.endpoints.context import Context
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.state.tables.declared import BINDING_RULES, ROLES, TOKENS
+from pyconsul.types.acl import (
+    ACLAuthMethod,
+    ACLBindingRule,
+    ACLLoginParams,
+    ACLLoginRequest,
+    ACLLogoutRequest,
+    ACLNodeIdentity,
+    ACLServiceIdentity,
+    ACLToken,
+    ACLTokenRoleLink,
+)
+from pyconsul.types.errors import (
+    AclNotFoundError,
+    ConsulError,
+    PermissionDeniedError,
+)
+from pyconsul.types.gomsgpack import from_plain
+from pyconsul.types.gotime import Time
+from pyconsul.types.messages import Reply
+
+
+def login(
+    server: Context, args: ACLLoginRequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``ACL.Login``: a new ``ACLToken`` with all that the rules give."""
+    check_enabled(server)
+    auth = args.auth or ACLLoginParams()
+    method = find_method(server, auth.auth_method)
+    if method is None:
+        raise AclNotFoundError(
+            f'ACL not found: auth method "{auth.auth_method}" not found'
+        )
+
+    def admit(facts: Facts) -> Future[Reply]:
+        if find_method(server, method.name) != method:
+            # It has changed while somebody else was asked.
+            raise AclNotFoundError
+        return _admit(server, method, auth, facts, who)
+
+    # Files that tokens come from end with a line.
+    bearer = auth.bearer_token.strip()
+    return then(identify(method, bearer, server.key_sets), admit)
+
+
+def _admit(
+    server: Context,
+    method: ACLAuthMethod,
+    auth: ACLLoginParams,
+    facts: Facts,
+    who: Authorizer,
+) -> Future[Reply]:
+    """Write the token of somebody who is known."""
+    token = _bound(server, method, facts)
+    if not (token.service_identities or token.node_identities or token.roles):
+        raise PermissionDeniedError
+    now = time.time_ns()
+    ttl = method.max_token_ttl
+    token = replace(
+        token,
+        accessor_id=str(uuid.uuid4()),
+        secret_id=str(uuid.uuid4()),
+        description=_description(auth),
+        auth_method=method.name,
+        local=method.token_locality != "global",
+        create_time=Time(now),
+        expiration_time=Time(now + ttl) if ttl else None,
+    )
+
+    def stored(reply: Reply) -> Reply:
+        # Whoever logs in has no other right to see a secret.
+        return Reply(replace(reply.value, secret_id=token.secret_id))
+
+    return then(store(server, token, who), stored)
+
+
+def _bound(server: Context, method: ACLAuthMethod, facts: Facts) -> ACLToken:
+    """Return a token with what the rules of a method give."""
+    roles: list[ACLTokenRoleLink] = []
+    services: list[ACLServiceIdentity] = []
+    nodes: list[ACLNodeIdentity] = []
+    # In names, a claim that is absent is empty; for selectors it is not there.
+    texts: Facts = {
+        group: {**dict.fromkeys(names, ""), **facts.get(group, {})}
+        for group, names in example_of(method).items()
+    }
+    for record in server.state.table(BINDING_RULES).where("AuthMethod", method.name):
+        rule = from_plain(record, ACLBindingRule)
+        if not selector(rule.selector, method.type)(facts):
+            continue
+        name, is_valid = bound_name(rule.bind_type, rule.bind_name, texts)
+        if not is_valid:
+            raise ConsulError(
+                f'computed "{rule.bind_type}" bind name for bind target is invalid: '
+                f'"{name}"'
+            )
+        if rule.bind_type == SERVICE:
+            services.append(ACLServiceIdentity(service_name=name))
+        elif rule.bind_type == NODE:
+            datacenter = server.options.datacenter
+            nodes.append(ACLNodeIdentity(node_name=name, datacenter=datacenter))
+        elif server.state.table(ROLES).where("Name", name.lower()):
+            roles.append(ACLTokenRoleLink(name=name))
+    return ACLToken(roles=roles, service_identities=services, node_identities=nodes)
+
+
+def _description(auth: ACLLoginParams) -> str:
+    text = "token created via login"
+    if not auth.meta:
+        return text
+    meta = json.dumps(
+        auth.meta, sort_keys=True, separators=(",", ":"), ensure_ascii=False
+    )
+    return f"{text}: {meta}"
+
+
+def logout(server: Context, args: ACLLogoutRequest, who: Authorizer) -> Future[Reply]:
+    """``ACL.Logout``: ``True``; the token of the request is gone then."""
+    check_enabled(server)
+    token = find_secret(server, args.token) if args.token else None
+    if token is None:
+        raise AclNotFoundError
+    if not token.auth_method:
+        raise PermissionDeniedError
+    done = propose_deletion(server, TOKENS, "TokenIDs", [token.accessor_id])
+    return then_shielded(done, lambda _: Reply(True))
+
+
+WRITES = {"ACL.Login": login, "ACL.Logout": logout}

@@ -1,0 +1,58 @@
+"""``ACL.ReplicationStatus``: how far the copies of the primary's ACLs are."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.acl.common import check_enabled
+from pyconsul.endpoints.acl.replication import (
+    PolicyReplicator,
+    RoleReplicator,
+    TokenReplicator,
+)
+from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.federation.replication import Replication
+from pyconsul.state.memdb.watch import Read
+from pyconsul.types.acl import ACLReplicationStatus
+from pyconsul.types.gotime import Time
+from pyconsul.types.messages import DCSpecificRequest
+from pyconsul.types.operator import ReplicatedCopy
+
+
+class Copying(Context, Protocol):
+    """A server that may copy from the primary datacenter."""
+
+    replication: Replication
+
+
+def status(server: Copying, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``ACL.ReplicationStatus``: all zero in the primary datacenter; never blocks."""
+    check_enabled(server)
+    options = server.options
+    if options.primary_datacenter in ("", options.datacenter):
+        return Read(ACLReplicationStatus(), 1, ())
+    found = server.replication.progress
+    kinds = (PolicyReplicator, RoleReplicator, TokenReplicator)
+    copies = [found.get(kind.name, ReplicatedCopy()) for kind in kinds]
+    policies, roles, tokens = copies
+    last = max(copies, key=lambda copy: copy.last_error)
+    return Read(
+        ACLReplicationStatus(
+            enabled=True,
+            running=bool(found),
+            source_datacenter=options.primary_datacenter,
+            replication_type="tokens" if options.acl.copies_tokens else "policies",
+            replicated_index=policies.index,
+            replicated_role_index=roles.index,
+            replicated_token_index=tokens.index,
+            last_success=Time(max(copy.last_success for copy in copies)),
+            last_error=Time(last.last_error),
+            last_error_message=last.error,
+        ),
+        1,
+        (),
+    )
+
+
+READS = {"ACL.ReplicationStatus": status}

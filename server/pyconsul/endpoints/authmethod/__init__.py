@@ -1,0 +1,1 @@
+"""Auth methods: validate a JWT or Kubernetes bearer token for a login."""

@@ -1,0 +1,94 @@
+"""Auth methods of type ``kubernetes``: whose service account a token is."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from pyconsul.acl import method_config
+from pyconsul.acl.bindings import Facts
+from pyconsul.endpoints.authmethod.http_client import check_url, fetch_json
+from pyconsul.types.errors import ConsulError
+
+T = TypeVar("T")
+_API: Final = "authentication.k8s.io/v1"
+_NAME: Final = "consul.hashicorp.com/service-name"
+"""The annotation of an account whose service has another name."""
+
+
+class AccountConfig(msgspec.Struct, frozen=True):
+    """The ``Config`` of such a method; the token is the one that we ask with."""
+
+    host: str = msgspec.field(name="Host", default="")
+    ca_cert: str = msgspec.field(name="CACert", default="")
+    token: str = msgspec.field(name="ServiceAccountJWT", default="")
+
+
+class _User(msgspec.Struct, frozen=True):
+    username: str = ""
+    uid: str = ""
+
+
+class _Status(msgspec.Struct, frozen=True):
+    authenticated: bool = False
+    error: str = ""
+    user: _User = _User()
+
+
+class _Review(msgspec.Struct, frozen=True):
+    status: _Status = _Status()
+
+
+class _Meta(msgspec.Struct, frozen=True):
+    annotations: dict[str, str] | None = None
+
+
+class _Account(msgspec.Struct, frozen=True):
+    metadata: _Meta = _Meta()
+
+
+def read_config(given: Mapping[str, Any] | None) -> AccountConfig:
+    """Return the configuration of a method; raises ``ConsulError`` if it is wrong."""
+    config = method_config.read(given, AccountConfig)
+    if not config.host:
+        raise ConsulError("Config.Host is required")
+    check_url("Config.Host", config.host, config.ca_cert)
+    if not config.token:
+        raise ConsulError("Config.ServiceAccountJWT is required")
+    return config
+
+
+def facts_of(namespace: str, name: str, uid: str) -> Facts:
+    """Return what selectors and names of rules may ask for."""
+    return {"serviceaccount": {"namespace": namespace, "name": name, "uid": uid}}
+
+
+async def identify(config: AccountConfig, token: str) -> Facts:
+    """Return whose token this is, by Kubernetes' word; raises ``ConsulError``."""
+    if not token:
+        raise ConsulError("missing jwt")
+    host = config.host.rstrip("/")
+    question = {"apiVersion": _API, "kind": "TokenReview", "spec": {"token": token}}
+    url = f"{host}/apis/{_API}/tokenreviews"
+    asked = await fetch_json(url, config.ca_cert, secret=config.token, body=question)
+    status = _read(asked, _Review, url).status
+    if status.error or not status.authenticated:
+        reason = status.error or "service account jwt not valid"
+        raise ConsulError(f"lookup failed: {reason}")
+    parts = status.user.username.split(":")
+    if len(parts) != 4 or parts[:2] != ["system", "serviceaccount"]:
+        raise ConsulError("lookup failed: the token is not of a service account")
+    namespace, name = parts[2:]
+    url = f"{host}/api/v1/namespaces/{namespace}/serviceaccounts/{name}"
+    found = await fetch_json(url, config.ca_cert, secret=config.token)
+    annotations = _read(found, _Account, url).metadata.annotations or {}
+    return facts_of(namespace, annotations.get(_NAME) or name, status.user.uid)
+
+
+def _read(answer: dict[str, Any], kind: type[T], url: str) -> T:
+    try:
+        return msgspec.convert(answer, kind)
+    except msgspec.ValidationError as error:
+        raise ConsulError(f"{url} answers with something else: {error}") from None

@@ -1,0 +1,84 @@
+"""Whom a login is by: one way for each type of auth method."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from asyncio import Future
+
+from msgspec.structs import replace
+
+from pyconsul.acl import jwts
+from pyconsul.acl.bindings import Facts
+from pyconsul.endpoints.authmethod import kubernetes
+from pyconsul.endpoints.authmethod.http_client import check_url
+from pyconsul.endpoints.authmethod.jwks import RETRY_S, JwksCache
+from pyconsul.types.acl import ACLAuthMethod
+from pyconsul.types.errors import ConsulError
+
+TYPES = frozenset(("jwt", "kubernetes"))
+
+
+def example_of(method: ACLAuthMethod) -> Facts:
+    """Return what a method tells of those whom it knows all about.
+
+    Raises ``ConsulError`` if its configuration is wrong.
+    """
+    if method.type == "kubernetes":
+        kubernetes.read_config(method.config)
+        return kubernetes.facts_of("x", "x", "x")
+    config = jwts.read_config(method.config)
+    if config.jwks_url:
+        check_url("JWKSURL", config.jwks_url, config.jwks_ca_cert)
+    if config.discovery_url:
+        authority = config.discovery_ca_cert
+        check_url("OIDCDiscoveryURL", config.discovery_url, authority)
+    return jwts.example(config)
+
+
+def reach(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | None:
+    """Return what fails with ``ConsulError`` if the issuer gives no keys, if asked."""
+    if method.type != "jwt":
+        return None
+    config = jwts.read_config(method.config)
+    if config.public_keys:
+        return None
+    return asyncio.ensure_future(_reach(config, key_sets))
+
+
+async def _reach(config: jwts.JwtConfig, key_sets: JwksCache) -> None:
+    try:
+        await key_sets.find(config)
+    except ConsulError as error:
+        field = "JWKSURL" if config.jwks_url else "OIDCDiscoveryURL"
+        raise ConsulError(
+            f"Invalid Auth Method: error checking {field}: {error}"
+        ) from None
+
+
+def identify(
+    method: ACLAuthMethod, token: str, key_sets: JwksCache
+) -> Facts | Future[Facts]:
+    """Return what a method tells of who has this token; raises ``ConsulError``."""
+    if method.type == "kubernetes":
+        config = kubernetes.read_config(method.config)
+        return asyncio.ensure_future(kubernetes.identify(config, token))
+    config = jwts.read_config(method.config)
+    if config.public_keys:
+        return jwts.identify(
+            token, jwts.read_keys(config.public_keys), config, time.time_ns() / 1e9
+        )
+    return asyncio.ensure_future(_by_issuer(config, token, key_sets))
+
+
+async def _by_issuer(config: jwts.JwtConfig, token: str, key_sets: JwksCache) -> Facts:
+    if config.discovery_url:
+        # Its keys speak for it alone, whatever ``BoundIssuer`` says.
+        config = replace(config, issuer=config.discovery_url)
+    keys = await key_sets.find(config)
+    try:
+        return jwts.identify(token, keys, config, time.time_ns() / 1e9)
+    except jwts.UnknownKeyError:
+        # The issuer may have a new one.
+        keys = await key_sets.find(config, RETRY_S)
+        return jwts.identify(token, keys, config, time.time_ns() / 1e9)

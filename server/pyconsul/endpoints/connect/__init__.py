@@ -1,0 +1,1 @@
+"""Service mesh endpoints: CA, intentions, config entries, discovery chains."""

@@ -1,0 +1,152 @@
+"""``ConnectCA``: the mesh's certificate authority."""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future
+from pathlib import Path
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.connect.ca_manager import CAManager
+from pyconsul.endpoints.connect.ca_signer import LeafSigner
+from pyconsul.endpoints.context import ConnectOptions, Context
+from pyconsul.lib.futures import then, then_shielded
+from pyconsul.mesh.names import trust_domain
+from pyconsul.mesh.settings import without_key
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import CA_CONFIG, CA_ROOTS
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.mesh import (
+    CAConfiguration,
+    CARequest,
+    CARoots,
+    CASignRequest,
+    SignedResponse,
+)
+from pyconsul.types.messages import DCSpecificRequest, Reply
+from pyconsul_client.options import authorities
+
+
+class CAContext(Context, Protocol):
+    """A ``Context`` with an authority."""
+
+    authority: CAManager
+    signing: LeafSigner
+
+
+def roots(server: CAContext, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``ConnectCA.Roots``: ``CARoots``, for anyone; no keys."""
+    server.authority.check_enabled()
+    found = known_roots(server.authority)
+    if not found.roots and not server.authority.is_primary:
+        raise ConsulError("CA has not finished initializing")
+    return server.state.table(CA_ROOTS).answer(found)
+
+
+def known_roots(authority: CAManager) -> CARoots:
+    """Return the roots there are, without keys."""
+    found = [replace(root, signing_key="") for root in authority.roots()]
+    config = authority.config()
+    return CARoots(
+        active_root_id=next((root.id for root in found if root.active), ""),
+        trust_domain="" if config is None else trust_domain(config.cluster_id),
+        roots=found,
+    )
+
+
+def configuration(server: CAContext, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``ConnectCA.ConfigurationGet``: ``CAConfiguration``, without its key."""
+    server.authority.check_enabled()
+    if not who.operator_write():
+        raise PermissionDeniedError
+    found = server.authority.config() or CAConfiguration()
+    shown = replace(found, config=without_key(found.config or {}))
+    return server.state.table(CA_CONFIG).answer(shown)
+
+
+def configure(
+    server: CAContext, args: CARequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``ConnectCA.ConfigurationSet``: ``None`` once it is in force."""
+    server.authority.check_enabled()
+    if not who.operator_write():
+        raise PermissionDeniedError
+    change = server.authority.configure(args.config or CAConfiguration())
+    # A change that has begun is brought to its end, whether or not its client waits.
+    return then_shielded(asyncio.get_running_loop().create_task(change), Reply)
+
+
+def sign(server: CAContext, args: CASignRequest, who: Authorizer) -> Future[Reply]:
+    """``ConnectCA.Sign``: ``IssuedCert``."""
+    signed = asyncio.get_running_loop().create_task(server.signing.sign(args.csr, who))
+    return then(signed, Reply)
+
+
+def sign_intermediate(
+    server: CAContext, args: CASignRequest, who: Authorizer
+) -> Future[Reply]:
+    """``ConnectCA.SignIntermediate``: PEM, for the authority of another datacenter."""
+    server.authority.check_enabled()
+    if not server.authority.is_primary:
+        raise ConsulError("only the primary datacenter signs authorities")
+    if not who.operator_write():
+        raise PermissionDeniedError
+    signed = asyncio.get_running_loop().create_task(
+        server.signing.sign_authority(args.csr)
+    )
+    return then(signed, Reply)
+
+
+def sign_agent(
+    server: CAContext, args: CASignRequest, who: Authorizer
+) -> Future[Reply]:
+    """``AutoEncrypt.Sign``: ``SignedResponse``, for agents without a certificate.
+
+    They ask by TLS, but cannot prove yet who they are: a token has to.
+    """
+    options = server.options.connect
+    if not options.signs_agents:
+        raise ConsulError("this server has no auto_encrypt.allow_tls")
+
+    async def answer() -> Reply:
+        issued = await server.signing.sign(args.csr, who, agents_only=True)
+        trusted = await trusted_authorities(options)
+        response = SignedResponse(
+            issued_cert=issued,
+            connect_ca_roots=known_roots(server.authority),
+            manual_ca_roots=trusted,
+            verify_server_hostname=options.verify_server_hostname,
+        )
+        return Reply(response)
+
+    return asyncio.get_running_loop().create_task(answer())
+
+
+async def trusted_authorities(options: ConnectOptions) -> list[str]:
+    """Return the authorities of servers, as PEM; raises ``ConsulError``."""
+    return await asyncio.to_thread(_authorities, options)
+
+
+def _authorities(options: ConnectOptions) -> list[str]:
+    """Return the authorities of servers, as their files are now."""
+    found: list[str] = []
+    try:
+        if options.ca_file:
+            found.append(Path(options.ca_file).read_text("ascii"))
+        if options.ca_path:
+            found.append(authorities(options.ca_path))
+    except (OSError, ValueError) as error:
+        raise ConsulError(f"the servers' authorities cannot be read: {error}") from None
+    return found
+
+
+READS = {"ConnectCA.ConfigurationGet": configuration, "ConnectCA.Roots": roots}
+WRITES = {
+    "AutoEncrypt.Sign": sign_agent,
+    "ConnectCA.ConfigurationSet": configure,
+    "ConnectCA.Sign": sign,
+    "ConnectCA.SignIntermediate": sign_intermediate,
+}

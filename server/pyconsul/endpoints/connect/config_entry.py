@@ -1,0 +1,290 @@
+"""Config entries and gateway services."""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.connect.config_entry_validation import check
+from pyconsul.endpoints.connect.intention_migration import ENTRIES, IntentionMigration
+from pyconsul.endpoints.connect.intention_validation import check_entry
+from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.federation.replication import Ask, FilteredByAclError
+from pyconsul.lib.futures import then_shielded
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables.config_entries import encode_config_entry
+from pyconsul.types.config_entries import (
+    FIXED_NAMES,
+    KINDS,
+    ConfigEntry,
+    ConfigEntryQuery,
+    ConfigEntryRequest,
+    complete,
+    entry_key,
+)
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.mesh import ConfigEntryListAllRequest
+from pyconsul.types.messages import Reply, Row, ServiceSpecificRequest
+
+_READ_BY_SERVICE = frozenset(
+    (
+        "ingress-gateway",
+        "service-defaults",
+        "service-resolver",
+        "service-router",
+        "service-splitter",
+        "terminating-gateway",
+    )
+)
+_INTENTIONS = "service-intentions"
+_NO_SUCH_KIND = "invalid config entry kind"
+_WRITE_BY_SERVICE = frozenset(
+    ("service-defaults", "service-resolver", "service-router", "service-splitter")
+)
+
+
+# -- reads
+
+
+def get(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
+    """``ConfigEntry.Get``: a row of ``ConfigEntry``, or ``None``."""
+    _check_kind(args.kind)
+    if not _may_read(who, args.kind, args.name):
+        raise PermissionDeniedError
+    return server.state.config_entry(args.kind, args.name)
+
+
+def list_entries(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
+    """``ConfigEntry.List``: rows by kind and name; no kind means every kind."""
+    if args.kind:
+        _check_kind(args.kind)
+    read = server.state.config_entries(args.kind)
+    if not who.allows_all:
+        read.value = [
+            row
+            for row in read.value
+            if _may_read(who, row.record.kind, row.record.name)
+        ]
+    return read
+
+
+def list_all(server: Context, args: ConfigEntryListAllRequest, who: Authorizer) -> Read:
+    """``ConfigEntry.ListAll``: rows of the kinds asked for, by kind and name.
+
+    Kinds that there are not have no entries; no kinds mean every kind.
+    """
+    read = list_entries(server, ConfigEntryQuery(), who)
+    if args.kinds:
+        wanted = frozenset(args.kinds)
+        read.value = [row for row in read.value if row.record.kind in wanted]
+    return read
+
+
+def gateway_services(
+    server: Context, args: ServiceSpecificRequest, who: Authorizer
+) -> Read:
+    """``Catalog.GatewayServices``: list of ``GatewayService``."""
+    if not who.service_read(args.service_name):
+        raise PermissionDeniedError
+    read = server.state.gateway_services(args.service_name)
+    if not who.allows_all:
+        read.value = [s for s in read.value if who.service_read(s.service)]
+    return read
+
+
+def _check_kind(kind: str) -> None:
+    if kind not in KINDS:
+        raise ConsulError(f"{_NO_SUCH_KIND}: {kind}")
+
+
+def _may_read(who: Authorizer, kind: str, name: str) -> bool:
+    if kind == _INTENTIONS:
+        return who.intention_read(name)
+    return kind not in _READ_BY_SERVICE or who.service_read(name)
+
+
+# -- writes
+
+
+class WithIntentions(Context, Protocol):
+    """A ``Context`` that knows how intentions have to be written."""
+
+    intentions: IntentionMigration
+
+
+def apply(
+    server: WithIntentions, args: ConfigEntryRequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``ConfigEntry.Apply``: ``False`` when the expected index was not found."""
+    if args.op not in ("upsert", "upsert-cas"):
+        raise ConsulError(f"invalid config entry operation type: {args.op}")
+    request = replace(args, entry=normalise(args.entry))
+    _authorize_write(request.entry, who)
+    if request.entry.kind == _INTENTIONS:
+        server.intentions.check_entries()
+    if args.op == "upsert" or not _is_stale(server, request.entry):
+        server.state.check_change(request.entry, server.options.datacenter)
+    return _propose(server, request)
+
+
+def _is_stale(server: Context, entry: ConfigEntry) -> bool:
+    """Say whether a write that expects an index will not happen, whatever it says."""
+    row = server.state.config_entry(entry.kind, entry.name).value
+    return entry.modify_index != (row.record.modify_index if row is not None else 0)
+
+
+def delete(
+    server: Context, args: ConfigEntryRequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``ConfigEntry.Delete``: an entry that does not exist is no error."""
+    entry = args.entry
+    _check_kind(entry.kind)
+    # Of some kinds there is but one entry, whatever name is given.
+    entry = replace(entry, name=FIXED_NAMES.get(entry.kind, entry.name))
+    _authorize_write(entry, who)
+    server.state.check_change(entry, server.options.datacenter, gone=True)
+    return _propose(server, replace(args, op="delete", entry=entry))
+
+
+def _propose(server: Context, request: ConfigEntryRequest) -> Future[Reply]:
+    proposed = server.log.propose(encode_config_entry(request))
+    return then_shielded(proposed, lambda result: Reply(result is not False))
+
+
+def _authorize_write(entry: ConfigEntry, who: Authorizer) -> None:
+    """Only service kinds are a service's business; gateways are the operators'."""
+    if entry.kind == _INTENTIONS:
+        allowed = who.intention_write(entry.name)
+    elif entry.kind in _WRITE_BY_SERVICE:
+        allowed = who.service_write(entry.name)
+    else:
+        allowed = who.operator_write()
+    if not allowed:
+        raise PermissionDeniedError
+
+
+def normalise(entry: ConfigEntry) -> ConfigEntry:
+    """Return the entry with defaults filled in; raises ``ConsulError``."""
+    if entry.kind not in KINDS:
+        raise ConsulError(f"{_NO_SUCH_KIND}: {entry.kind}")
+    name = FIXED_NAMES.get(entry.kind, entry.name)
+    if not name:
+        raise ConsulError("Name is required")
+    given = entry.fields
+    if entry.kind != "mesh":
+        given = {**given, "Kind": entry.kind, "Name": name}
+    fields = complete(KINDS[entry.kind], given)
+    check(entry.kind, name, fields)
+    if entry.kind == _INTENTIONS:
+        check_entry(name, fields)
+    return replace(entry, name=name, fields=fields)
+
+
+# -- copies of the primary datacenter's
+
+_ORDER = ("proxy-defaults", "service-defaults", "service-resolver", "service-splitter")
+"""What other kinds build on: written first, deleted last."""
+ASKED_AT_ONCE = 64
+"""Questions to the primary about entries that seem to be gone there."""
+
+
+class ConfigEntryReplicator:
+    """``replication.Replicator``: all config entries."""
+
+    name = ENTRIES
+
+    question = "ConfigEntry.ListAll", ConfigEntryListAllRequest(kinds=sorted(KINDS))
+
+    def __init__(self, intentions: IntentionMigration) -> None:
+        self._intentions = intentions
+
+    async def changes(
+        self, state: StateStore, theirs: list[Row], ask: Ask
+    ) -> list[bytes]:
+        """Return upserts, then deletions, in orders that never break a chain.
+
+        A list leaves out what the token may not read. So an entry goes here only
+        if the primary does not refuse to tell about it.
+        """
+        kinds = KINDS.keys()
+        if self._intentions.has_old():
+            kinds = kinds - {_INTENTIONS}
+        wanted = {
+            entry_key(row.record.kind, row.record.name): row.record
+            for row in theirs
+            if row.record.kind in kinds
+        }
+        held = {
+            entry_key(row.record.kind, row.record.name): row.record
+            for row in state.config_entries("").value
+            if row.record.kind in kinds
+        }
+        upserts = [
+            ConfigEntryRequest(op="upsert", entry=entry)
+            for key, entry in wanted.items()
+            if key not in held or held[key].fields != entry.fields
+        ]
+        upserts.sort(key=lambda request: _rank(request.entry))
+        missing = [entry for key, entry in held.items() if key not in wanted]
+        hidden, absent = await _sorted_out(missing, ask)
+        gone = [ConfigEntryRequest(op="delete", entry=entry) for entry in absent]
+        gone.sort(key=lambda request: _rank(request.entry), reverse=True)
+        commands = [encode_config_entry(request) for request in (*upserts, *gone)]
+        if hidden:
+            more = f" and {len(hidden) - 1} more" if len(hidden) > 1 else ""
+            raise FilteredByAclError(
+                f"the replication token may not read {hidden[0].kind} "
+                f'"{hidden[0].name}"{more}; kept as copied before',
+                commands,
+            )
+        return commands
+
+
+async def _sorted_out(
+    entries: list[ConfigEntry], ask: Ask
+) -> tuple[list[ConfigEntry], list[ConfigEntry]]:
+    """Return those that the primary does not let us read, and the others."""
+
+    async def is_hidden(entry: ConfigEntry) -> bool:
+        query = ConfigEntryQuery(kind=entry.kind, name=entry.name)
+        try:
+            await ask("ConfigEntry.Get", query)
+        except PermissionDeniedError:
+            return True
+        except ConsulError as error:
+            # An earlier version knows fewer kinds, and has none of the others.
+            if _NO_SUCH_KIND not in str(error):
+                raise
+        return False
+
+    hidden: list[ConfigEntry] = []
+    others: list[ConfigEntry] = []
+    for at in range(0, len(entries), ASKED_AT_ONCE):
+        some = entries[at : at + ASKED_AT_ONCE]
+        answers = await asyncio.gather(*map(is_hidden, some))
+        for entry, is_one in zip(some, answers, strict=True):
+            (hidden if is_one else others).append(entry)
+    return hidden, others
+
+
+def _rank(entry: ConfigEntry) -> int:
+    return _ORDER.index(entry.kind) if entry.kind in _ORDER else len(_ORDER)
+
+
+READS = {
+    "ConfigEntry.Get": get,
+    "ConfigEntry.List": list_entries,
+    "ConfigEntry.ListAll": list_all,
+    "Catalog.GatewayServices": gateway_services,
+}
+WRITES = {
+    "ConfigEntry.Apply": apply,
+    "ConfigEntry.Delete": delete,
+}
+OF_PRIMARY = frozenset(WRITES)
+"""Done in the primary datacenter, whichever the request names."""

@@ -1,0 +1,39 @@
+"""Discovery chains: ``DiscoveryChain.Get``."""
+
+from __future__ import annotations
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.connect.ca import CAContext
+from pyconsul.mesh.chain import CompileRequest
+from pyconsul.mesh.names import trust_domain
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables.declared import CA_CONFIG
+from pyconsul.types.discovery_chain import DiscoveryChain, DiscoveryChainRequest
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+
+
+def get(server: CAContext, args: DiscoveryChainRequest, who: Authorizer) -> Read:
+    """``DiscoveryChain.Get``: a ``DiscoveryChain``, for any name."""
+    server.authority.check_enabled()
+    if not args.name:
+        raise ConsulError("Must provide service name")
+    if not (who.allows_all or who.service_read(args.name)):
+        raise PermissionDeniedError
+    config = server.authority.config()
+    question = CompileRequest(
+        service=args.name,
+        datacenter=args.evaluate_in_datacenter or server.options.datacenter,
+        here=server.options.datacenter,
+        trust_domain="" if config is None else trust_domain(config.cluster_id),
+        protocol=args.override_protocol,
+        connect_timeout=args.override_connect_timeout,
+        mesh_gateway=args.override_mesh_gateway.mode,
+    )
+    read = server.state.discovery_chain(question)
+    if config is None:  # the names of targets are not known yet
+        read.cells += server.state.table(CA_CONFIG).answer(None).cells
+    read.value = DiscoveryChain(chain=read.value.compiled, entries=read.value.entries)
+    return read
+
+
+READS = {"DiscoveryChain.Get": get}

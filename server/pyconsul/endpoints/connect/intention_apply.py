@@ -1,0 +1,276 @@
+"""``Intention.Apply``: changes of who may connect to whom.
+
+By names an intention has no id. Those made by the older calls have one, until
+their destination is changed by names or by its config entry.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from asyncio import Future
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.connect.ca_manager import CAManager
+from pyconsul.endpoints.connect.intention import check_namespace
+from pyconsul.endpoints.connect.intention_migration import (
+    IntentionMigration,
+    as_source,
+    command_of,
+)
+from pyconsul.endpoints.connect.intention_validation import (
+    check_source,
+    partial_text,
+    refuse_partial,
+)
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
+from pyconsul.lib.futures import then_shielded
+from pyconsul.state.tables.intentions import KIND, find_source
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
+from pyconsul.types.gotime import Time
+from pyconsul.types.intentions import (
+    NAMESPACE,
+    WILDCARD,
+    Intention,
+    IntentionMutation,
+    IntentionRequest,
+    NamedService,
+    SourceIntention,
+    intention_hash,
+    precedence,
+)
+from pyconsul.types.messages import Reply
+from pyconsul.types.service_validation import multi_error
+
+_DESCRIPTION_MAX = 512
+"""Bytes, as Consul counts them for intentions with an id."""
+
+
+class IntentionContext(ClusterContext, Protocol):
+    """A ``Context`` with an authority and intentions."""
+
+    authority: CAManager
+    intentions: IntentionMigration
+
+
+def apply(
+    server: IntentionContext, args: IntentionRequest, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``Intention.Apply``: the id, ``""`` for changes by names."""
+    server.authority.check_enabled()
+    given = args.intention or Intention()
+    check_namespace("source", given.source_ns)
+    check_namespace("destination", given.destination_ns)
+    write = _WRITES.get((args.op, bool(given.id)))
+    if write is None:
+        raise ConsulError(f"Invalid Intention operation: {args.op}")
+    return write(server, given, who)
+
+
+# -- by id
+
+
+def _create(
+    server: IntentionContext, given: Intention, who: Authorizer
+) -> Future[Reply]:
+    _authorize(who, given.destination_name)
+    if given.id:
+        raise ConsulError("ID must be empty when creating a new intention")
+    _check(given)
+    now = Time(time.time_ns())
+    new = _complete(replace(given, id=str(uuid.uuid4()), created_at=now))
+    if server.intentions.is_old():
+        if _by_names(server, new) is not None:
+            raise ConsulError(
+                f"duplicate intention found: {new.source_name} => "
+                f"{new.destination_name}"
+            )
+        return _write_old(server, "create", new)
+    value = _checked(server, new.destination_name, as_source(new))
+    destination = NamedService(name=new.destination_name)
+    mutation = IntentionMutation(destination=destination, value=value)
+    return _propose(server, "create", mutation, new.id)
+
+
+def _update(
+    server: IntentionContext, given: Intention, who: Authorizer
+) -> Future[Reply]:
+    held = _by_id(server, given.id)
+    if held is None:
+        raise ConsulError(f"Cannot modify non-existent intention: '{given.id}'")
+    _authorize(who, held.destination_name)
+    if given.destination_name != held.destination_name:
+        raise ConsulError(
+            "Cannot modify DestinationNS or DestinationName for an intention once it"
+            " exists."
+        )
+    _check(given)
+    new = _complete(replace(given, created_at=held.created_at))
+    if server.intentions.is_old():
+        return _write_old(server, "update", new)
+    value = _checked(server, new.destination_name, as_source(new))
+    return _propose(server, "update", IntentionMutation(id=new.id, value=value), new.id)
+
+
+def _delete(
+    server: IntentionContext, given: Intention, who: Authorizer
+) -> Future[Reply]:
+    held = _by_id(server, given.id)
+    if held is None:
+        raise ConsulError(f"Cannot delete non-existent intention: '{given.id}'")
+    _authorize(who, held.destination_name)
+    if server.intentions.is_old():
+        return _write_old(server, "delete", held)
+    return _propose(server, "delete", IntentionMutation(id=given.id), given.id)
+
+
+def _check(given: Intention) -> None:
+    """Check what an intention with an id says; all problems in one error."""
+    problems: list[str] = []
+    for end in ("Source", "Destination"):
+        name = given.source_name if end == "Source" else given.destination_name
+        if not name:
+            problems.append(f"{end}Name must be set")
+        elif WILDCARD in name and name != WILDCARD:
+            problems.append(partial_text(f"{end}Name"))
+    if given.source_type not in ("", "consul"):
+        problems.append("SourceType must be set to 'consul'")
+    if given.permissions:
+        problems.append("Permissions need an intention by names, without an id")
+    elif given.action not in ("allow", "deny"):
+        problems.append("Action must be set to 'allow' or 'deny'")
+    if len(given.description.encode()) > _DESCRIPTION_MAX:
+        problems.append(f"Description exceeds maximum length {_DESCRIPTION_MAX}")
+    if problems:
+        raise ConsulError(multi_error(problems))
+
+
+def _complete(given: Intention) -> Intention:
+    """Return the intention with all that its writer does not say."""
+    new = replace(
+        given,
+        source_ns=NAMESPACE,
+        destination_ns=NAMESPACE,
+        source_type="consul",
+        precedence=precedence(given.source_name, given.destination_name),
+        updated_at=Time(time.time_ns()),
+        meta=given.meta or {},
+    )
+    return replace(new, hash=intention_hash(new))
+
+
+# -- by names
+
+
+def _upsert(
+    server: IntentionContext, given: Intention, who: Authorizer
+) -> Future[Reply]:
+    _authorize(who, given.destination_name)
+    refuse_partial("Name", given.destination_name)
+    held = _by_names(server, given)
+    if given.meta and held is None:
+        raise ConsulError("Meta must not be specified")
+    if given.meta and held is not None and given.meta != held.meta:
+        raise ConsulError(
+            "Meta must not be specified, or should be unchanged during an update."
+        )
+    if server.intentions.is_old():
+        if held is None:
+            return _create(server, given, who)
+        return _update(server, replace(given, id=held.id, meta=held.meta), who)
+    value = SourceIntention(
+        name=given.source_name,
+        action=given.action,
+        permissions=given.permissions,
+        type=given.source_type,
+        description=given.description,
+    )
+    value = _checked(server, given.destination_name, value)
+    return _propose(server, "upsert", _named(given, value))
+
+
+def _remove(
+    server: IntentionContext, given: Intention, who: Authorizer
+) -> Reply | Future[Reply]:
+    _authorize(who, given.destination_name)
+    held = _by_names(server, given)
+    if held is None:
+        return Reply("")  # gone is gone
+    if server.intentions.is_old():
+        return _write_old(server, "delete", held)
+    return _propose(server, "delete", _named(given))
+
+
+def _named(given: Intention, value: SourceIntention | None = None) -> IntentionMutation:
+    return IntentionMutation(
+        destination=NamedService(name=given.destination_name),
+        source=NamedService(name=given.source_name),
+        value=value,
+    )
+
+
+# -- together
+
+
+def _authorize(who: Authorizer, destination: str) -> None:
+    """Who is connected to decides, not who connects."""
+    if not who.intention_write(destination):
+        raise PermissionDeniedError
+
+
+def _by_id(server: IntentionContext, intention_id: str) -> Intention | None:
+    found: list[Intention] = server.state.intentions().value
+    return next((i for i in found if i.id == intention_id), None)
+
+
+def _by_names(server: IntentionContext, like: Intention) -> Intention | None:
+    found: list[Intention] = server.state.intentions((like.destination_name,)).value
+    return next((i for i in found if i.source_name == like.source_name), None)
+
+
+def _checked(
+    server: IntentionContext, destination: str, value: SourceIntention
+) -> SourceIntention:
+    """Return a source as it will be kept; errors name its place in the entry."""
+    row = server.state.config_entry(KIND, destination).value
+    sources: list[Any] = row.record.fields["Sources"] or [] if row is not None else []
+    at = find_source(sources, value.legacy_id, value.name)
+    plain: Plain = to_plain(value)
+    check_source(f"Sources[{at}]", plain, destination)
+    return from_plain(plain, SourceIntention)
+
+
+def _propose(
+    server: IntentionContext, op: str, mutation: IntentionMutation, found: str = ""
+) -> Future[Reply]:
+    datacenter = server.options.datacenter
+    request = IntentionRequest(op=op, mutation=mutation, datacenter=datacenter)
+    proposed = server.log.propose(command_of(request))
+    return then_shielded(proposed, lambda _: Reply(found))
+
+
+def _write_old(
+    server: IntentionContext, op: str, intention: Intention
+) -> Future[Reply]:
+    request = IntentionRequest(op=op, intention=intention)
+    proposed = server.intentions.propose(request)
+    return then_shielded(proposed, lambda _: Reply(intention.id))
+
+
+_WRITES = {
+    ("create", False): _create,
+    ("create", True): _create,
+    ("update", True): _update,
+    ("delete", True): _delete,
+    ("upsert", False): _upsert,
+    ("delete", False): _remove,
+}
+"""By operation and whether the intention is named by its id."""
+
+WRITES = {"Intention.Apply": apply}
+OF_PRIMARY = frozenset(WRITES)
+"""Done in the primary datacenter, whichever the request names."""

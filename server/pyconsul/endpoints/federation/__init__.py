@@ -1,0 +1,1 @@
+"""Other datacenters: network areas, replication, federation states."""

@@ -1,0 +1,221 @@
+"""Network areas: their records, and what this server sees of them.
+
+The records are keys below ``.pyconsul/``, which listings leave out: servers of
+Consul in the cluster, which know no areas, keep and replicate them like any other
+key. A key ends with the other datacenter's name, so that there is one area for each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+import uuid
+from asyncio import Future
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.federation.datacenters import FederationContext, trip_between
+from pyconsul.endpoints.leader.gossip_pools import Pool
+from pyconsul.lib.futures import then
+from pyconsul.serf.consul import server_info, wan_name
+from pyconsul.serf.member import Member
+from pyconsul.state.tables.kv import HIDDEN
+from pyconsul.types.areas import (
+    Area,
+    AreaJoinRequest,
+    AreaMember,
+    AreaQuery,
+    AreaRequest,
+)
+from pyconsul.types.errors import (
+    BadRequestError,
+    ConsulError,
+    NotFoundError,
+    PermissionDeniedError,
+)
+from pyconsul.types.messages import KeyRequest, KVSRequest, Reply, Row
+from pyconsul.types.records import DirEntry
+
+_log = logging.getLogger("server.areas")
+PREFIX = HIDDEN + "areas/"
+_DATACENTER = re.compile(r"[a-z0-9_-]+")
+
+
+def read_areas(rows: Iterable[Row]) -> list[Area]:
+    """Return the areas in rows of keys; what is none is logged and left out."""
+    found: list[Area] = []
+    for row in rows:
+        entry: DirEntry = row.record
+        try:
+            area = msgspec.json.decode(entry.value, type=Area)
+        except msgspec.MsgspecError as error:
+            _log.warning('no network area: key=%s error="%s"', entry.key, error)
+            continue
+        found.append(replace(area, modify_index=entry.modify_index))
+    return found
+
+
+def list_areas(
+    server: FederationContext, args: AreaQuery, who: Authorizer
+) -> Reply | Future[Reply]:
+    """``Area.List``: a ``list[Area]`` by peer; ``NotFoundError`` for an unknown id."""
+    _check(who)
+    options = {
+        name: getattr(args, name)
+        for name in KeyRequest.__struct_fields__
+        if hasattr(args, name)
+    }
+    # A leader of Consul would take no name for that of another datacenter.
+    options |= {"datacenter": server.options.datacenter, "key": PREFIX}
+    rows = server.call("KVS.List", KeyRequest(**options))
+
+    def view(reply: Reply) -> Reply:
+        areas = read_areas(reply.value)
+        if args.id:
+            areas = [area for area in areas if area.id == args.id]
+            if not areas:
+                raise _unknown(args.id)
+        return Reply(
+            areas,
+            reply.index,
+            reply.cells,
+            keeps=reply.keeps,
+            known_leader=reply.known_leader,
+            last_contact_ms=reply.last_contact_ms,
+            consistency=reply.consistency,
+        )
+
+    return then(rows, view)
+
+
+async def _apply(server: FederationContext, args: AreaRequest) -> Reply:
+    """``Area.Apply``: the id, once it is written."""
+    area = args.area
+    if args.op == "create":
+        _check_peer(area.peer_datacenter, server.options.datacenter)
+        area = replace(area, id=str(uuid.uuid4()), modify_index=0)
+        if not await _write(server, "cas", area, args.token):
+            raise ConsulError(
+                f'Area with peer datacenter "{area.peer_datacenter}" already exists'
+            )
+        return Reply(area.id)
+    stored = await _stored(server, area.id, args.token)
+    if args.op == "delete":
+        done = await _write(server, "delete-cas", stored, args.token)
+    else:
+        changed = replace(stored, use_tls=area.use_tls)
+        done = await _write(server, "cas", changed, args.token)
+    if not done:
+        raise ConsulError("The area was changed at the same time, please try again")
+    return Reply(stored.id)
+
+
+def _check_peer(peer: str, own: str) -> None:
+    if not peer:
+        raise BadRequestError("Invalid area: PeerDatacenter must be set")
+    if peer == own:
+        raise ConsulError("Cannot create an area with the local datacenter")
+    if not _DATACENTER.fullmatch(peer):
+        raise BadRequestError(
+            "Invalid area: PeerDatacenter can only contain lowercase alphanumeric, "
+            f'- or _ characters. received: "{peer}"'
+        )
+
+
+async def _stored(server: FederationContext, area_id: str, token: str) -> Area:
+    args = AreaQuery(id=area_id, token=token)
+    if not area_id:
+        raise BadRequestError("Invalid area: the ID is missing")
+    reply = await _answer(server.call("Area.List", args))
+    return reply.value[0]
+
+
+async def _write(server: FederationContext, op: str, area: Area, token: str) -> bool:
+    """Write or delete a record if it is as old as said; tell whether it was."""
+    entry = DirEntry(
+        key=PREFIX + area.peer_datacenter,
+        value=msgspec.json.encode(replace(area, modify_index=0)),
+        modify_index=area.modify_index,
+    )
+    args = KVSRequest(
+        datacenter=server.options.datacenter, op=op, dir_ent=entry, token=token
+    )
+    reply = await _answer(server.call("KVS.Apply", args))
+    return reply.value
+
+
+async def _join(server: FederationContext, args: AreaJoinRequest) -> Reply:
+    """``Area.Join``: a ``list[AreaJoin]``, one for each address."""
+    area = await _stored(server, args.id, args.token)
+    if not args.addresses:
+        raise BadRequestError("Invalid area: no address to join")
+    return Reply(await server.cluster.areas.join(area.id, args.addresses))
+
+
+async def _members(server: FederationContext, args: AreaQuery) -> Reply:
+    """``Area.Members``: a ``list[AreaMember]`` by name, the own datacenter first."""
+    area = await _stored(server, args.id, args.token)
+    pool = await server.cluster.areas.pool(area.id)
+    options = server.options
+    own = wan_name(options.node_name, options.datacenter)
+    found = sorted(
+        pool.members(),
+        key=lambda member: (member.tags.get("dc") != options.datacenter, member.name),
+    )
+    return Reply([_member(pool, own, member) for member in found])
+
+
+def _member(pool: Pool, own: str, member: Member) -> AreaMember:
+    seconds = 0.0 if member.name == own else trip_between(pool, own, member.name)
+    info = server_info(member)
+    return AreaMember(
+        id=member.tags.get("id", ""),
+        name=member.name,
+        addr=member.host,
+        port=member.port,
+        datacenter=member.tags.get("dc", ""),
+        role="server",
+        build=member.tags.get("build", "").partition(":")[0],
+        protocol=info.version if info else 0,
+        status=member.status.name.lower(),
+        rtt=-1 if math.isinf(seconds) else round(seconds * 1e9),
+    )
+
+
+async def _answer(reply: Reply | Future[Reply]) -> Reply:
+    return reply if isinstance(reply, Reply) else await reply
+
+
+def _unknown(area_id: str) -> NotFoundError:
+    return NotFoundError(f'No area with ID "{area_id}"')
+
+
+def _check(who: Authorizer, *, changes: bool = False) -> None:
+    if not (who.operator_write() if changes else who.operator_read()):
+        raise PermissionDeniedError
+
+
+def _task(
+    work: Callable[[Any, Any], Coroutine[Any, Any, Reply]], *, changes: bool = False
+) -> Callable[[Any, Any, Authorizer], Future[Reply]]:
+    """Return a method that answers when its coroutine has."""
+
+    def method(server: Any, args: Any, who: Authorizer) -> Future[Reply]:
+        _check(who, changes=changes)
+        return asyncio.get_running_loop().create_task(work(server, args))
+
+    return method
+
+
+LOCAL = {
+    "Area.Apply": _task(_apply, changes=True),
+    "Area.Join": _task(_join, changes=True),
+    "Area.List": list_areas,
+    "Area.Members": _task(_members),
+}

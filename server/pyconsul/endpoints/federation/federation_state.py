@@ -1,0 +1,120 @@
+"""Federation states: what datacenters tell each other of their mesh gateways."""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.federation.replication import Ask
+from pyconsul.lib.futures import then
+from pyconsul.state import commands
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import FEDERATION_STATES
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.gomsgpack import to_plain
+from pyconsul.types.mesh import (
+    FederationState,
+    FederationStateQuery,
+    FederationStateRequest,
+)
+from pyconsul.types.messages import DCSpecificRequest, Reply
+
+_COMMAND = 30
+
+
+def list_states(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``FederationState.List``: ``list[FederationState]`` by datacenter."""
+    if not who.operator_read():
+        raise PermissionDeniedError
+    return server.state.table(FEDERATION_STATES).list()
+
+
+def get(server: Context, args: FederationStateQuery, who: Authorizer) -> Read:
+    """``FederationState.Get``: a ``FederationState``, or ``None``."""
+    if not who.operator_read():
+        raise PermissionDeniedError
+    return server.state.table(FEDERATION_STATES).get(args.target_datacenter)
+
+
+def mesh_gateways(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+    """``FederationState.ListMeshGateways``: lists of ``CheckServiceNode``.
+
+    By datacenter, and only of nodes and services that may be seen.
+    """
+    read = server.state.table(FEDERATION_STATES).list()
+    states: list[FederationState] = read.value
+    read.value = {
+        state.datacenter: [
+            found
+            for found in state.mesh_gateways
+            if who.allows_all
+            or (
+                who.node_read(found.node.node)
+                and who.service_read(found.service.service)
+            )
+        ]
+        for state in states
+    }
+    return read
+
+
+def apply(
+    server: Context, args: FederationStateRequest, who: Authorizer
+) -> Future[Reply]:
+    """``FederationState.Apply``: whether it is done."""
+    if not who.operator_write():
+        raise PermissionDeniedError
+    if not args.state.datacenter:
+        raise ConsulError("invalid request: missing datacenter")
+    if args.op not in ("upsert", "delete"):
+        raise ConsulError(f"Invalid federation state operation: {args.op}")
+    done = server.log.propose(_command(args.op, args.state))
+    return then(done, lambda result: Reply(result))
+
+
+class FederationStateReplicator:
+    """``replication.Replicator``: what all datacenters have told the primary."""
+
+    name = "federation-states"
+    question = "FederationState.List", DCSpecificRequest()
+
+    async def changes(
+        self, state: StateStore, theirs: list[FederationState], ask: Ask
+    ) -> Sequence[bytes]:
+        """See ``Replicator``."""
+        held = {one.datacenter: one for one in _all(state)}
+        wanted = {
+            one.datacenter: replace(one, primary_modify_index=one.modify_index)
+            for one in theirs
+        }
+        changed = [
+            _command("upsert", one)
+            for name, one in wanted.items()
+            if name not in held
+            or held[name].primary_modify_index != one.primary_modify_index
+        ]
+        gone = [held[name] for name in held if name not in wanted]
+        return [*changed, *(_command("delete", one) for one in gone)]
+
+
+def _all(state: StateStore) -> list[FederationState]:
+    return state.table(FEDERATION_STATES).list().value
+
+
+def _command(op: str, state: FederationState) -> bytes:
+    body = {"Datacenter": "", "Op": op, "State": to_plain(state), "Token": ""}
+    return commands.encode_plain(_COMMAND, body)
+
+
+WRITES = {"FederationState.Apply": apply}
+OF_PRIMARY = frozenset(WRITES)
+READS = {
+    "FederationState.Get": get,
+    "FederationState.List": list_states,
+    "FederationState.ListMeshGateways": mesh_gateways,
+}

@@ -1,0 +1,1 @@
+"""Leader routines: member reconciliation, autopilot, session TTLs, tombstone GC."""

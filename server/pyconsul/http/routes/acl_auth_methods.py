@@ -1,0 +1,232 @@
+"""``/v1/acl/``: auth methods, binding rules, login and logout."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from pyconsul.http.bodies.decoding import (
+    ANY,
+    DURATION,
+    STRING,
+    Shape,
+    build,
+    decode,
+    map_of,
+)
+from pyconsul.http.reads import read, read_options, write_options
+from pyconsul.http.routes.acl import token_view
+from pyconsul.http.routes.acl_common import (
+    DATES,
+    delete_one,
+    given_fields,
+    read_one,
+    show_list,
+    wanted_id,
+    write_one,
+)
+from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.types.acl import (
+    ACLAuthMethod,
+    ACLAuthMethodDeleteRequest,
+    ACLAuthMethodGetRequest,
+    ACLAuthMethodListStub,
+    ACLAuthMethodSetRequest,
+    ACLBindingRule,
+    ACLBindingRuleDeleteRequest,
+    ACLBindingRuleGetRequest,
+    ACLBindingRuleListRequest,
+    ACLBindingRuleSetRequest,
+    ACLLoginParams,
+    ACLLoginRequest,
+    ACLLogoutRequest,
+)
+from pyconsul.types.durations import format_duration
+from pyconsul.types.errors import BadRequestError
+from pyconsul.types.messages import DCSpecificRequest
+
+_METHOD = Shape(
+    {
+        "Name": STRING,
+        "Type": STRING,
+        "DisplayName": STRING,
+        "Description": STRING,
+        "MaxTokenTTL": DURATION,
+        "TokenLocality": STRING,
+        "Config": map_of(ANY, None),
+        **DATES,
+    }
+)
+_RULE = Shape(
+    {
+        "ID": STRING,
+        "Description": STRING,
+        "AuthMethod": STRING,
+        "Selector": STRING,
+        "BindType": STRING,
+        "BindName": STRING,
+        **DATES,
+    }
+)
+_LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRING)})
+
+
+def add_routes(routes: Routes) -> None:
+    """Add the routes of agents with ACLs."""
+    routes.add("acl/auth-method", PUT=make_method)
+    routes.add(
+        "acl/auth-method/", GET=read_method, PUT=change_method, DELETE=delete_method
+    )
+    routes.add("acl/auth-methods", GET=list_methods)
+    routes.add("acl/binding-rule", PUT=make_rule)
+    routes.add("acl/binding-rule/", GET=read_rule, PUT=change_rule, DELETE=delete_rule)
+    routes.add("acl/binding-rules", GET=list_rules)
+    routes.add("acl/login", POST=login)
+    routes.add("acl/logout", POST=logout)
+
+
+# -- auth methods
+
+
+def _method_view(method: ACLAuthMethod | ACLAuthMethodListStub) -> dict[str, Any]:
+    ttl = method.max_token_ttl
+    view: dict[str, Any] = {
+        "MaxTokenTTL": format_duration(ttl) if ttl else "",
+        "Name": method.name,
+        "Type": method.type,
+        "DisplayName": method.display_name,
+        "Description": method.description,
+        "TokenLocality": method.token_locality,
+    }
+    view = {key: value for key, value in view.items() if value}
+    if isinstance(method, ACLAuthMethod):
+        view["Config"] = method.config
+    return view | {
+        "CreateIndex": method.create_index,
+        "ModifyIndex": method.modify_index,
+    }
+
+
+def _write_method(request: Request, name: str) -> Answer:
+    method = build(given_fields(request, _METHOD, "AuthMethod"), ACLAuthMethod)
+    if name and method.name not in ("", name):
+        raise BadRequestError(
+            "Bad request: AuthMethod Name in URL and payload do not match"
+        )
+    method = replace(method, name=name or method.name)
+    args = ACLAuthMethodSetRequest(auth_method=method, **write_options(request))
+    return write_one(request, "ACL.AuthMethodSet", args, _method_view)
+
+
+def make_method(request: Request) -> Answer:
+    """Make an auth method."""
+    return _write_method(request, "")
+
+
+def change_method(request: Request) -> Answer:
+    """Change an auth method."""
+    return _write_method(request, _method_name(request))
+
+
+def _method_name(request: Request) -> str:
+    if not request.argument:
+        raise BadRequestError("Bad request: Missing auth method name")
+    return request.argument
+
+
+def read_method(request: Request) -> Answer:
+    """Return an auth method."""
+    name = _method_name(request)
+    args = ACLAuthMethodGetRequest(auth_method_name=name, **read_options(request))
+    return read_one(request, "ACL.AuthMethodRead", args, _method_view, 404)
+
+
+def list_methods(request: Request) -> Answer:
+    """Return all auth methods without their configurations."""
+    args = DCSpecificRequest(**read_options(request))
+    return read(request, "ACL.AuthMethodList", args, show_list(_method_view))
+
+
+def delete_method(request: Request) -> Answer:
+    """Delete an auth method, with its binding rules and tokens."""
+    name = _method_name(request)
+    args = ACLAuthMethodDeleteRequest(auth_method_name=name, **write_options(request))
+    return delete_one(request, "ACL.AuthMethodDelete", args)
+
+
+# -- binding rules
+
+
+def _rule_view(rule: ACLBindingRule) -> dict[str, Any]:
+    return {
+        "ID": rule.id,
+        "Description": rule.description,
+        "AuthMethod": rule.auth_method,
+        "Selector": rule.selector,
+        "BindType": rule.bind_type,
+        "BindName": rule.bind_name,
+        "CreateIndex": rule.create_index,
+        "ModifyIndex": rule.modify_index,
+    }
+
+
+def _write_rule(request: Request, wanted: str) -> Answer:
+    rule = build(given_fields(request, _RULE, "BindingRule"), ACLBindingRule)
+    if rule.id not in ("", wanted):
+        raise BadRequestError(
+            "Bad request: BindingRule ID in URL and payload do not match"
+        )
+    rule = replace(rule, id=wanted)
+    args = ACLBindingRuleSetRequest(binding_rule=rule, **write_options(request))
+    return write_one(request, "ACL.BindingRuleSet", args, _rule_view)
+
+
+def make_rule(request: Request) -> Answer:
+    """Make a binding rule."""
+    return _write_rule(request, "")
+
+
+def change_rule(request: Request) -> Answer:
+    """Change a binding rule."""
+    return _write_rule(request, wanted_id(request, "binding rule"))
+
+
+def read_rule(request: Request) -> Answer:
+    """Return a binding rule."""
+    wanted = wanted_id(request, "binding rule")
+    args = ACLBindingRuleGetRequest(binding_rule_id=wanted, **read_options(request))
+    return read_one(request, "ACL.BindingRuleRead", args, _rule_view, 404)
+
+
+def list_rules(request: Request) -> Answer:
+    """Return all binding rules, or those of an auth method."""
+    method = request.query.get("authmethod")
+    args = ACLBindingRuleListRequest(auth_method=method, **read_options(request))
+    return read(request, "ACL.BindingRuleList", args, show_list(_rule_view))
+
+
+def delete_rule(request: Request) -> Answer:
+    """Delete a binding rule; tokens that it gave something keep that."""
+    wanted = wanted_id(request, "binding rule")
+    args = ACLBindingRuleDeleteRequest(binding_rule_id=wanted, **write_options(request))
+    return delete_one(request, "ACL.BindingRuleDelete", args)
+
+
+# -- logins
+
+
+def login(request: Request) -> Answer:
+    """Return a new token for whom an auth method vouches."""
+    prefix = "Bad request: Failed to decode request body: "
+    auth = build(decode(request.body, _LOGIN, prefix), ACLLoginParams)
+    # No right is needed, so that a token of the request may be of any kind.
+    options = write_options(request) | {"token": ""}
+    args = ACLLoginRequest(auth=auth, **options)
+    return write_one(request, "ACL.Login", args, token_view)
+
+
+def logout(request: Request) -> Answer:
+    """Delete the token of the request, which a login has made."""
+    args = ACLLogoutRequest(**write_options(request))
+    return delete_one(request, "ACL.Logout", args)

@@ -1,0 +1,1 @@
+"""General utilities: futures, time slicing, timers, protobuf and gRPC framing."""

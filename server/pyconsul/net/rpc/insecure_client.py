@@ -1,0 +1,58 @@
+"""Calls of an agent that has no certificate yet: one a connection, by the byte 7."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from pyconsul.net.rpc.errors import error_from_text
+from pyconsul.net.rpc.framing import MIB, FramingError, PairReader, encode_pair
+from pyconsul.net.tls import TAG_NEWCOMER, OutgoingTls, connect_streams
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Reply
+from pyconsul_client.formats.host_port import split_host_port
+
+TIMEOUT_S = 10.0
+_MAX_REPLY = 4 * MIB
+_READ = 1 << 16
+
+
+async def call_without_certificate(
+    address: str, tls: OutgoingTls, method: str, args: Any
+) -> Reply:
+    """Call a method of ``server.NEWCOMERS``; raises ``ConsulError``."""
+    # The table is long, and most agents ask nothing this way.
+    from pyconsul.net.rpc.codec.methods import METHODS
+
+    codec = METHODS[method]
+    request = encode_pair(
+        {"Seq": 1, "ServiceMethod": method}, codec.args_to_plain(args)
+    )
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            host, port = split_host_port(address)
+            reader, writer = await connect_streams(host, port, tls, tag=TAG_NEWCOMER)
+    except (OSError, ValueError) as error:
+        reason = str(error) or "i/o timeout"
+        raise ConsulError(
+            f"rpcinsecure error establishing connection: {reason}"
+        ) from None
+    replies = PairReader(_MAX_REPLY)
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            writer.write(request)
+            pair = None
+            while pair is None:
+                data = await reader.read(_READ)
+                if not data:
+                    raise ConnectionResetError("EOF")
+                pair = replies.feed(data)
+    except (OSError, FramingError) as error:
+        reason = str(error) or "i/o timeout"
+        raise ConsulError(f"rpcinsecure error making call: {reason}") from None
+    finally:
+        writer.transport.abort()  # nothing else comes
+    header, body = pair
+    if refusal := str(header.get("Error", "")):
+        raise error_from_text(f"rpcinsecure error making call: {refusal}")
+    return codec.reply_from_plain(body, args)

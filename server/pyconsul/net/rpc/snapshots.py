@@ -1,0 +1,261 @@
+"""Archives over RPC: tag 5, a request map, bytes; a reply map, bytes.
+
+Both sides are here. An archive goes through files without
+names, so that its size costs no memory; its end is the end of the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from typing import Any, BinaryIO, cast
+
+from msgspec.structs import replace
+
+from pyconsul.lib.tempfiles import dispose, scratch
+from pyconsul.net.rpc.errors import RpcConnectionError, error_from_text
+from pyconsul.net.rpc.framing import MALFORMED, new_unpacker
+from pyconsul.net.tls import OutgoingTls, connect_streams
+from pyconsul.state.snapshot_archive import STATE_LIMIT
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.gomsgpack import MsgpackError, from_plain, msgpack, pack, to_plain
+from pyconsul.types.snapshots import (
+    RESTORE,
+    SAVE,
+    SavedSnapshot,
+    SnapshotPort,
+    SnapshotReply,
+    SnapshotRequest,
+)
+from pyconsul_client.formats.host_port import split_host_port
+
+PIECE = 256 * 1024
+"""Bytes of an archive under way at once."""
+
+CONNECT_S = 10.0
+ANSWER_S = 600.0
+"""How long a server may be silent: it checks and restores a whole archive."""
+
+_TAG = b"\x05"
+_MAX_REPLY = 64 * 1024
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class FileSnapshot:
+    """A ``SavedSnapshot`` that is complete, in a file read from its beginning."""
+
+    def __init__(self, reply: SnapshotReply, file: BinaryIO) -> None:
+        self.reply = reply
+        self._file = file
+        file.seek(0)
+
+    async def read(self) -> bytes:
+        """See ``SavedSnapshot``."""
+        return await asyncio.to_thread(self._file.read, PIECE)
+
+    def close(self) -> None:
+        """See ``SavedSnapshot``."""
+        dispose(self._file)
+
+
+class _StreamSnapshot:
+    """A ``SavedSnapshot`` on its way from another server."""
+
+    def __init__(self, reply: SnapshotReply, rest: bytes, streams: Streams) -> None:
+        self.reply = reply
+        self._rest = rest
+        self._reader, self._writer = streams
+
+    async def read(self) -> bytes:
+        """See ``SavedSnapshot``."""
+        if self._rest:
+            piece, self._rest = self._rest, b""
+            return piece
+        try:
+            return await asyncio.wait_for(self._reader.read(PIECE), ANSWER_S)
+        except (OSError, TimeoutError) as error:
+            raise ConsulError(f"snapshot stream broke: {error}") from error
+
+    def close(self) -> None:
+        """See ``SavedSnapshot``."""
+        self._writer.close()
+
+
+# -- asking
+
+
+class SnapshotClient:
+    """Asks servers. Where nobody listens, ``RpcConnectionError`` has no ``sent``.
+
+    As in ``RpcPool``, requests without a datacenter are for ``datacenter``.
+    """
+
+    def __init__(self, *, datacenter: str = "", tls: OutgoingTls | None = None) -> None:
+        self._datacenter = datacenter
+        self._tls = tls
+
+    async def save(self, address: str, request: SnapshotRequest) -> SavedSnapshot:
+        """Begin to save; raises ``ConsulError``."""
+        streams = await self._open(address, request)
+        try:
+            _end(streams[1])
+            reply, rest = await self._answer(address, streams[0])
+        except BaseException:
+            streams[1].close()
+            raise
+        return _StreamSnapshot(reply, rest, streams)
+
+    async def restore(
+        self, address: str, request: SnapshotRequest, archive: BinaryIO
+    ) -> SnapshotReply:
+        """Send an archive from where it stands; raises ``ConsulError``."""
+        names = self._tls and self._tls.names(*split_host_port(address))
+        if names is not None:  # by TLS, where the end of an archive is not told
+            start = archive.tell()
+            request = replace(request, size=archive.seek(0, os.SEEK_END) - start)
+            archive.seek(start)
+        reader, writer = await self._open(address, request)
+        try:
+            await self._send(writer, archive)
+            reply, _ = await self._answer(address, reader)
+            return reply
+        finally:
+            writer.close()
+
+    async def _open(self, address: str, request: SnapshotRequest) -> Streams:
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                host, port = split_host_port(address)
+                streams = await connect_streams(host, port, self._tls, limit=PIECE)
+        except (OSError, TimeoutError) as error:
+            raise RpcConnectionError(
+                f"rpc error getting client: failed to get conn: {error or 'timeout'}",
+                sent=False,
+            ) from error
+        if not request.datacenter:
+            request = replace(request, datacenter=self._datacenter)
+        plain = to_plain(request)
+        if not request.size:
+            del plain["Size"]  # Consul has no such field
+        streams[1].write(_TAG + pack(plain))
+        return streams
+
+    @staticmethod
+    async def _send(writer: asyncio.StreamWriter, archive: BinaryIO) -> None:
+        try:
+            while piece := await asyncio.to_thread(archive.read, PIECE):
+                writer.write(piece)
+                await writer.drain()
+            _end(writer)
+        except OSError:
+            # A server that refuses early closes: its answer says why.
+            return
+
+    @staticmethod
+    async def _answer(
+        address: str, reader: asyncio.StreamReader
+    ) -> tuple[SnapshotReply, bytes]:
+        """Return the reply and what came after it."""
+        data = b""
+        while True:
+            try:
+                more = await asyncio.wait_for(reader.read(PIECE), ANSWER_S)
+            except (OSError, TimeoutError) as error:
+                text = f"snapshot stream of {address} broke: {error or 'timeout'}"
+                raise RpcConnectionError(text, sent=True) from error
+            data += more
+            found = _first_value(data)
+            if found is not None:
+                break
+            if not more or len(data) > _MAX_REPLY + PIECE:
+                text = f"failed to decode response of {address}: EOF"
+                raise RpcConnectionError(text, sent=True)
+        plain, rest = found
+        try:
+            reply = from_plain(plain, SnapshotReply)
+        except MsgpackError as error:
+            raise ConsulError(f"failed to decode response: {error}") from error
+        if reply.error:
+            raise error_from_text(reply.error)
+        return reply, rest
+
+
+def _end(writer: asyncio.StreamWriter) -> None:
+    """End what is sent, where one direction can end alone: TLS cannot do that."""
+    if writer.can_write_eof():
+        writer.write_eof()
+
+
+def _first_value(data: bytes) -> tuple[Any, bytes] | None:
+    unpacker = new_unpacker(len(data) + _MAX_REPLY)
+    try:
+        unpacker.feed(data)
+        value = unpacker.unpack()
+    except msgpack.OutOfData:
+        return None
+    except MALFORMED as error:
+        raise ConsulError(f"failed to decode response: {error}") from error
+    return value, data[unpacker.tell() :]
+
+
+# -- answering
+
+
+async def serve_snapshots(
+    port: SnapshotPort,
+    folder: Path | None,
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    plain: Any,
+) -> None:
+    """Serve one connection with the snapshot tag: a hook of ``RpcServer``."""
+    try:
+        request = from_plain(plain, SnapshotRequest)
+        if request.op == SAVE:
+            await _serve_save(port, request, writer)
+        elif request.op == RESTORE:
+            reply = await _serve_restore(port, folder, request, reader)
+            writer.write(pack(to_plain(reply)))
+        else:
+            raise ConsulError(f"unrecognized snapshot op {request.op}")
+    except ConsulError as error:
+        writer.write(pack(to_plain(SnapshotReply(error=str(error)))))
+    await writer.drain()
+
+
+async def _serve_save(
+    port: SnapshotPort, request: SnapshotRequest, writer: asyncio.StreamWriter
+) -> None:
+    saved = await port.save(request)
+    try:
+        writer.write(pack(to_plain(saved.reply)))
+        try:
+            while piece := await saved.read():
+                writer.write(piece)
+                await writer.drain()
+        except ConsulError:
+            # Too late for an error: what is cut off cannot be taken for whole.
+            cast("asyncio.Transport", writer.transport).abort()
+            raise
+    finally:
+        saved.close()
+
+
+async def _serve_restore(
+    port: SnapshotPort,
+    folder: Path | None,
+    request: SnapshotRequest,
+    reader: asyncio.StreamReader,
+) -> SnapshotReply:
+    with scratch(folder) as archive:
+        size, left = 0, request.size or STATE_LIMIT + 1
+        while left > size and (
+            piece := await asyncio.wait_for(reader.read(PIECE), ANSWER_S)
+        ):
+            size += len(piece)
+            if size > STATE_LIMIT:
+                raise ConsulError("snapshot archive is too large")
+            await asyncio.to_thread(archive.write, piece)
+        archive.seek(0)
+        return await port.restore(request, archive)

@@ -1,0 +1,295 @@
+"""gRPC on one connection: methods that answer a message with a stream of them, and
+talks, in which both sides send messages as they like.
+
+HTTP/2 is the library h2's; this is how gRPC uses it: messages with five bytes before
+each, the outcome in the trailers. What a client does not read waits here, within a
+limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Callable, Mapping
+from typing import Protocol
+from urllib.parse import quote
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.events import (
+    ConnectionTerminated,
+    DataReceived,
+    Event,
+    RequestReceived,
+    StreamEnded,
+    StreamReset,
+    WindowUpdated,
+)
+from h2.exceptions import ProtocolError
+from h2.settings import SettingCodes
+
+from pyconsul.lib.grpc import Status, framed, messages, only_message
+from pyconsul_client.limits import Limit
+
+_log = logging.getLogger(__name__)
+
+STREAMS_MAX = 10_000
+"""Of one connection: a client agent has one a service that it watches."""
+REQUEST_BYTES_MAX = 64 * 1024
+MESSAGE_BYTES_MAX = 4 << 20
+"""Of one message of a talk, as other servers of gRPC have it."""
+UNREAD_BYTES_MAX = Limit(16 << 20, "subscription_bytes")
+"""What a client agent has not read of a subscription; it ends, and is begun again."""
+_READ_BYTES = 64 * 1024
+_ANSWERS = [(":status", "200"), ("content-type", "application/grpc")]
+
+
+class StatusError(Exception):
+    """Ends a call with a status and a text."""
+
+    def __init__(self, status: Status, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+Method = Callable[[bytes], AsyncGenerator[bytes, None]]
+
+
+class BidiHandler(Protocol):
+    """The server's side of a talk; it answers by the ``Call`` it was made with."""
+
+    def receive(self, message: bytes) -> None:
+        """Take a message; ``StatusError`` ends the call."""
+        ...
+
+    def close(self) -> None:
+        """The call is over, whoever has ended it."""
+        ...
+
+
+class Call:
+    """A talk under way, as its server's side sees it."""
+
+    __slots__ = ("_connection", "_stream_id", "metadata")
+
+    def __init__(
+        self,
+        connection: GrpcConnection,
+        stream_id: int,
+        metadata: Mapping[bytes, bytes],
+    ) -> None:
+        self._connection = connection
+        self._stream_id = stream_id
+        self.metadata = metadata
+
+    def send(self, message: bytes) -> None:
+        """Send a message, or keep it until the client reads."""
+        self._connection.say(self._stream_id, message)
+
+    def end(self, status: Status, text: str = "") -> None:
+        """End the call."""
+        self._connection.end(self._stream_id, status, text)
+
+
+class _Stream:
+    __slots__ = ("path", "request", "talk", "task", "trailers", "unsent")
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.request = bytearray()
+        self.unsent = bytearray()
+        self.trailers: list[tuple[str, str]] | None = None
+        self.task: asyncio.Task[None] | None = None
+        self.talk: BidiHandler | None = None
+
+
+class GrpcConnection:
+    """Serves ``methods`` and ``talks`` by their paths until the client goes."""
+
+    def __init__(
+        self,
+        methods: Mapping[str, Method],
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        talks: Mapping[str, Callable[[Call], BidiHandler]] | None = None,
+    ) -> None:
+        self._methods = methods
+        self._talks = talks or {}
+        self._reader = reader
+        self._writer = writer
+        self._streams: dict[int, _Stream] = {}
+        self._http = H2Connection(H2Configuration(client_side=False))
+
+    async def serve(self) -> None:
+        """Read until the end of the connection; raises ``OSError``."""
+        self._http.initiate_connection()
+        self._http.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX})
+        self._flush()
+        try:
+            while data := await self._reader.read(_READ_BYTES):
+                for event in self._http.receive_data(data):
+                    if isinstance(event, ConnectionTerminated):
+                        return
+                    self._take(event)
+                self._flush()
+                await self._writer.drain()
+        except ProtocolError as error:
+            _log.warning("rpc: gRPC: %s", error)
+            self._flush()
+        finally:
+            for stream_id, stream in list(self._streams.items()):
+                if stream.talk is not None:
+                    self._forget(stream_id)
+            tasks = [one.task for one in self._streams.values() if one.task is not None]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _take(self, event: Event) -> None:
+        if isinstance(event, RequestReceived):
+            headers = dict(event.headers or ())
+            path = headers.get(b":path", b"").decode("latin-1")
+            stream = self._streams[event.stream_id] = _Stream(path)
+            if path in self._talks:
+                self._http.send_headers(event.stream_id, _ANSWERS)
+                call = Call(self, event.stream_id, headers)
+                stream.talk = self._talks[path](call)
+        elif isinstance(event, DataReceived):
+            size = event.flow_controlled_length
+            self._http.acknowledge_received_data(size, event.stream_id)
+            stream = self._streams.get(event.stream_id)
+            if stream is None:
+                return
+            stream.request += event.data
+            if stream.talk is not None:
+                self._listen(event.stream_id, stream, stream.talk)
+            limit = REQUEST_BYTES_MAX if stream.talk is None else MESSAGE_BYTES_MAX
+            if len(stream.request) > limit:
+                self._reset(event.stream_id)
+        elif isinstance(event, StreamEnded):
+            stream = self._streams.get(event.stream_id)
+            if stream is not None and stream.talk is not None:
+                self.end(event.stream_id, Status.OK)
+            elif stream is not None:
+                work = self._answer(event.stream_id, stream)
+                stream.task = asyncio.get_running_loop().create_task(work)
+        elif isinstance(event, StreamReset):
+            self._forget(event.stream_id)
+        elif isinstance(event, WindowUpdated):
+            for stream_id in [event.stream_id] if event.stream_id else [*self._streams]:
+                self._send(stream_id)
+
+    def _listen(self, stream_id: int, stream: _Stream, talk: BidiHandler) -> None:
+        """Hand on the messages of a talk that are complete."""
+        try:
+            for message in messages(stream.request):
+                talk.receive(message)
+        except StatusError as error:
+            self.end(stream_id, error.status, str(error))
+        except ValueError as error:
+            self.end(stream_id, Status.INVALID_ARGUMENT, str(error))
+        except Exception:
+            _log.exception("rpc: gRPC: call failed: path=%s", stream.path)
+            self.end(stream_id, Status.UNKNOWN, "internal error")
+
+    def say(self, stream_id: int, message: bytes) -> None:
+        """Send a message of a talk; one that is over is nobody's any more."""
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.trailers is not None:
+            return
+        stream.unsent += framed(message)
+        if UNREAD_BYTES_MAX.is_below(len(stream.unsent)):
+            stream.unsent.clear()
+            text = "the client reads too slowly"
+            self.end(stream_id, Status.RESOURCE_EXHAUSTED, text)
+            return
+        self._send(stream_id)
+        self._flush()
+
+    def end(self, stream_id: int, status: Status, text: str = "") -> None:
+        """End a call with its outcome."""
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.trailers is not None:
+            return
+        trailers = [("grpc-status", str(int(status)))]
+        if text:
+            trailers.append(("grpc-message", quote(text, safe=" :,;'()[]/")))
+        stream.trailers = trailers
+        if stream.talk is not None:
+            stream.talk.close()
+        self._send(stream_id)
+        self._flush()
+
+    async def _answer(self, stream_id: int, stream: _Stream) -> None:
+        status, text = Status.OK, ""
+        self._http.send_headers(stream_id, _ANSWERS)
+        self._flush()
+        try:
+            method = self._methods.get(stream.path)
+            if method is None:
+                text = f"unknown method {stream.path}"
+                raise StatusError(Status.UNIMPLEMENTED, text)
+            try:
+                request = only_message(stream.request)
+            except ValueError as error:
+                raise StatusError(Status.INVALID_ARGUMENT, str(error)) from None
+            answers = method(request)
+            async with contextlib.aclosing(answers):
+                async for message in answers:
+                    stream.unsent += framed(message)
+                    if UNREAD_BYTES_MAX.is_below(len(stream.unsent)):
+                        text = "the client reads too slowly"
+                        raise StatusError(Status.RESOURCE_EXHAUSTED, text)
+                    self._send(stream_id)
+                    self._flush()
+        except StatusError as error:
+            status, text = error.status, str(error)
+            if status is Status.RESOURCE_EXHAUSTED:
+                stream.unsent.clear()
+        except Exception:
+            _log.exception("rpc: gRPC: call failed: path=%s", stream.path)
+            status, text = Status.UNKNOWN, "internal error"
+        self.end(stream_id, status, text)
+
+    def _send(self, stream_id: int) -> None:
+        """Send as much as the client takes now."""
+        stream = self._streams.get(stream_id)
+        if stream is None:
+            return
+        http, unsent = self._http, stream.unsent
+        try:
+            while unsent:
+                size = min(
+                    http.local_flow_control_window(stream_id),
+                    http.max_outbound_frame_size,
+                    len(unsent),
+                )
+                if size <= 0:
+                    return
+                http.send_data(stream_id, bytes(unsent[:size]))
+                del unsent[:size]
+            if stream.trailers is not None:
+                http.send_headers(stream_id, stream.trailers, end_stream=True)
+                del self._streams[stream_id]
+        except ProtocolError:  # the client has just reset it
+            self._forget(stream_id)
+
+    def _reset(self, stream_id: int) -> None:
+        self._http.reset_stream(stream_id, ErrorCodes.ENHANCE_YOUR_CALM)
+        self._forget(stream_id)
+
+    def _forget(self, stream_id: int) -> None:
+        stream = self._streams.pop(stream_id, None)
+        if stream is None:
+            return
+        if stream.task is not None:
+            stream.task.cancel()
+        if stream.talk is not None and stream.trailers is None:
+            stream.talk.close()
+
+    def _flush(self) -> None:
+        data = self._http.data_to_send()
+        if data and not self._writer.is_closing():
+            self._writer.write(data)

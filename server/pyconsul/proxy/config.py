@@ -1,0 +1,134 @@
+"""What a proxy is to do: told by its registration, or by flags."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, cast
+
+from pyconsul_client.formats.host_port import join_host_port
+
+LOOPBACK = "127.0.0.1"
+QUERY = "prepared_query"
+_LOCAL = "local_service_address"
+
+
+class PlanError(ValueError):
+    """The settings make no sense; the text names the one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Public:
+    """Where others connect to, and where the service itself is."""
+
+    host: str
+    """Empty: the address that the agent tells others."""
+    port: int
+    service_host: str
+    service_port: int
+    connect_s: float = 5.0
+    handshake_s: float = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class UpstreamListener:
+    """A port of this machine that leads to another service."""
+
+    host: str
+    port: int
+    service: str
+    datacenter: str = ""
+    is_query: bool = False
+    connect_s: float = 0.0
+    """0: as long as the service's resolver says."""
+    gateways: str = ""
+    """How other datacenters are reached: ``none``, ``local`` or ``remote``."""
+
+    @property
+    def target(self) -> str:
+        """Return what is behind it, for people."""
+        return f"{'query' if self.is_query else 'service'}:default/{self.service}"
+
+    @property
+    def place(self) -> str:
+        """Return where it is."""
+        return join_host_port(self.host, self.port)
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Whose proxy it is, and what it listens for."""
+
+    service: str
+    public: Public | None = None
+    entrances: tuple[UpstreamListener, ...] = ()
+
+
+def of_registration(service: Mapping[str, Any]) -> Plan:
+    """Return what ``/v1/agent/service/ID`` says; raises ``PlanError``."""
+    if service.get("Kind") != "connect-proxy":
+        raise PlanError(f"service {service.get('ID')} is not a sidecar proxy")
+    proxy = cast("dict[str, Any]", service.get("Proxy") or {})
+    config = cast("dict[str, Any]", proxy.get("Config") or {})
+    public = None
+    port = _port(config, "bind_port") or int(service.get("Port") or 0)
+    if port:
+        host, _, local_port = str(config.get(_LOCAL) or "").rpartition(":")
+        public = Public(
+            host=str(config.get("bind_address") or service.get("Address") or ""),
+            port=port,
+            service_host=host or proxy.get("LocalServiceAddress") or LOOPBACK,
+            service_port=_port({_LOCAL: local_port}, _LOCAL)
+            or int(proxy.get("LocalServicePort") or 0),
+            connect_s=_seconds(config, "local_connect_timeout_ms", 5.0),
+            handshake_s=_seconds(config, "handshake_timeout_ms", 10.0),
+        )
+    upstreams = cast("list[dict[str, Any]]", proxy.get("Upstreams") or [])
+    mode = _gateways(proxy)
+    return Plan(
+        service=proxy.get("DestinationServiceName", ""),
+        public=public,
+        entrances=tuple(
+            _entrance(one, mode) for one in upstreams if one.get("LocalBindPort")
+        ),
+    )
+
+
+def _entrance(upstream: Mapping[str, Any], gateways: str) -> UpstreamListener:
+    config = cast("dict[str, Any]", upstream.get("Config") or {})
+    return UpstreamListener(
+        host=upstream.get("LocalBindAddress") or LOOPBACK,
+        port=int(upstream["LocalBindPort"]),
+        service=upstream["DestinationName"],
+        datacenter=upstream.get("Datacenter") or "",
+        is_query=upstream.get("DestinationType") == QUERY,
+        connect_s=_seconds(config, "connect_timeout_ms", 0.0),
+        gateways=_gateways(upstream) or gateways,
+    )
+
+
+def _gateways(of: Mapping[str, Any]) -> str:
+    given = cast("dict[str, Any]", of.get("MeshGateway") or {})
+    return str(given.get("Mode") or "")
+
+
+def _seconds(config: Mapping[str, Any], name: str, default: float) -> float:
+    value = config.get(name)
+    if value is None:
+        return default
+    try:
+        number = float(value)
+    except (TypeError, ValueError):
+        number = -1.0
+    if not 0 < number < float("inf"):
+        raise PlanError(f"{name} must be a number of milliseconds, not {value!r}")
+    return number / 1000
+
+
+def _port(config: Mapping[str, Any], name: str) -> int:
+    value = config.get(name) or 0
+    if isinstance(value, int | float | str):
+        text = str(value).removesuffix(".0")
+        if text.isascii() and text.isdecimal() and int(text) < 65536:
+            return int(text)
+    raise PlanError(f"{name} must be a port, not {value!r}")

@@ -1,0 +1,77 @@
+"""The proxy as a process: its log, its signals, its metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from asyncio import Task
+from typing import TYPE_CHECKING
+
+from pyconsul.agent.logs.lines import JsonFormatter, LineFormatter
+from pyconsul.agent.main import loop_factory
+from pyconsul.proxy.config import Plan
+from pyconsul.proxy.registration import Registration
+from pyconsul.proxy.runner import Proxy
+from pyconsul_client.client import Client
+from pyconsul_client.options import from_flags
+from pyconsul_client.tool.log_handlers import StandardStream
+from pyconsul_client.tool.prometheus import CONTENT_TYPE, exposition
+from pyconsul_client.tool.status_http import PLAIN, Answer, serving
+
+if TYPE_CHECKING:
+    from pyconsul_client.commandline import Flags
+
+_LEVELS = {"TRACE": 5, "ERR": logging.ERROR, "WARN": logging.WARNING}
+
+
+def run(flags: Flags, plan: Plan | str, level: str) -> None:
+    """Be a proxy until SIGINT or SIGTERM; raises ``ClientError``."""
+    handler = StandardStream(1)
+    handler.setFormatter(
+        JsonFormatter() if flags.switch("log-json") else LineFormatter()
+    )
+    log = logging.getLogger("proxy")
+    log.addHandler(handler)
+    log.propagate = False
+    log.setLevel(_LEVELS.get(level, level))
+    _allow_files()
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+        runner.run(_run(flags, plan))
+    handler.flush()
+
+
+def _allow_files() -> None:
+    """Take all the files that the system allows: a connection needs two."""
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit.
+        return
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+async def _run(flags: Flags, plan: Plan | str) -> None:
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, ended.set)
+    async with Client(options=from_flags(flags)) as client:
+        proxy = Proxy(client)
+
+        def find(path: str, _: str) -> Answer:
+            if path != "/metrics":
+                return 404, PLAIN, b"not found\n"
+            return 200, CONTENT_TYPE, exposition(proxy.counts.metrics()).encode()
+
+        async with serving(flags.text("metrics-addr"), find):
+            tasks: list[Task[object]] = [loop.create_task(ended.wait())]
+            tasks.append(loop.create_task(proxy.run(plan)))
+            if flags.switch("register") and isinstance(plan, Plan):
+                registration = Registration(client, plan, flags.text("register-id"))
+                tasks.append(loop.create_task(registration.run()))
+            done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in left:
+                task.cancel()
+            await asyncio.wait(left)
+            for task in done:
+                task.result()

@@ -1,0 +1,59 @@
+"""A proxy that registers itself, for ``-register``, and says that it lives."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from pyconsul.proxy.config import LOOPBACK, Plan
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ApiError, ClientError
+
+_log = logging.getLogger("proxy")
+_TTL = "30s"
+_BEAT_S = 10.0
+
+
+class Registration:
+    """The proxy as a service of the agent; ``run`` until cancelled."""
+
+    def __init__(self, client: Client, plan: Plan, suffix: str = "") -> None:
+        assert plan.public is not None, "who takes no connections is no service"
+        self._client = client
+        name = f"{plan.service}-proxy"
+        self._id = f"{name}-{suffix}" if suffix else name
+        self._check = f"{self._id}-ttl"
+        self._definition = {
+            "Kind": "connect-proxy",
+            "ID": self._id,
+            "Name": name,
+            "Address": plan.public.host or LOOPBACK,
+            "Port": plan.public.port,
+            "Proxy": {"DestinationServiceName": plan.service},
+            "Check": {
+                "CheckID": self._check,
+                "Name": "proxy heartbeat",
+                "TTL": _TTL,
+                "Notes": "Built-in proxy will heartbeat this check.",
+                "Status": "passing",
+            },
+        }
+
+    async def run(self) -> None:
+        """Register, also after the agent has forgotten; deregister at the end."""
+        agent, is_known = self._client.agent, False
+        try:
+            while True:
+                try:
+                    if not is_known:
+                        await agent.register_service(self._definition)
+                        is_known = True
+                    await agent.update_check(self._check, "passing")
+                except ClientError as error:
+                    _log.warning('heartbeat failed: id=%s error="%s"', self._id, error)
+                    is_known = is_known and not isinstance(error, ApiError)
+                await asyncio.sleep(_BEAT_S)
+        finally:
+            with suppress(ClientError):
+                await agent.deregister_service(self._id)

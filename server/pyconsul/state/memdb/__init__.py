@@ -1,0 +1,1 @@
+"""The in-memory database: schemas, indexes, undo journal, watch cells."""

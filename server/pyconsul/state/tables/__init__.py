@@ -1,0 +1,1 @@
+"""One module per table; ``all.py`` wires them together."""

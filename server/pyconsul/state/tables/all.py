@@ -1,0 +1,118 @@
+"""All tables of a store, wired together; a restore builds a fresh set."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from pyconsul.state.chunks import Chunks
+from pyconsul.state.memdb.journal import Journal
+from pyconsul.state.memdb.schema import Schema, Table
+from pyconsul.state.memdb.watch import WatchSet
+from pyconsul.state.tables import autopilot
+from pyconsul.state.tables.catalog import Catalog
+from pyconsul.state.tables.catalog_reads import CatalogReads
+from pyconsul.state.tables.config_entries import ConfigEntryTable
+from pyconsul.state.tables.coordinates import CoordinateTable
+from pyconsul.state.tables.declared import INTENTIONS, KINDS
+from pyconsul.state.tables.intention_reads import KnownIntentions
+from pyconsul.state.tables.intentions import change_intention
+from pyconsul.state.tables.kv import KVTable
+from pyconsul.state.tables.prepared_queries import PreparedQueryTable
+from pyconsul.state.tables.sessions import SessionTable
+from pyconsul.state.tables.txn import Transactions
+from pyconsul.types.records import Session
+
+
+class Tables:
+    """The tables; ``declared`` are those with a ``Schema``, by type byte.
+
+    Catalog and keys are tables of their own making: rows of several records, and
+    prefixes that can be waited for.
+    """
+
+    __slots__ = (
+        "catalog",
+        "chunks",
+        "config",
+        "coordinates",
+        "declared",
+        "intentions",
+        "journal",
+        "known_intentions",
+        "kv",
+        "queries",
+        "reads",
+        "sessions",
+        "txn",
+    )
+
+    def __init__(self, watch: WatchSet, kinds: Iterable[Schema[Any]] = KINDS) -> None:
+        self.journal = Journal(watch)
+        self.catalog = Catalog(self.journal)
+        self.reads = CatalogReads(self.catalog)
+        self.config = ConfigEntryTable(self.journal, self.catalog)
+        self.kv = KVTable(self.journal, self._find_session)
+        self.sessions = SessionTable(self.journal, self.catalog, self._end_session)
+        self.queries = PreparedQueryTable(self.journal, self._has_session)
+        self.catalog.sessions = self.sessions
+        self.coordinates = CoordinateTable(self.journal, self.catalog.has_node)
+        self.catalog.coordinates = self.coordinates
+        self.chunks = Chunks()
+        declared: list[Table[Any]] = [
+            self.sessions,
+            self.coordinates,
+            self.queries,
+            self.config,
+            *(Table(kind, self.journal) for kind in (autopilot.SCHEMA, *kinds)),
+        ]
+        self.declared = {table.schema.number: table for table in declared}
+        self.intentions = self.declared[INTENTIONS.number]
+        self.known_intentions = KnownIntentions(self.config, self.intentions)
+        self.txn = Transactions(
+            self.kv,
+            self.catalog,
+            self.sessions,
+            partial(change_intention, self.config, self.intentions),
+        )
+
+    def free(self) -> None:
+        """Let go of every record; nobody may use these tables any more.
+
+        Records and tables know each other in circles, which the collector would
+        find late, and never once they were frozen. It takes as long as there are
+        records, in any thread: no single step holds others up.
+        """
+        catalog, kv = self.catalog, self.kv
+        for entry in catalog.nodes.values():
+            for part in entry.parts():
+                part.clear()
+        catalog.sessions = catalog.coordinates = None
+        tables: tuple[dict[Any, Any], ...] = (
+            catalog.nodes,
+            catalog.by_id,
+            catalog.groups,
+            catalog.connect,
+            catalog.callers,
+        )
+        for rows in tables:
+            while rows:
+                rows.popitem()
+        keys = kv.rows.take("")
+        while keys:
+            keys.pop()
+        for table in self.declared.values():
+            table.free()
+        for name in self.__slots__:
+            delattr(self, name)
+
+    def _has_session(self, session_id: str) -> bool:
+        return session_id in self.sessions.rows
+
+    def _end_session(self, index: int, session: Session) -> list[str]:
+        self.queries.session_gone(index, session.id)
+        return self.kv.end_session(index, session)
+
+    def _find_session(self, session_id: str) -> Session | None:
+        return self.sessions.look_up(session_id)

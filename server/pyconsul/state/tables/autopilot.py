@@ -1,0 +1,29 @@
+"""Autopilot's settings: one record, which a change of anything replaces."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pyconsul.state.commands import AUTOPILOT
+from pyconsul.state.memdb.schema import IN_MEMORY, Schema, Table, reads
+from pyconsul.types.gomsgpack import from_plain
+from pyconsul.types.operator import AutopilotConfig, AutopilotSetConfigRequest
+
+
+def _apply(table: Table[AutopilotConfig], index: int, body: Any) -> bool:
+    """Write the settings; with ``cas`` only over the index they name."""
+    request = from_plain(body, AutopilotSetConfigRequest)
+    old = table.find("")
+    if request.cas and (old is None or old.modify_index != request.config.modify_index):
+        return False
+    table.put(index, request.config)
+    return True
+
+
+SCHEMA = Schema(
+    name=IN_MEMORY + "autopilot-config",
+    number=AUTOPILOT,
+    key=lambda _: "",
+    read=reads(AutopilotConfig),
+    commands={AUTOPILOT: _apply},
+)

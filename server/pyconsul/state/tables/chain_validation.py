@@ -1,0 +1,252 @@
+"""Whether discovery chains still hold together after a config entry's change.
+
+Only what the change can reach is judged: the chain of the service, those of services
+whose entries send requests on to it, or to one that does, and what needs these chains
+to be of a protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from pyconsul.mesh.chain import (
+    ChainError,
+    CompileRequest,
+    StrictChainError,
+    compile_chain,
+)
+from pyconsul.mesh.entries import HTTP_FAMILY, TCP
+from pyconsul.mesh.protocols import Protocols
+from pyconsul.state.memdb.schema import Table
+from pyconsul.types.config_entries import ConfigEntry, entry_key
+from pyconsul.types.errors import CommandError
+
+Plain = dict[str, Any]
+MENTIONS = "mentions"
+"""The index by the services that an entry sends requests on to."""
+_INGRESS = "ingress-gateway"
+_INTENTIONS = "service-intentions"
+_PROXIES = "proxy-defaults"
+_ROUTING = frozenset(("service-resolver", "service-router", "service-splitter"))
+_JUDGED = _ROUTING | {_INGRESS, _INTENTIONS, _PROXIES, "service-defaults"}
+_WILDCARD = "*"
+
+
+def mentioned(entry: ConfigEntry) -> Iterable[str]:
+    """Return the services that an entry sends requests on to, in small letters."""
+    fields: Plain = entry.fields
+    found: set[str] = set()
+    if entry.kind == _INGRESS:
+        found = {service["Name"] for _, service in _exposed(fields)}
+    elif entry.kind == "service-router":
+        routes: list[Plain] = fields["Routes"] or []
+        found = {
+            route["Destination"]["Service"] for route in routes if route["Destination"]
+        }
+    elif entry.kind == "service-splitter":
+        found = {split["Service"] for split in fields["Splits"] or ()}
+    elif entry.kind == "service-resolver":
+        onward: list[Plain] = [*(fields["Failover"] or {}).values()]
+        onward.append(fields["Redirect"] or {"Service": ""})
+        found = {one["Service"] for one in onward}
+    return sorted({name.lower() for name in found if name})
+
+
+def check_chains(
+    table: Table[ConfigEntry],
+    entry: ConfigEntry,
+    old: ConfigEntry | None,
+    datacenter: str,
+) -> None:
+    """Raise ``CommandError`` for a chain that a write has broken, when it is applied.
+
+    ``old`` is what the entry replaced, or what was deleted. What earlier versions have
+    accepted is accepted here for good: their logs are read again.
+    """
+    if entry.kind not in _JUDGED:
+        return
+    protocols = _Protocols(table, datacenter)
+    if entry.kind == _INTENTIONS:
+        _check_permissions(protocols, entry.name)
+        return
+    new = table.find((entry.kind, entry.name))
+    for name in _concerned(table, entry, old, new):
+        protocols.judge(name)
+
+
+def check_change(
+    table: Table[ConfigEntry], entry: ConfigEntry, datacenter: str, *, gone: bool
+) -> None:
+    """Raise ``CommandError`` for all that a write would break.
+
+    The leader asks before it proposes the write.
+    """
+    if entry.kind not in _JUDGED:
+        return
+    protocols = _Protocols(table, datacenter, entry, gone=gone)
+    old = table.find((entry.kind, entry.name))
+    for name in _concerned(table, entry, old, None if gone else entry):
+        protocols.judge(name)
+        _check_listeners(protocols, name)
+        _check_permissions(protocols, name)
+
+
+def _concerned(
+    table: Table[ConfigEntry],
+    entry: ConfigEntry,
+    old: ConfigEntry | None,
+    new: ConfigEntry | None,
+) -> Iterable[str]:
+    """Return the names whose entries may not fit any more.
+
+    Thousands may send requests to one service, so that they are asked only when a
+    change can be about them.
+    """
+    kind, name = entry.kind, entry.name
+    if kind in (_INGRESS, _INTENTIONS):
+        return (name,)
+    if kind == _PROXIES:
+        if _shared_protocol(old) == _shared_protocol(new):
+            return ()
+        return sorted({one.name for one in table.all()})
+    if kind == "service-defaults":
+        shared = table.find((_PROXIES, "global"))
+        if _spoken(old, shared) == _spoken(new, shared):
+            return ()
+    elif kind == "service-router":  # of requests that begin at the service
+        found = table.where(MENTIONS, name.lower())
+        return (name, *(one.name for one in found if one.kind == _INGRESS))
+    elif kind == "service-resolver" and _leads_as_before(old, new):
+        return (name,)
+    return reaching(table, name)
+
+
+def _shared_protocol(proxies: ConfigEntry | None) -> Any:
+    config: Plain = (proxies and proxies.fields.get("Config")) or {}
+    return config.get("protocol") or TCP
+
+
+def _spoken(defaults: ConfigEntry | None, shared: ConfigEntry | None) -> Any:
+    """Return what chains look at in a service's defaults."""
+    fields: Plain = defaults.fields if defaults else {}
+    protocol = fields.get("Protocol") or _shared_protocol(shared)
+    return protocol, fields.get("ExternalSNI") or ""
+
+
+def _leads_as_before(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
+    """Tell whether every way through a resolver is still there, and no new one."""
+    before: Plain = old.fields if old else {}
+    after: Plain = new.fields if new else {}
+    return (
+        all(
+            (before.get(name) or None) == (after.get(name) or None)
+            for name in ("Redirect", "Failover")
+        )
+        and (before.get("Subsets") or {}).keys() <= (after.get("Subsets") or {}).keys()
+    )
+
+
+def reaching(table: Table[ConfigEntry], name: str) -> Iterable[str]:
+    """Return a service and all that send requests on to it, near ones first."""
+    found = {name.lower(): name}
+    todo = [*found]
+    while todo:
+        for entry in table.where(MENTIONS, todo.pop()):
+            key = entry.name.lower()
+            if key not in found:
+                found[key] = entry.name
+                if entry.kind != _INGRESS:
+                    todo.append(key)
+    return found.values()
+
+
+class _Protocols:
+    """What the chains of services speak; those in doubt are compiled, once.
+
+    With a ``proposed`` entry they are those that there would be, and have to be whole.
+    """
+
+    def __init__(
+        self,
+        table: Table[ConfigEntry],
+        datacenter: str,
+        proposed: ConfigEntry | None = None,
+        *,
+        gone: bool = False,
+    ) -> None:
+        self._table = table
+        self._datacenter = datacenter
+        self._known: dict[str, str] = {}
+        self._proposed: dict[tuple[str, str], Plain | None] = {}
+        if proposed is not None:
+            key = entry_key(proposed.kind, proposed.name)
+            self._proposed[key] = None if gone else proposed.fields
+        self._quick = Protocols(self.fields if self._proposed else self._stored)
+
+    def judge(self, name: str) -> None:
+        """Raise ``CommandError`` if entries make a chain that cannot be."""
+        if not self._quick.of(name) and any(
+            self.fields(kind, name) is not None for kind in _ROUTING
+        ):
+            self.of(name)
+
+    def of(self, service: str) -> str:
+        """Return a chain's protocol, ``""`` for one that was broken before.
+
+        Raises ``CommandError`` if there can be none.
+        """
+        if service not in self._known and (quick := self._quick.of(service)):
+            self._known[service] = quick
+        if service not in self._known:
+            question = CompileRequest(service=service, datacenter=self._datacenter)
+            try:
+                chain = compile_chain(self.fields, question).compiled
+                self._known[service] = chain.protocol
+            except ChainError as error:
+                if self._proposed or not isinstance(error, StrictChainError):
+                    raise CommandError(str(error)) from None
+                self._known[service] = ""
+        return self._known[service]
+
+    def _stored(self, kind: str, name: str) -> Plain | None:
+        row = self._table.rows.get(entry_key(kind, name))
+        return None if row is None else row.record.fields
+
+    def fields(self, kind: str, name: str) -> Plain | None:
+        """Return an entry as it is, or as it would be."""
+        key = entry_key(kind, name)
+        if key in self._proposed:
+            return self._proposed[key]
+        return self._stored(kind, name)
+
+
+def _check_listeners(protocols: _Protocols, gateway: str) -> None:
+    for listener, service in _exposed(protocols.fields(_INGRESS, gateway)):
+        name, wanted = service["Name"], listener["Protocol"]
+        if name != _WILDCARD and (found := protocols.of(name)) != wanted:
+            raise CommandError(
+                f'service "{name}" has protocol "{found}", which does not match'
+                f' defined listener protocol "{wanted}"'
+            )
+
+
+def _exposed(gateway: Plain | None) -> Iterator[tuple[Plain, Plain]]:
+    for listener in (gateway or {}).get("Listeners") or ():
+        for service in listener["Services"] or ():
+            yield listener, service
+
+
+def _check_permissions(protocols: _Protocols, name: str) -> None:
+    """Only requests of HTTP have what permissions speak of."""
+    intentions = protocols.fields(_INTENTIONS, name)
+    if intentions is None or name == _WILDCARD:
+        return
+    sources: list[Plain] = intentions.get("Sources") or []
+    if any(source.get("Permissions") for source in sources):
+        found = protocols.of(name)
+        if found and found not in HTTP_FAMILY:
+            raise CommandError(
+                f'service "{name}" has protocol "{found}", which is'
+                " incompatible with L7 intentions permissions"
+            )

@@ -1,0 +1,58 @@
+"""Network coordinates; index ``coordinates``, one record a node and segment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pyconsul.state.commands import COORDINATES, decode_coordinates
+from pyconsul.state.memdb.journal import Journal
+from pyconsul.state.memdb.schema import Schema, Table, reads
+from pyconsul.types.coordinates import Coordinate
+from pyconsul.types.gomsgpack import to_plain
+
+
+class CoordinateTable(Table[Coordinate]):
+    """Coordinates of the nodes there are."""
+
+    __slots__ = ("_has_node",)
+
+    def __init__(self, journal: Journal, has_node: Callable[[str], bool]) -> None:
+        super().__init__(SCHEMA, journal)
+        self._has_node = has_node
+
+    def update(self, index: int, body: Any) -> None:
+        """Apply a batch; coordinates of unknown nodes are dropped."""
+        for found in decode_coordinates(body):
+            if self._has_node(found.node) and found.coord is not None:
+                self.put(index, found)
+        self.journal.bump(SCHEMA.name, index)
+
+    def node_gone(self, index: int, node: str) -> None:
+        """Drop what belongs to a deregistered node."""
+        for found in self.of_node(node):
+            self.delete(index, _key(found))
+
+    def of_node(self, node: str) -> list[Coordinate]:
+        """Return a node's coordinates by segment."""
+        return self.where("node", node.lower())
+
+    def load(self, body: Any, last_index: int) -> None:
+        """Take a record of a snapshot, which is a batch, too."""
+        for found in decode_coordinates(body):
+            self.insert(found, last_index)
+
+
+def _key(found: Coordinate) -> tuple[str, str]:
+    return found.node.lower(), found.segment
+
+
+SCHEMA = Schema(
+    name="coordinates",
+    number=COORDINATES,
+    key=_key,
+    read=reads(Coordinate),
+    write=lambda found: [to_plain(found)],
+    indexes={"node": lambda found: (found.node.lower(),)},
+    commands={COORDINATES: CoordinateTable.update},
+)

@@ -1,0 +1,129 @@
+"""Changes of intentions, as the log of a real Consul leader has them.
+
+They say which source to change; the intentions are the ``Sources`` in the config
+entry of their destination. A leader of before 1.9 writes records of their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from pyconsul.state.memdb.schema import Table, maps, plain_map
+from pyconsul.state.tables.chain_validation import check_chains
+from pyconsul.state.tables.config_entries import ConfigEntryTable, entry_of
+from pyconsul.types.config_entries import entry_key
+from pyconsul.types.errors import CommandError, UnknownCommandError
+from pyconsul.types.gomsgpack import Plain, from_plain
+from pyconsul.types.intentions import Intention, precedence
+
+KIND = "service-intentions"
+
+
+def change_intention(
+    config: ConfigEntryTable, old: Table[Intention], index: int, body: Plain
+) -> bool:
+    """Apply an ``IntentionRequest``; ``old`` are the intentions of before 1.9."""
+    op, mutation = body.get("Op"), body.get("Mutation")
+    datacenter = str(body.get("Datacenter") or "")
+    if op not in ("create", "update", "upsert", "delete", "delete-all"):
+        raise UnknownCommandError(f"Intention operation {op!r}")
+    if mutation is not None:
+        _change_source(config, index, op, plain_map(mutation), datacenter)
+    elif op == "delete-all":
+        for key in list(old.rows):
+            old.delete(index, key)
+    else:
+        intention = from_plain(body.get("Intention"), Intention)
+        if op == "delete":
+            old.delete(index, intention.id)
+        else:
+            old.put(index, intention)
+    return True
+
+
+def _change_source(
+    config: ConfigEntryTable, index: int, op: str, mutation: Plain, datacenter: str
+) -> None:
+    """Change one source, which is named by both names or by an old id."""
+    wanted = mutation.get("ID") or ""
+    destination = _name(mutation.get("Destination"))
+    if wanted:
+        destination = _destination_of(config, wanted) or destination
+    old = config.find((KIND, destination))
+    fields: Plain = {"Kind": KIND, "Name": destination, "Meta": None}
+    if old is not None:
+        fields |= old.fields
+    sources = list(maps(fields.get("Sources")))
+    new = [] if op == "delete" else [_source(mutation, destination)]
+    if op == "create":
+        _refuse_id(new[0], sources, destination)
+        sources += new
+    else:
+        at = find_source(sources, wanted, _name(mutation.get("Source")))
+        if at == len(sources) and (op == "delete" or wanted):
+            return  # somebody else was faster
+        if not wanted:
+            # Ids end with the first change by names, as they do in Consul.
+            sources = [source | _WITHOUT_ID for source in sources]
+        sources[at : at + 1] = new
+    if not sources:
+        config.delete(index, entry_key(KIND, destination))
+        return
+    refuse_repeated(sources)
+    sources.sort(key=lambda source: -int(source["Precedence"] or 0))
+    entry = entry_of(KIND, fields | {"Sources": sources})
+    config.put(index, entry)
+    check_chains(config, entry, old, datacenter)
+
+
+_WITHOUT_ID = {"LegacyID": "", "LegacyCreateTime": None, "LegacyUpdateTime": None}
+
+
+def find_source(sources: Sequence[Plain], intention_id: str, name: str) -> int:
+    """Return the place of a source, by its id if one is given, or the next free."""
+    field, value = ("LegacyID", intention_id) if intention_id else ("Name", name)
+    places = (at for at, one in enumerate(sources) if one.get(field) == value)
+    return next(places, len(sources))
+
+
+def refuse_repeated(sources: Iterable[Plain]) -> None:
+    """Raise ``CommandError`` if a source is there twice."""
+    seen: set[str] = set()
+    for at, source in enumerate(sources):
+        name = source.get("Name") or ""
+        if name in seen:
+            raise CommandError(f'Sources[{at}] defines "{name}" more than once')
+        seen.add(name)
+
+
+def _refuse_id(new: Plain, sources: Iterable[Plain], destination: str) -> None:
+    """Refuse an intention with an id among those without: one form at a time."""
+    if new.get("LegacyID") and not all(one.get("LegacyID") for one in sources):
+        raise CommandError(
+            "cannot use legacy intention API to edit intentions with a destination of"
+            f' "{destination}" after editing them via a service-intentions config entry'
+        )
+
+
+def _name(service: Any) -> str:
+    return str(plain_map(service or {}).get("Name") or "")
+
+
+def _destination_of(config: ConfigEntryTable, intention_id: str) -> str:
+    """Return the destination that has the intention of an old id."""
+    for entry in config.all():
+        if entry.kind == KIND and any(
+            source.get("LegacyID") == intention_id
+            for source in maps(entry.fields.get("Sources"))
+        ):
+            return entry.name
+    return ""
+
+
+def _source(mutation: Plain, destination: str) -> Plain:
+    """Return the new source, with Consul's precedence if it has none."""
+    source = plain_map(mutation.get("Value"))
+    if source.get("Precedence"):
+        return source
+    return source | {"Precedence": precedence(source.get("Name") or "", destination)}

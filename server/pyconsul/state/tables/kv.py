@@ -1,0 +1,381 @@
+"""The key-value table, its locks and its tombstones."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Generator, Sequence
+from typing import Protocol
+
+from pyconsul.lib.timeslice import LazyValue, SlicedWork
+from pyconsul.state.memdb.journal import Journal
+from pyconsul.state.memdb.key_encoding import as_text, as_texts, by_bytes
+from pyconsul.state.memdb.ordered import Chunk, OrderedTable, cut_on
+from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.types.errors import CommandError
+from pyconsul.types.messages import Row
+from pyconsul.types.records import DirEntry, Session
+
+HIDDEN = ".pyconsul/"
+"""Keys of our own, for what Consul has no record of. A listing shows them only when
+it begins there; to servers of Consul they are keys like all others."""
+
+CUT_AT_ONCE = 5000
+"""Folders that a listing finds before it goes on by turns."""
+
+
+class FindSession(Protocol):
+    """Look a session up; raises ``CommandError`` for a malformed id."""
+
+    def __call__(self, session_id: str) -> Session | None:
+        """Return the session, or ``None``."""
+        ...
+
+
+class KVTable:
+    """Keys and tombstones; indexes ``kvs`` and ``tombstones``."""
+
+    __slots__ = (
+        "_journal",
+        "_locks",
+        "_plain",
+        "_reaped",
+        "_session",
+        "_stones",
+        "held",
+        "rows",
+    )
+
+    def __init__(self, journal: Journal, session: FindSession) -> None:
+        self._journal = journal
+        self._session = session
+        self.rows: OrderedTable[Row] = OrderedTable(_index_of)
+        """Rows by the bytes of their keys, to look at."""
+        self._plain = True
+        """All keys have been ASCII so far."""
+        self._stones: OrderedTable[int] = OrderedTable(int)
+        self._reaped = 0
+        """Tombstones up to this index count no more."""
+        self.held: dict[str, dict[str, None]] = {}
+        """Session id to the keys it locks."""
+        self._locks = 0
+
+    # -- reads -----------------------------------------------------------
+
+    def find(self, key: str) -> Row | None:
+        """Return one key's row."""
+        return self.rows.get(by_bytes(key))
+
+    def get(self, key: str) -> Read:
+        """Return one key's row, or ``None`` with the tables' index."""
+        name = by_bytes(key)
+        row = self.rows.get(name)
+        cells = (Cell(self._journal.watch.keys, name),)
+        if row is None:
+            return Read(None, self._table_index(), cells, keeps=False)
+        return Read(row, row.record.modify_index, cells)
+
+    def everything(self) -> Sequence[Row]:
+        """Return all rows in key order, for snapshots."""
+        return self.rows.values()
+
+    def list(self, prefix: str) -> Read:
+        """Return the rows below a prefix, in key order."""
+        prefix = by_bytes(prefix)
+        below = self.rows.values(prefix)
+        if hidden := self.hidden_below(prefix):
+            start = bisect_left(below, HIDDEN, key=lambda row: row.record.key)
+            del below[start : start + len(hidden)]
+        return self._below(below, prefix)
+
+    def list_keys(self, prefix: str, separator: str) -> Read:
+        """Return the keys below a prefix, rolled up at ``separator``.
+
+        The value is ``LazyValue`` when these are very many.
+        """
+        prefix = by_bytes(prefix)
+        if separator:
+            separator = by_bytes(separator)
+            keys, left = self.rows.cut_keys(prefix, separator, CUT_AT_ONCE)
+        else:
+            keys, left = self.rows.keys(prefix), []
+        if left or (len(keys) > CUT_AT_ONCE and not self._plain):
+            value = LazyValue(self._cut_on(keys, left, prefix, separator))
+            return self._below(value, prefix)
+        if self.hidden_below(prefix):
+            self._leave_out_hidden(keys)
+        return self._below(keys if self._plain else [*map(as_text, keys)], prefix)
+
+    def _cut_on(
+        self, keys: list[str], left: list[str], prefix: str, separator: str
+    ) -> SlicedWork[list[str]]:
+        if left:
+            yield from cut_on(keys, left, prefix, separator)
+        if self.hidden_below(prefix):
+            self._leave_out_hidden(keys)
+        return keys if self._plain else (yield from as_texts(keys))
+
+    def hidden_below(self, prefix: str) -> Sequence[DirEntry]:
+        """Return the entries that a listing of ``prefix`` leaves out."""
+        if prefix == HIDDEN or not HIDDEN.startswith(prefix):
+            return ()
+        return [row.record for row in self.rows.values(HIDDEN)]
+
+    def _leave_out_hidden(self, keys: list[str]) -> None:
+        """Remove hidden keys, and what only these are cut to."""
+        at = end = bisect_left(keys, HIDDEN)
+        while end < len(keys) and keys[end].startswith(HIDDEN):
+            end += 1
+        del keys[at:end]
+        for size in range(len(HIDDEN)):
+            cut = HIDDEN[:size]
+            at = bisect_left(keys, cut)
+            if keys[at : at + 1] == [cut] and all(
+                key.startswith(HIDDEN) for key in self.rows.keys(cut)
+            ):
+                del keys[at]
+
+    def tombstones(self) -> list[tuple[str, int]]:
+        """Return which keys, or all below which prefixes, were deleted, and when."""
+        stones = zip(self._stones.keys(), self._stones.values(), strict=True)
+        return [(as_text(name), at) for name, at in stones if at > self._reaped]
+
+    def newest_tombstone(self, prefix: str = "") -> int:
+        """Return the index of the latest deletion below the bytes, 0 for none."""
+        newest = self._stones.newest(prefix)
+        return newest if newest > self._reaped else 0
+
+    def _table_index(self) -> int:
+        return self._journal.index("kvs", "tombstones")
+
+    def _below(self, value: object, prefix: str) -> Read:
+        """Return a read of a prefix, given by its bytes."""
+        cells = (Cell(self._journal.watch.prefixes, prefix),)
+        if not prefix:
+            return Read(value, self._table_index(), cells)
+        index, buried = self.rows.newest(prefix), self.newest_tombstone(prefix)
+        # Tombstones are reaped unheard, and the index of a table moves so.
+        keeps = index > buried
+        index = max(index, buried) or self._table_index()
+        return Read(value, index, cells, keeps=keeps)
+
+    # -- writes ----------------------------------------------------------
+
+    def set(self, index: int, entry: DirEntry) -> DirEntry:
+        """Write a key; its holder stays. Returns what is stored."""
+        row = self.find(entry.key)
+        return self._write(index, entry, row, row.record.session if row else "")
+
+    def cas(self, index: int, entry: DirEntry) -> DirEntry | None:
+        """Write if the key is as old as said (0: absent); ``None``: it is not."""
+        row = self.find(entry.key)
+        if (row.record.modify_index if row is not None else 0) != entry.modify_index:
+            return None
+        return self.set(index, entry)
+
+    def lock(self, index: int, entry: DirEntry) -> DirEntry | None:
+        """Write and lock; ``None``: held by another. Raises ``CommandError``."""
+        if not entry.session:
+            raise CommandError("missing session")
+        if self._session(entry.session) is None:
+            raise CommandError(f'invalid session "{entry.session}"')
+        row = self.find(entry.key)
+        count = 1
+        if row is not None:
+            holder = row.record.session
+            if holder and holder != entry.session:
+                return None
+            count = row.record.lock_index + (0 if holder else 1)
+        return self._write(index, entry, row, entry.session, count)
+
+    def unlock(self, index: int, entry: DirEntry) -> DirEntry | None:
+        """Write and release; ``None``: not held by that session."""
+        if not entry.session:
+            raise CommandError("missing session")
+        row = self.find(entry.key)
+        if row is None or row.record.session != entry.session:
+            return None
+        return self._write(index, entry, row, "", row.record.lock_index)
+
+    def delete(self, index: int, key: str) -> None:
+        """Delete a key, leaving a tombstone; a missing key changes nothing."""
+        if self.find(key) is not None:
+            self._remove(index, key)
+            self._bury(index, key)
+            self._moved(index)
+
+    def delete_cas(self, index: int, entry: DirEntry) -> bool:
+        """Delete if the key is as old as said; a missing key is success."""
+        row = self.find(entry.key)
+        if row is None:
+            return True
+        if row.record.modify_index != entry.modify_index:
+            return False
+        self.delete(index, entry.key)
+        return True
+
+    def delete_tree(self, index: int, prefix: str) -> None:
+        """Delete all below a prefix, leaving one tombstone for the prefix."""
+        taken = self.rows.take(by_bytes(prefix))
+        if not taken:
+            return
+        journal = self._journal
+        if journal.undo is not None:
+            journal.undo.append(lambda: self.rows.put_back(taken))
+        for session, key in self._locks_in(taken):
+            self._hold(session, key, False)
+        journal.watch.touch_keys(chunk.keys for chunk in taken)
+        journal.news.append(("", DirEntry(key=prefix), None))
+        journal.discarded += [chunk.values for chunk in taken]
+        if prefix:
+            self._bury(index, prefix)
+        self._moved(index)
+
+    def _locks_in(self, taken: list[Chunk[Row]]) -> list[tuple[str, str]]:
+        """Return sessions and what they lock, looking at as few as possible."""
+        if self._locks < sum(len(chunk.keys) for chunk in taken):
+            first, last = taken[0].keys[0], taken[-1].keys[-1]
+            every = [(one, key) for one, keys in self.held.items() for key in keys]
+            return [lock for lock in every if first <= by_bytes(lock[1]) <= last]
+        records = [row.record for chunk in taken for row in chunk.values]
+        return [(one.session, one.key) for one in records if one.session]
+
+    def reap(self, up_to: int) -> Generator[None, None, None]:
+        """Forget tombstones with an index of at most ``up_to``.
+
+        They count no more; what is returned removes them by and by.
+        """
+        self._reaped = max(self._reaped, up_to)
+        return self._stones.sweep(up_to)
+
+    def end_session(self, index: int, session: Session) -> list[str]:
+        """Release or delete the keys of an ended session; return them."""
+        keys = list(self.held.get(session.id, ()))
+        for key in keys:
+            if session.behavior == "delete":
+                self.delete(index, key)
+            else:
+                row = self.find(key)
+                assert row is not None
+                held: DirEntry = row.record
+                self._write(index, held, row, "", held.lock_index)
+        return keys
+
+    def load(self, entry: DirEntry) -> None:
+        """Put a restored entry."""
+        name = by_bytes(entry.key)
+        self._plain = self._plain and name.isascii()
+        self.rows.load(name, Row(entry))
+        if entry.session:
+            self._set_held(entry.session, entry.key, True)
+
+    def load_tombstone(self, key: str, index: int) -> None:
+        """Put a restored tombstone."""
+        self._stones.load(by_bytes(key), index)
+
+    # -- primitives ------------------------------------------------------
+
+    def _write(
+        self,
+        index: int,
+        entry: DirEntry,
+        row: Row | None,
+        session: str,
+        lock_index: int | None = None,
+    ) -> DirEntry:
+        """Store an entry unless nothing differs, and tell its watchers.
+
+        ``row`` is what its key has now.
+        """
+        key = entry.key
+        name = by_bytes(key)
+        if lock_index is None:
+            lock_index = entry.lock_index
+        created = index
+        if row is not None:
+            old: DirEntry = row.record
+            if (
+                old.value == entry.value
+                and old.flags == entry.flags
+                and old.lock_index == lock_index
+                and old.session == session
+            ):
+                return old
+            created = old.create_index
+            if old.session != session:
+                self._hold(old.session, key, False)
+        if session and (row is None or row.record.session != session):
+            self._hold(session, key, True)
+        stored = DirEntry(
+            lock_index=lock_index,
+            key=key,
+            flags=entry.flags,
+            value=entry.value,
+            session=session,
+            create_index=created,
+            modify_index=index,
+        )
+        journal = self._journal
+        if journal.undo is not None:
+            journal.undo.append(lambda: self._put_back(name, row))
+            journal.set_index("kvs", index)
+        else:
+            journal.indexes["kvs"] = index
+        self._plain = self._plain and name.isascii()
+        self.rows.put(name, Row(stored))
+        journal.news.append(("", row and row.record, stored))
+        journal.watch.touch_key(name)
+        return stored
+
+    def _remove(self, index: int, key: str) -> None:
+        name = by_bytes(key)
+        row = self.rows.remove(name)
+        self._journal.news.append(("", row.record, None))
+        if row.record.session:
+            self._hold(row.record.session, key, False)
+        if self._journal.undo is not None:
+            self._journal.undo.append(lambda: self._put_back(name, row))
+        self._journal.watch.touch_key(name)
+
+    def _put_back(self, name: str, row: Row | None) -> None:
+        if row is None:
+            self.rows.remove(name)
+        else:
+            self.rows.put(name, row)
+
+    def _hold(self, session: str, key: str, held: bool) -> None:
+        if not session:
+            return
+        if self._journal.undo is not None:
+            self._journal.undo.append(lambda: self._set_held(session, key, not held))
+        self._set_held(session, key, held)
+
+    def _set_held(self, session: str, key: str, held: bool) -> None:
+        self._locks += 1 if held else -1
+        if held:
+            self.held.setdefault(session, {})[key] = None
+            return
+        keys = self.held[session]
+        del keys[key]
+        if not keys:
+            del self.held[session]
+
+    def _bury(self, index: int, key: str) -> None:
+        name = by_bytes(key)
+        old = self._stones.get(name)
+        if self._journal.undo is not None:
+            self._journal.undo.append(lambda: self._dig_up(name, old))
+        self._stones.put(name, index)
+        self._journal.set_index("tombstones", index)
+
+    def _dig_up(self, name: str, old: int | None) -> None:
+        if old is None:
+            self._stones.remove(name)
+        else:
+            self._stones.put(name, old)
+
+    def _moved(self, index: int) -> None:
+        self._journal.set_index("kvs", index)
+
+
+def _index_of(row: Row) -> int:
+    return row.record.modify_index

@@ -1,0 +1,110 @@
+"""Prepared queries; index ``prepared-queries``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pyconsul.state.commands import PREPARED_QUERY
+from pyconsul.state.memdb.journal import Journal
+from pyconsul.state.memdb.schema import Schema, Table, reads
+from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables import query_templates
+from pyconsul.state.tables.sessions import malformed
+from pyconsul.types.errors import CommandError, ConsulError
+from pyconsul.types.gomsgpack import from_plain
+from pyconsul.types.prepared_queries import PreparedQuery, PreparedQueryRequest
+
+
+class PreparedQueryTable(Table[PreparedQuery]):
+    """Queries by id, by name (templates too) and templates by prefix (lower case)."""
+
+    __slots__ = ("_has_session",)
+
+    def __init__(self, journal: Journal, has_session: Callable[[str], bool]) -> None:
+        super().__init__(SCHEMA, journal)
+        self._has_session = has_session
+
+    def apply(self, index: int, body: Any) -> object:
+        """Apply a command and return the query's id; raises ``CommandError``."""
+        request = from_plain(body, PreparedQueryRequest)
+        query = request.query
+        if request.op in ("create", "update"):
+            self._check(query)
+            self.put(index, query)
+        elif request.op == "delete":
+            self.delete(index, query.id)
+        else:
+            raise CommandError(f"Invalid PreparedQuery operation '{request.op}'")
+        return query.id
+
+    def _check(self, query: PreparedQuery) -> None:
+        if not query.id:
+            raise CommandError("missing query ID")
+        self._check_name(query)
+        if query.session and not self._has_session(query.session):
+            if why := malformed(query.session):
+                raise CommandError(f"invalid session: index error: {why}")
+            raise CommandError(f'invalid session "{query.session}"')
+        if query.template.type:
+            query_templates.check(query)
+
+    def _check_name(self, query: PreparedQuery) -> None:
+        name = query.name.lower()
+        if not name:
+            if query.template.type and self._others("template", "", query):
+                raise CommandError("a query template with an empty name already exists")
+            return
+        if self._others("name", name, query):
+            raise CommandError(f"name '{query.name}' aliases an existing query name")
+        # Queries are looked up by id or name: a name must not hide another's id.
+        if name in self.rows and name != query.id:
+            raise CommandError(f"name '{query.name}' aliases an existing query ID")
+
+    def _others(self, index: str, value: str, query: PreparedQuery) -> bool:
+        return any(held.id != query.id for held in self.where(index, value))
+
+    def session_gone(self, index: int, session_id: str) -> None:
+        """Remove the queries that are bound to an ended session."""
+        for query in self.where("session", session_id):
+            self.delete(index, query.id)
+
+    def get(self, key: str) -> Read:
+        """Return a list of none or one; raises ``ConsulError`` for a bad id."""
+        if why := malformed(key):
+            raise ConsulError(f"failed prepared query lookup: index error: {why}")
+        found = self.find(key)
+        return self.answer([found] if found is not None else [])
+
+    def resolve(self, wanted: str, segment: str = "") -> PreparedQuery | None:
+        """Return the query of an id or a name, rendered; raises ``ConsulError``."""
+        found = None if malformed(wanted) else self.find(wanted)
+        if found is not None:
+            if found.template.type:
+                raise ConsulError(
+                    "prepared query templates can only be resolved up by name, "
+                    "not by ID"
+                )
+            return found
+        name = wanted.lower()
+        for query in self.where("name", name):
+            if not query.template.type:
+                return query
+        for size in range(len(name), -1, -1):
+            for query in self.where("template", name[:size]):
+                return query_templates.render(query, wanted, segment)
+        return None
+
+
+SCHEMA = Schema(
+    name="prepared-queries",
+    number=PREPARED_QUERY,
+    key=lambda query: query.id,
+    read=reads(PreparedQuery),
+    indexes={
+        "name": lambda query: (query.name.lower(),) if query.name else (),
+        "template": lambda query: (query.name.lower(),) if query.template.type else (),
+        "session": lambda query: (query.session,) if query.session else (),
+    },
+    commands={PREPARED_QUERY: PreparedQueryTable.apply},
+)

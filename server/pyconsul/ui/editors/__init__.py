@@ -1,0 +1,1 @@
+"""Form handling shared by the pages that edit records."""

@@ -1,0 +1,142 @@
+"""Rights by path, method and header, as fields of a form. No input or output.
+
+Headers are written a line each, as selectors of CSS compare attributes: ``x-user`` (it
+is there), ``x-user=a``, ``^=`` begins, ``$=`` ends, ``~=`` fits a regular expression;
+``!`` in front turns it around.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from pyconsul.types.errors import BadRequestError
+from pyconsul.types.intentions import (
+    IntentionHTTPHeaderPermission,
+    IntentionHTTPPermission,
+    IntentionPermission,
+)
+from pyconsul.ui.editors.common import words
+from pyconsul.ui.forms import Form
+
+PATHS = {"prefix": "begins with", "exact": "is", "regex": "fits"}
+_HEADER = re.compile(r"(!?)([^\s=^$~!]+)(?:([\^$~]?)=(.*))?")
+_SIGNS = {"": "exact", "^": "prefix", "$": "suffix", "~": "regex"}
+
+
+@dataclass(frozen=True, slots=True)
+class Fields:
+    """One right as a form has it."""
+
+    action: str = "allow"
+    path: str = "prefix"
+    at: str = ""
+    methods: str = ""
+    headers: str = ""
+
+    @property
+    def is_empty(self) -> bool:
+        """Nothing was written in it."""
+        return not (self.at or self.methods or self.headers)
+
+
+def fields_of(one: IntentionPermission) -> Fields:
+    """Return a right as fields."""
+    http = one.http or IntentionHTTPPermission()
+    path = "exact" if http.path_exact else "regex" if http.path_regex else "prefix"
+    return Fields(
+        one.action,
+        path,
+        http.path_exact or http.path_regex or http.path_prefix,
+        " ".join(http.methods or ()),
+        "\n".join(map(header_text, http.header or ())),
+    )
+
+
+def header_text(one: IntentionHTTPHeaderPermission) -> str:
+    """Return how a header has to be: ``!x-user^=a``."""
+    text = ("!" if one.invert else "") + one.name
+    for sign, name in _SIGNS.items():
+        value: str = getattr(one, name)
+        if value:
+            return f"{text}{sign}={value}"
+    return text
+
+
+def requests(one: IntentionPermission) -> str:
+    """Return which requests a right is about, in short: ``POST /v1/charges…``."""
+    fields = fields_of(one)
+    parts = [fields.methods.replace(" ", ", ")] if fields.methods else []
+    if fields.at:
+        ends = {"prefix": "…", "exact": "", "regex": ""}[fields.path]
+        parts.append(("~" if fields.path == "regex" else "") + fields.at + ends)
+    parts += fields.headers.splitlines()
+    return " ".join(parts) or "every request"
+
+
+def read_rows(form: Form) -> list[Fields]:
+    """Return the rights of a form as they were written."""
+    names = ("p-action", "p-path", "p-at", "p-methods", "p-headers")
+    columns = [form.all(name) for name in names]
+    return [Fields(*row) for row in zip(*columns, strict=False)]
+
+
+def permissions(rows: Iterable[Fields]) -> list[IntentionPermission]:
+    """Return the rights that were filled in; raises ``BadRequestError``."""
+    return [_permission(row) for row in rows if not row.is_empty]
+
+
+def _permission(row: Fields) -> IntentionPermission:
+    path = row.path if row.path in PATHS and row.at else ""
+    return IntentionPermission(
+        action="deny" if row.action == "deny" else "allow",
+        http=IntentionHTTPPermission(
+            path_exact=row.at if path == "exact" else "",
+            path_prefix=row.at if path == "prefix" else "",
+            path_regex=row.at if path == "regex" else "",
+            header=[_header(line) for line in row.headers.splitlines() if line.strip()]
+            or None,
+            methods=[one.upper() for one in words(row.methods)] or None,
+        ),
+    )
+
+
+def _header(line: str) -> IntentionHTTPHeaderPermission:
+    found = _HEADER.fullmatch(line.strip())
+    if found is None:
+        raise BadRequestError(
+            f'"{line.strip()}" says nothing about a header: write NAME or NAME=VALUE'
+        )
+    inverts, name, sign, value = found.groups()
+    if sign is None:
+        return IntentionHTTPHeaderPermission(
+            name=name, present=True, invert=bool(inverts)
+        )
+    return IntentionHTTPHeaderPermission(
+        name=name,
+        exact="" if sign else value,
+        prefix=value if sign == "^" else "",
+        suffix=value if sign == "$" else "",
+        regex=value if sign == "~" else "",
+        invert=bool(inverts),
+    )
+
+
+def can_show(all_of_them: Sequence[IntentionPermission]) -> bool:
+    """Tell whether a form would give these rights back as they are."""
+    try:
+        again = permissions(map(fields_of, all_of_them))
+    except BadRequestError:
+        return False
+    return _plain(again) == _plain(all_of_them)
+
+
+def _plain(all_of_them: Iterable[IntentionPermission]) -> list[object]:
+    """Leave out what tells ``[]`` from ``None``."""
+    found: list[object] = []
+    for one in all_of_them:
+        http = one.http or IntentionHTTPPermission()
+        path = http.path_exact, http.path_prefix, http.path_regex
+        found.append((one.action, path, http.header or [], http.methods or []))
+    return found

@@ -1,0 +1,279 @@
+"""Acts on a folder or a key as a whole: delete, copy, move, export, import.
+
+Each has a page of its own that names what it touches.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from pyconsul.config.kv_files import entries as read_file
+from pyconsul.http.routes.txn import MAX_OPERATIONS
+from pyconsul.types.errors import ConsulError, NotFoundError
+from pyconsul.types.records import DirEntry
+from pyconsul.ui.filters import counted
+from pyconsul.ui.forms import Form
+from pyconsul.ui.kv.edits import (
+    Edit,
+    RefusedError,
+    StaleError,
+    carry_out,
+    delete_tree,
+    steps,
+)
+from pyconsul.ui.kv.reads import below, frame, get, holders, in_thread
+from pyconsul.ui.kv.undo import ROOM, SHELF
+from pyconsul.ui.page import Download, Outcome, PageRequest, Redirect, TemplateResponse
+from pyconsul_client.limits import Limit
+
+TREE = Limit(20_000, "ui_tree_keys")
+"""Keys that the UI copies, moves or imports at once; more are for `pyconsul kv`."""
+_NAMED = 200
+"""Keys that a page names."""
+
+
+async def concerned(visit: PageRequest, name: str) -> list[DirEntry]:
+    """Return the key, or all of the folder; raises ``NotFoundError`` for none."""
+    if name.endswith("/") or not name:
+        found = await below(visit, name)
+    else:
+        one = await get(visit, name, follow=False)
+        found = [one] if one is not None else []
+    if not found:
+        raise NotFoundError(f'There is no key "{name}"')
+    return found
+
+
+def state_of(entries: Sequence[DirEntry]) -> str:
+    """Return what differs once somebody writes or deletes one of them."""
+    return f"{len(entries)}.{max((one.modify_index for one in entries), default=0)}"
+
+
+def back_to(visit: PageRequest, name: str, **values: object) -> Redirect:
+    """Lead to a folder or key."""
+    is_key = name and not name.endswith("/")
+    return Redirect(visit.link("kv", rest=f"{name}/edit" if is_key else name, **values))
+
+
+async def _about(
+    visit: PageRequest, name: str, entries: Sequence[DirEntry], **more: Any
+) -> dict[str, Any]:
+    locked = await in_thread(lambda: [one for one in entries if one.session])
+    return {
+        **await frame(visit, name),
+        "entries": entries[:_NAMED],
+        "total": len(entries),
+        "state": await in_thread(lambda: state_of(entries)),
+        "locked": locked[:10],
+        "locks": len(locked),
+        "holders": await holders(visit, locked),
+        "problem": "",
+        "most": int(MAX_OPERATIONS),
+        **more,
+    }
+
+
+# -- delete
+
+
+async def deletes(visit: PageRequest, name: str, problem: str = "") -> Outcome:
+    """Show what would go."""
+    entries = await concerned(visit, name)
+    context = await _about(visit, name, entries, problem=problem)
+    size = await in_thread(lambda: sum(100 + len(one.value) for one in entries))
+    context["returns"] = size <= ROOM
+    context["word"] = name[:-1].rpartition("/")[2] if len(entries) > 1 else ""
+    return TemplateResponse("key_delete.html", lambda: context, 409 if problem else 200)
+
+
+async def delete(visit: PageRequest, name: str, form: Form) -> Outcome:
+    """Delete it, if it is still what was shown."""
+    entries = await concerned(visit, name)
+    if form.get("state") != await in_thread(lambda: state_of(entries)):
+        return await deletes(
+            visit, name, "Somebody has written here since. Look at the list again."
+        )
+    word = name[:-1].rpartition("/")[2]
+    if len(entries) > 1 and form.get("sure").strip().rstrip("/") != word.strip():
+        return await deletes(visit, name, f"To delete them all, write “{word}”.")
+    back = await in_thread(lambda: [Edit(one.key, None, one) for one in entries])
+    try:
+        back = await delete_tree(visit, name, back)
+    except (StaleError, RefusedError) as error:
+        return await deletes(visit, name, f"{error}.")
+    what = name if len(entries) == 1 else f"{counted(len(entries), 'key')} of {name}"
+    done = SHELF.put(visit, f"Deleted {what}.", back)
+    above = name.rstrip("/").rpartition("/")
+    return back_to(visit, above[0] + above[1], done=done)
+
+
+# -- copy and move
+
+
+async def moves(
+    visit: PageRequest, name: str, to: str = "", problem: str = "", there: int = 0
+) -> Outcome:
+    """Ask for the new name."""
+    entries = await concerned(visit, name)
+    context = await _about(visit, name, entries, problem=problem)
+    context |= {"to": to or name, "there": there}
+    return TemplateResponse(
+        "key_move.html", lambda: context, 409 if problem or there else 200
+    )
+
+
+async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
+    """Copy keys to another name, or move them."""
+    to, goes = form.get("to").strip(), form.get("do") == "move"
+    is_folder = name.endswith("/")
+    if is_folder and to and not to.endswith("/"):
+        to += "/"
+    if not to or to.startswith("/") or to == name:
+        return await moves(
+            visit, name, to, "Write another name, without a slash first."
+        )
+    if is_folder and to.startswith(name):
+        return await moves(visit, name, to, "A folder cannot go into itself.")
+    entries = await concerned(visit, name)
+    if TREE.is_below(len(entries)):
+        raise ConsulError(
+            f"{len(entries):,} keys are too many for a page (ui_tree_keys: {TREE:,}). "
+            "Use pyconsul kv export and kv import"
+        )
+    if is_folder:
+        known = {one.key: one for one in await below(visit, to)}
+    else:
+        one = await get(visit, to, follow=False)
+        known = {to: one} if one is not None else {}
+    writes: list[Edit] = []
+    for entry in entries:
+        key = to + entry.key[len(name) :]
+        writes.append(Edit(key, known.get(key), replace(entry, key=key, session="")))
+    there = sum(edit.before is not None for edit in writes)
+    if there and form.get("over") != str(there):
+        return await moves(visit, name, to, there=there)
+    gone = [Edit(entry.key, entry, None) for entry in entries] if goes else []
+    try:
+        back = await carry_out(visit, [*writes, *gone])
+    except (StaleError, RefusedError) as error:
+        return await moves(visit, name, to, f"{error}.")
+    what = f"{counted(len(entries), 'key')} of {name}" if is_folder else name
+    done = SHELF.put(visit, f"{'Moved' if goes else 'Copied'} {what} to {to}.", back)
+    return back_to(visit, to, done=done)
+
+
+# -- what was done, and what is to be done
+
+
+async def carry(visit: PageRequest, name: str, form: Form) -> Outcome:
+    """Do what waits on the shelf: take back what was done, or import a file."""
+    done = SHELF.look(visit, form.get("id"))
+    if done is None or not done.back:
+        raise ConsulError("This is too long ago: the agent does not have it any more")
+    back = await carry_out(visit, done.back)
+    SHELF.drop(form.get("id"))
+    if form.get("what") == "import":
+        said = f"Imported {counted(len(back), 'key')}."
+    else:
+        said, back = "All is as it was before.", ()
+    here = name
+    if name and not name.endswith("/") and await get(visit, name, follow=False) is None:
+        here = name.rpartition("/")[0] + name.rpartition("/")[1]
+    return back_to(visit, here, done=SHELF.put(visit, said, back))
+
+
+# -- files
+
+
+async def export(visit: PageRequest) -> Outcome:
+    """Return a folder as a file, as ``pyconsul kv export`` prints it."""
+    folder = visit.names[0]
+    entries = await below(visit, folder)
+    data = await in_thread(lambda: exported(entries))
+    name = folder.strip("/").replace("/", "-") or visit.datacenter
+    return Download(f"{name}.json", data)
+
+
+def exported(entries: Sequence[DirEntry]) -> bytes:
+    """Return keys as JSON."""
+    items: list[str] = []
+    for one in entries:
+        key = json.dumps(one.key, ensure_ascii=False)
+        lines = f'\t\t"key": {key},\n\t\t"flags": {one.flags},\n\t\t"value": '
+        items.append(f'\t{{\n{lines}"{b64encode(one.value).decode()}"\n\t}}')
+    text = "[\n" + ",\n".join(items) + "\n]\n" if items else "[]\n"
+    return text.encode("utf-8", "surrogateescape")
+
+
+async def download(visit: PageRequest) -> Outcome:
+    """Return a value as a file."""
+    key = visit.names[0]
+    entry = await get(visit, key, follow=False)
+    if entry is None:
+        raise NotFoundError(f'There is no key "{key}"')
+    return Download(key.rstrip("/").rpartition("/")[2], entry.value)
+
+
+async def imports(visit: PageRequest, folder: str, problem: str = "") -> Outcome:
+    """Ask for a file."""
+    context = await frame(visit, folder)
+    context |= {"plan": None, "problem": problem}
+    return TemplateResponse("key_import.html", lambda: context, 400 if problem else 200)
+
+
+async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
+    """Show what a file would change; it waits on the shelf until somebody says yes."""
+    data, first = form.files.get("file", b""), form.get("below").strip()
+    if first and not first.endswith("/"):
+        first += "/"
+    try:
+        given = await in_thread(lambda: read_file(data))
+    except ValueError as error:
+        return await imports(visit, folder, f"{error}.")
+    if not given:
+        return await imports(visit, folder, "There are no keys in this file.")
+    if TREE.is_below(len(given)):
+        return await imports(visit, folder, f"More than {TREE:,} keys: use kv import.")
+    wanted = {first + one.key: one for one in given}
+    if any(not key or key.startswith("/") for key in wanted):
+        return await imports(visit, folder, "A key's name begins with a slash.")
+    common = _common(list(wanted))
+    known = {one.key: one for one in await below(visit, common)}
+    edits = [
+        Edit(key, known.get(key), DirEntry(key=key, value=one.value, flags=one.flags))
+        for key, one in wanted.items()
+    ]
+    changed = [
+        one
+        for one in edits
+        if one.before is None
+        or one.after is None
+        or (one.before.value, one.before.flags) != (one.after.value, one.after.flags)
+    ]
+    locked = [one.before for one in changed if one.before and one.before.session]
+    context = await frame(visit, folder)
+    context |= {
+        "problem": "",
+        "plan": changed[:_NAMED],
+        "same": len(edits) - len(changed),
+        "new": sum(one.before is None for one in changed),
+        "total": len(changed),
+        "steps": sum(1 for _ in steps(changed, visit.options.txn_max_req_len)),
+        "locked": len(locked),
+        "id": SHELF.put(visit, "", changed),
+    }
+    return TemplateResponse("key_import.html", lambda: context)
+
+
+def _common(keys: Sequence[str]) -> str:
+    """Return the folder that all keys are in."""
+    first, last = min(keys), max(keys)
+    at = 0
+    while at < min(len(first), len(last)) and first[at] == last[at]:
+        at += 1
+    return first[: first.rfind("/", 0, at) + 1]

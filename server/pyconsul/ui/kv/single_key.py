@@ -1,0 +1,275 @@
+"""One key: look at it, and change it without overwriting anybody."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
+from pyconsul.types.records import DirEntry
+from pyconsul.ui.forms import Form
+from pyconsul.ui.kv.edits import Edit, StaleError, carry_out, rule
+from pyconsul.ui.kv.reads import frame, get, holders, in_thread, key_ages
+from pyconsul.ui.kv.text_diff import (
+    diff,
+    formatted,
+    hex_dump,
+    is_json,
+    is_secret,
+    join,
+    json_problem,
+    sent,
+    text_of,
+)
+from pyconsul.ui.kv.undo import SHELF
+from pyconsul.ui.page import (
+    DeniedError,
+    Outcome,
+    PageRequest,
+    Redirect,
+    TemplateResponse,
+)
+
+SHOWN = 64_000
+"""Characters of a value that are shown at once, and bytes of a dump / 16."""
+
+
+async def show(visit: PageRequest, key: str) -> Outcome:
+    """Show a key; with ``?do=edit`` a form."""
+    entry = await get(visit, key)
+    if entry is None:
+        raise NotFoundError(f'There is no key "{key}"')
+    text = text_of(entry.value)
+    if visit.query.get("do") == "edit":
+        draft = Draft(key, entry, text or "", text or "", entry.modify_index)
+        draft.is_text = text is not None
+        return await _form(visit, draft)
+    locks = await holders(visit, (entry,))
+    ages = await key_ages(visit)
+    context = await frame(visit, key)
+    whole = bool(visit.query.get("all"))
+
+    def make() -> dict[str, Any]:
+        value = text if text is None or whole else text[:SHOWN]
+        dump = () if text is not None else islice(hex_dump(entry.value), SHOWN // 100)
+        return context | {
+            "entry": entry,
+            "kind": _kind(key, text, entry.value),
+            "value": value,
+            "dump": "\n".join(dump),
+            "left": text is not None and len(text) > len(value or ""),
+            "secret": is_secret(key) and not visit.query.get("show"),
+            "holders": locks,
+            "ages": ages,
+            "live": True,
+        }
+
+    return TemplateResponse("key.html", make)
+
+
+def _kind(key: str, text: str | None, value: bytes) -> str:
+    if not value:
+        return "empty"
+    if text is None:
+        return "binary"
+    return "JSON" if len(text) <= SHOWN and is_json(key, text) else "text"
+
+
+@dataclass(slots=True)
+class Draft:
+    """What somebody writes, and the value and index that it began with."""
+
+    key: str
+    entry: DirEntry | None
+    """As it is now."""
+    base: str
+    text: str
+    index: int
+    agreed: Sequence[str] = ()
+    """Questions that were answered: ``locked``, ``json``."""
+    is_text: bool = True
+    """It can be edited as text."""
+
+
+async def _form(
+    visit: PageRequest,
+    draft: Draft,
+    *,
+    problem: str = "",
+    rule: str = "",
+    ask: str = "",
+    stale: bool = False,
+    review: bool = False,
+    status: int = 200,
+) -> Outcome:
+    """Return the form, with why nothing was saved."""
+    locks = await holders(visit, (draft.entry,))
+    ages = await key_ages(visit)
+    context = await frame(visit, draft.key)
+
+    def make() -> dict[str, Any]:
+        now = text_of(draft.entry.value) if draft.entry else ""
+        both = None
+        if stale and draft.entry and now is not None:
+            both = join(draft.base, draft.text, now)
+        changed = draft.text != draft.base
+        return context | {
+            "draft": draft,
+            "base": b64encode(draft.base.encode()).decode(),
+            "entry": draft.entry,
+            "holders": locks,
+            "ages": ages,
+            "problem": problem,
+            "rule": rule,
+            "ask": ask,
+            "stale": stale,
+            "joins": both is not None,
+            "mine": diff(draft.base, draft.text) if changed or review else None,
+            "theirs": diff(draft.base, now) if stale and now is not None else None,
+            "rows": min(max(draft.text.count("\n") + 2, 6), 28),
+            "json": len(draft.text) <= SHOWN * 8 and is_json(draft.key, draft.text),
+        }
+
+    return TemplateResponse("key_edit.html", make, status)
+
+
+async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
+    """Take the form of a key."""
+    if "file" in form.files:
+        return await _replace(visit, key, form)
+    try:
+        base = b64decode(form.get("base"), validate=True).decode()
+        index = int(form.get("index"))
+    except ValueError:
+        raise BadRequestError("The form does not say what it began with") from None
+    text = sent(form.get("value"), base)
+    draft = Draft(key, None, base, text, index, form.all("agreed"))
+    try:
+        entry = draft.entry = await get(visit, key, follow=False)
+    except ConsulError as error:
+        return await _failed(visit, draft, error)
+    do = form.get("do")
+    if do == "format":
+        problem = json_problem(text)
+        if not problem:
+            draft.text = await in_thread(lambda: formatted(text))
+        wrong = problem and f"This is no JSON: {problem}."
+        return await _form(visit, draft, problem=wrong, review=True)
+    if do == "review":
+        return await _form(visit, draft, review=True)
+    now = entry.modify_index if entry else 0
+    if do == "join" and entry is not None:
+        theirs = text_of(entry.value)
+        both = theirs and await in_thread(lambda: join(base, text, theirs))
+        if not both:
+            return await _form(visit, draft, stale=True, status=409)
+        draft = Draft(key, entry, theirs or "", both, now, draft.agreed)
+    elif do == "over" and form.get("seen") == str(now):
+        draft.index = now
+    return await _save(visit, draft, stays=do == "stay")
+
+
+async def _failed(visit: PageRequest, draft: Draft, error: ConsulError) -> Outcome:
+    """Return the form with an error; nobody loses a text because servers are away."""
+    visit.strict = False
+    if isinstance(error, DeniedError):
+        return await _form(visit, draft, problem="denied", rule=error.rule, status=403)
+    return await _form(visit, draft, problem=f"{error}.", status=500)
+
+
+async def _save(visit: PageRequest, draft: Draft, *, stays: bool) -> Outcome:
+    entry, value = draft.entry, draft.text.encode()
+    is_there = entry is not None and entry.value == value
+    if (entry.modify_index if entry else 0) != draft.index and not is_there:
+        return await _form(visit, draft, stale=True, status=409)
+    if entry is not None and entry.session and "locked" not in draft.agreed:
+        return await _form(visit, draft, ask="locked")
+    if "json" not in draft.agreed and is_json(draft.key, draft.base or draft.text):
+        problem = json_problem(draft.text)
+        if problem:
+            return await _form(visit, draft, ask="json", problem=problem)
+    try:
+        done = await write(visit, draft.key, entry, value)
+    except StaleError:
+        draft.entry = await get(visit, draft.key, follow=False)
+        return await _form(visit, draft, stale=True, status=409)
+    except ConsulError as error:
+        return await _failed(visit, draft, error)
+    more = {"do": "edit"} if stays else {}
+    return Redirect(visit.link("kv", rest=f"{draft.key}/edit", done=done, **more))
+
+
+async def write(
+    visit: PageRequest, key: str, entry: DirEntry | None, value: bytes
+) -> str:
+    """Write a value; return the name of what takes it back."""
+    limit = visit.options.kv_max_value_size
+    if len(value) > limit:
+        raise ConsulError(
+            f"The value has {len(value):,} bytes; kv_max_value_size allows {limit:,}"
+        )
+    if entry is not None and entry.value == value:
+        return SHELF.put(visit, "Nothing to save: the value is the same.")
+    after = DirEntry(key=key, value=value, flags=entry.flags if entry else 0)
+    back = await carry_out(visit, [Edit(key, entry, after)])
+    if entry is None:
+        return SHELF.put(visit, "Written.")
+    return SHELF.put(visit, "Saved. The earlier value can be put back.", back)
+
+
+async def _replace(visit: PageRequest, key: str, form: Form) -> Outcome:
+    """Save a file as the value, byte for byte."""
+    entry = await get(visit, key, follow=False)
+    now = entry.modify_index if entry else 0
+    if form.get("index") != str(now):
+        raise StaleError([key])
+    if entry is not None and entry.session and "locked" not in form.all("agreed"):
+        raise ConsulError("The key is locked. Tick the box to write it all the same")
+    done = await write(visit, key, entry, form.files["file"])
+    return Redirect(visit.link("kv", rest=f"{key}/edit", done=done))
+
+
+# -- new keys
+
+
+async def new(visit: PageRequest, folder: str) -> Outcome:
+    """Show the form of a new key."""
+    return await _new(visit, folder, folder, "")
+
+
+async def _new(
+    visit: PageRequest,
+    folder: str,
+    key: str,
+    text: str,
+    problem: str = "",
+    status: int = 200,
+) -> Outcome:
+    context = await frame(visit, folder)
+    context |= {"key": key, "text": text, "problem": problem}
+    return TemplateResponse("key_new.html", lambda: context, status)
+
+
+async def create(visit: PageRequest, folder: str, form: Form) -> Outcome:
+    """Write a new key, if there is none of that name."""
+    key, text = form.get("key"), sent(form.get("value"), "")
+    value = text.encode()
+    if not key or key.startswith("/"):
+        problem = "A name begins with a letter, a digit or a sign, not with a slash."
+        return await _new(visit, folder, key, text, problem, 400)
+    try:
+        done = await write(visit, key, None, value)
+    except StaleError:
+        problem = "There is such a key already. Nothing was changed."
+        return await _new(visit, folder, key, text, problem, 409)
+    except DeniedError:
+        problem = f"Your token may not write it. It needs {rule(key)}."
+        return await _new(visit, folder, key, text, problem, 403)
+    except ConsulError as error:
+        return await _new(visit, folder, key, text, f"{error}.", 500)
+    if key.endswith("/") and not value:
+        return Redirect(visit.link("kv", rest=key, done=done))
+    return Redirect(visit.link("kv", rest=f"{key}/edit", done=done))

@@ -1,0 +1,1 @@
+"""View models: health summaries, maps and discovery chains, ready to render."""

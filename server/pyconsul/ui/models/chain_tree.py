@@ -1,0 +1,165 @@
+"""Where requests to a service go, as a tree that can be drawn. No input or output."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from pyconsul.types.discovery_chain import (
+    CompiledDiscoveryChain,
+    DiscoveryChain,
+    DiscoveryRoute,
+    DiscoveryTarget,
+    ServiceRouteDestination,
+    ServiceRouteHTTPMatch,
+)
+from pyconsul.types.durations import format_duration
+
+MOST = 200
+"""Steps that are drawn; chains of many splitters have more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One step of a request.
+
+    ``kind`` is ``request``, ``route``, ``share`` or ``target``. ``entry`` is the config
+    entry that decides what comes next, as ``KIND/NAME``; empty: the default does.
+    """
+
+    kind: str
+    text: str
+    notes: Sequence[str] = ()
+    entry: str = ""
+    target: DiscoveryTarget | None = None
+    others: Sequence[DiscoveryTarget] = ()
+    """Where requests go while the target has no instance that passes."""
+    then: Sequence[Step] = ()
+
+
+@dataclass(slots=True)
+class ChainTree:
+    """The tree of a service; ``entries`` have a part in it without being a step."""
+
+    start: Step
+    protocol: str
+    targets: Sequence[DiscoveryTarget]
+    entries: Sequence[str] = ()
+    is_cut: bool = False
+
+
+@dataclass(slots=True)
+class _Builder:
+    chain: CompiledDiscoveryChain
+    entries: frozenset[str]
+    used: set[str] = field(default_factory=set[str])
+    left: int = MOST
+
+    def entry(self, kind: str, name: str) -> str:
+        found = f"{kind}/{name}"
+        if found not in self.entries:
+            return ""
+        self.used.add(found)
+        return found
+
+    def target(self, target_id: str) -> DiscoveryTarget:
+        return (self.chain.targets or {}).get(target_id) or DiscoveryTarget(
+            id=target_id, service=target_id
+        )
+
+    def after(self, node_id: str) -> tuple[str, list[Step]]:
+        """Return what follows a step, and the entry that says so."""
+        node = (self.chain.nodes or {}).get(node_id)
+        self.left -= 1
+        if node is None or self.left < 0:
+            return "", []
+        name = node.name.removesuffix(f".{self.chain.namespace}")
+        if node.routes:
+            steps = [self._route(one) for one in node.routes]
+            return self.entry("service-router", name), steps
+        if node.splits:
+            steps = [
+                self._step("share", f"{one.weight:g} %", one.next_node)
+                for one in node.splits
+            ]
+            return self.entry("service-splitter", name), steps
+        if node.resolver is None:
+            return "", []
+        target = self.target(node.resolver.target)
+        failover = node.resolver.failover
+        others = [self.target(one) for one in (failover and failover.targets) or ()]
+        balancer = node.load_balancer.policy if node.load_balancer else ""
+        notes = [f"chosen by {balancer.replace('_', ' ')}"] if balancer else []
+        entry = self.entry("service-resolver", target.service)
+        return "", [
+            Step("target", named(target), notes, entry, target=target, others=others)
+        ]
+
+    def _route(self, one: DiscoveryRoute) -> Step:
+        match = one.definition and one.definition.match
+        text = matched(match.http if match else None)
+        to = one.definition and one.definition.destination
+        return self._step("route", text, one.next_node, changes(to) if to else ())
+
+    def _step(
+        self, kind: str, text: str, next_node: str, notes: Sequence[str] = ()
+    ) -> Step:
+        entry, then = self.after(next_node)
+        return Step(kind, text, notes, entry, then=then)
+
+
+def journey(found: DiscoveryChain) -> ChainTree:
+    """Return the tree of a chain."""
+    chain = found.chain or CompiledDiscoveryChain()
+    builder = _Builder(chain, frozenset(found.entries or ()))
+    entry, then = builder.after(chain.start_node)
+    start = Step("request", chain.service_name, (), entry, then=then)
+    others = sorted(builder.entries - builder.used)
+    targets = list((chain.targets or {}).values())
+    return ChainTree(start, chain.protocol, targets, others, builder.left < 0)
+
+
+def named(target: DiscoveryTarget) -> str:
+    """Return what a target is called: ``payments v2``."""
+    return f"{target.service} {target.service_subset}".rstrip()
+
+
+def matched(http: ServiceRouteHTTPMatch | None) -> str:
+    """Return which requests a route is for: ``POST /v1/charges…``."""
+    if http is None:
+        return "all others"
+    parts = [", ".join(http.methods)] if http.methods else []
+    if http.path_prefix not in ("", "/"):
+        parts.append(f"{http.path_prefix}…")
+    parts += [http.path_exact] if http.path_exact else []
+    parts += [f"~{http.path_regex}"] if http.path_regex else []
+    for one in http.header or ():
+        parts.append(("!" if one.invert else "") + _compared(one.name, _values(one)))
+    for one in http.query_param or ():
+        parts.append(f"?{_compared(one.name, {'=': one.exact, '~=': one.regex})}")
+    return " ".join(parts) or "all others"
+
+
+def _values(header: object) -> Mapping[str, str]:
+    names = {"=": "exact", "^=": "prefix", "$=": "suffix", "~=": "regex"}
+    return {sign: getattr(header, name) for sign, name in names.items()}
+
+
+def _compared(name: str, values: Mapping[str, str]) -> str:
+    return next(
+        (f"{name}{sign}{value}" for sign, value in values.items() if value), name
+    )
+
+
+def changes(to: ServiceRouteDestination) -> list[str]:
+    """Return what a route does to its requests, in words."""
+    notes: list[str] = []
+    if to.prefix_rewrite:
+        notes.append(f"path becomes {to.prefix_rewrite}…")
+    if to.request_timeout:
+        notes.append(f"within {format_duration(to.request_timeout)}")
+    if to.num_retries:
+        notes.append(f"{to.num_retries} retries")
+    if to.retry_on_status_codes:
+        notes.append(f"again after {', '.join(map(str, to.retry_on_status_codes))}")
+    return notes

@@ -1,0 +1,128 @@
+"""How well instances, services and nodes are, and why not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from pyconsul.types.messages import Row
+from pyconsul.types.records import CheckServiceNode, HealthCheck
+from pyconsul.ui.filters import rank
+
+PROXY = "connect-proxy"
+SERF = "serfHealth"
+
+
+def state_of(checks: Iterable[HealthCheck]) -> str:
+    """Return the worst state of some checks, ``unknown`` for none."""
+    found = "unknown"
+    for check in checks:
+        status = check.status
+        if status == "passing":
+            if found == "unknown":
+                found = status
+        elif status == "warning":
+            found = status
+        else:
+            return "critical"
+    return found
+
+
+def bad(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
+    """Return the checks that do not pass, worst first."""
+    found = [check for check in checks if check.status != "passing"]
+    return sorted(found, key=lambda check: rank(check.status))
+
+
+class Instance:
+    """An instance of a service with all that speaks for it.
+
+    It is as well as the worst of its own checks, its node's and its sidecar's.
+    """
+
+    __slots__ = ("checks", "row", "sidecar", "state")
+
+    def __init__(
+        self, row: CheckServiceNode, sidecar: CheckServiceNode | None = None
+    ) -> None:
+        self.row = row
+        self.sidecar = sidecar
+        self.checks: Sequence[HealthCheck] = row.checks
+        if sidecar is not None:
+            own = [check for check in sidecar.checks if check.service_id]
+            self.checks = [*row.checks, *own]
+        self.state = state_of(self.checks)
+
+
+class Service:
+    """A service with its instances."""
+
+    __slots__ = ("instances", "kind", "name", "state", "states")
+
+    def __init__(self, name: str, instances: Sequence[Instance]) -> None:
+        self.name = name
+        self.instances = instances
+        self.kind = instances[0].row.service.kind
+        self.states = [one.state for one in instances]
+        """Of each instance, worst first."""
+        if len(self.states) > 1:
+            self.states.sort(key=rank)
+        self.state = self.states[0]
+
+    @property
+    def tags(self) -> list[str]:
+        """The tags that any instance has."""
+        tags = [one.row.service.tags for one in self.instances]
+        return sorted({tag for some in tags if some for tag in some})
+
+    @property
+    def nodes(self) -> list[str]:
+        """The nodes it is on."""
+        return sorted({one.row.node.node for one in self.instances})
+
+    @property
+    def checks(self) -> Iterable[HealthCheck]:
+        """The checks of all instances."""
+        return (check for one in self.instances for check in one.checks)
+
+
+def services(rows: Sequence[Row]) -> dict[str, Service]:
+    """Return the services of ``Internal.ServiceDump``, sidecars at their instances.
+
+    A sidecar whose instance is not there is a service like others.
+    """
+    records: list[CheckServiceNode] = [row.record for row in rows]
+    sidecars: dict[tuple[str, str], CheckServiceNode] = {}
+    for one in records:
+        if one.service.kind == PROXY:
+            proxied = str((one.service.proxy or {}).get("DestinationServiceID") or "")
+            sidecars[one.node.node, proxied] = one
+    found: dict[str, list[Instance]] = {}
+    placed: set[int] = set()
+    for one in records:
+        service = one.service
+        if service.kind == PROXY:
+            continue
+        sidecar = None
+        if sidecars:
+            sidecar = sidecars.get((one.node.node, service.id))
+            placed.add(id(sidecar))
+        found.setdefault(service.service, []).append(Instance(one, sidecar))
+    for one in records:
+        if one.service.kind == PROXY and id(one) not in placed:
+            found.setdefault(one.service.service, []).append(Instance(one))
+    return {name: Service(name, found[name]) for name in sorted(found)}
+
+
+def calls(all_services: Mapping[str, Service]) -> dict[str, list[str]]:
+    """Return whom each service calls, as the sidecars declare it."""
+    found: dict[str, list[str]] = {}
+    for name, service in all_services.items():
+        called: set[str] = set()
+        for one in service.instances:
+            proxy = (one.sidecar.service.proxy or {}) if one.sidecar else {}
+            for upstream in proxy.get("Upstreams") or ():
+                if upstream.get("DestinationType") in (None, "", "service"):
+                    called.add(str(upstream.get("DestinationName")))
+        if called:
+            found[name] = sorted(called)
+    return found

@@ -1,0 +1,216 @@
+"""Maps as SVG files of their own, and as text: for reports and terminals."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from statistics import fmean
+from textwrap import wrap
+
+from pyconsul.ui.models.network_map import HEIGHT, WIDTH, NetworkMap
+
+_ALONE = "without declared calls: "
+_LETTER, _ROW, _GAP, _EDGE = 8, 44, 72, 16
+_STYLE = """<style>
+svg { --ink: #1d1f21; --soft: #595c5e; --rule: #c9c5ba; --card: #fff; --paper: #fbfaf7;
+ --critical: #b3261e; --warning: #855400; --passing: #2c6e49; --unknown: #595c5e;
+ font: 14px system-ui, sans-serif; background: var(--paper) }
+@media (prefers-color-scheme: dark) { svg { --ink: #e9e7e2; --soft: #a9adb0;
+ --rule: #454c52; --card: #1c1f23; --paper: #15171a; --critical: #ff9385;
+ --warning: #ecb955; --passing: #7cc79a; --unknown: #a9adb0 } }
+text { fill: var(--ink) } .soft { fill: var(--soft); font-size: 12px }
+rect, .ring { fill: var(--card); stroke: var(--rule) } .ring { fill: none }
+path { fill: none; stroke: var(--soft) } path[class] { stroke: none }
+path.denied { stroke: var(--critical); stroke-dasharray: 3 3 }
+.critical { fill: var(--critical) } .warning { fill: var(--warning) }
+.passing { fill: var(--passing) } .unknown { fill: var(--unknown) }
+</style>"""
+_MARKS = {
+    "critical": "M0 0l3 3-3 3 2 2 3-3 3 3 2-2-3-3 3-3-2-2-3 3-3-3z",
+    "warning": "M5 -2l6 10h-12z",
+    "passing": "M5 0a3 3 0 1 0 .01 0z",
+    "unknown": "M0 2h10v2h-10z",
+}
+"""The shapes of states, as in the pages; colour never stands alone."""
+
+
+@dataclass(frozen=True, slots=True)
+class Spot:
+    """A service in a map: its worst state, and that in words."""
+
+    state: str
+    says: str
+
+
+def _levels(calls: Mapping[str, Sequence[str]], names: Sequence[str]) -> dict[str, int]:
+    """Return a column for each service, to the right of those that call it.
+
+    Of a circle one call leads back, or nobody could stand anywhere.
+    """
+    levels = dict.fromkeys(names, 0)
+    done: set[str] = set()
+    order: list[str] = []
+    back: set[tuple[str, str]] = set()
+    called = {name for some in calls.values() for name in some}
+    for root in sorted(names, key=lambda name: (name in called, name)):
+        path, open_now = [(root, iter(calls.get(root, ())))], {root}
+        if root in done:
+            continue
+        while path:
+            name, rest = path[-1]
+            following = next(rest, None)
+            if following is None:
+                path.pop()
+                open_now.discard(name)
+                if name not in done:
+                    done.add(name)
+                    order.append(name)
+            elif following in open_now:
+                back.add((name, following))
+            elif following not in done:
+                open_now.add(following)
+                path.append((following, iter(calls.get(following, ()))))
+    for name in reversed(order):
+        for following in calls.get(name, ()):
+            if (name, following) not in back:
+                levels[following] = max(levels[following], levels[name] + 1)
+    return levels
+
+
+def services_svg(
+    spots: Mapping[str, Spot],
+    calls: Mapping[str, Sequence[str]],
+    denied: frozenset[tuple[str, str]] = frozenset(),
+) -> str:
+    """Draw who calls whom, from left to right; ``denied`` calls are dotted."""
+    drawn, alone = _parted(spots, calls)
+    levels = _levels(calls, drawn)
+    columns: list[list[str]] = [[] for _ in range(max(levels.values(), default=0) + 1)]
+    for name in drawn:
+        columns[levels[name]].append(name)
+    callers: dict[str, list[str]] = {name: [] for name in drawn}
+    for name, some in calls.items():
+        for one in some:
+            callers[one].append(name)
+    high = max(map(len, columns)) * _ROW
+    at: dict[str, tuple[int, int, int]] = {}
+    x = _EDGE
+    for column in columns:
+        if x > _EDGE:  # near those that call them, so that fewer lines cross
+            column.sort(key=lambda name: _middle(callers[name], at))
+        texts = [text for one in column for text in (one, spots[one].says)]
+        width = max(map(len, texts), default=0)
+        top = _EDGE + (high - len(column) * _ROW) // 2
+        for place, name in enumerate(column):
+            at[name] = (x, top + place * _ROW, width * _LETTER + 40)
+        x += width * _LETTER + 40 + _GAP
+    parts = list(_lines(calls, at, denied))
+    for name, (left, top, width) in at.items():
+        spot = spots[name]
+        parts.append(
+            f'<rect x="{left}" y="{top}" width="{width}" height="{_ROW - 8}" rx="6"/>'
+            f"{_mark(spot.state, left + 10, top + 9)}</path>"
+            f'<text x="{left + 28}" y="{top + 16}">{escape(name)}</text>'
+            f'<text class="soft" x="{left + 28}" y="{top + 30}">'
+            f"{escape(spot.says)}</text>"
+        )
+    wide, y = max(x - _GAP + _EDGE, 640), high + 2 * _EDGE
+    for text in wrap(_ALONE + ", ".join(alone), wide // 7) if alone else ():
+        parts.append(f'<text class="soft" x="{_EDGE}" y="{y}">{escape(text)}</text>')
+        y += 18
+    return _file(wide, y, "Who calls whom", parts)
+
+
+def _parted(
+    spots: Mapping[str, Spot], calls: Mapping[str, Sequence[str]]
+) -> tuple[list[str], list[str]]:
+    """Return the services that call or are called, and the others."""
+    near = {*calls, *(name for some in calls.values() for name in some)}
+    return sorted(near), sorted(spots.keys() - near)
+
+
+def _mark(state: str, x: int, y: int) -> str:
+    """Return the beginning of a state's shape."""
+    place = f'transform="translate({x} {y})"'
+    return f'<path class="{state}" {place} d="{_MARKS[state]}">'
+
+
+def _middle(names: Sequence[str], at: Mapping[str, tuple[int, int, int]]) -> float:
+    return fmean([at[one][1] for one in names if one in at] or [0])
+
+
+def _lines(
+    calls: Mapping[str, Sequence[str]],
+    at: Mapping[str, tuple[int, int, int]],
+    denied: frozenset[tuple[str, str]],
+) -> Iterator[str]:
+    half = (_ROW - 8) // 2
+    for name, some in calls.items():
+        for one in some:
+            x, y = at[name][0] + at[name][2], at[name][1] + half
+            end, low = at[one][0], at[one][1] + half
+            bend = max((end - x) // 2, 36)
+            kind = ' class="denied"' if (name, one) in denied else ""
+            curve = f"C{x + bend} {y} {end - bend} {low} {end} {low}"
+            yield (
+                f'<path{kind} d="M{x} {y}{curve}">'
+                f"<title>{escape(name)} calls {escape(one)}"
+                f"{', which is denied' if kind else ''}</title></path>"
+            )
+
+
+def services_text(
+    spots: Mapping[str, Spot],
+    calls: Mapping[str, Sequence[str]],
+    denied: frozenset[tuple[str, str]] = frozenset(),
+) -> str:
+    """Write who calls whom: each service once, below it those that it calls."""
+    lines: list[str] = []
+    for name in sorted(calls):
+        lines.append(f"{name}  {spots[name].says}")
+        for place, one in enumerate(calls[name], 1):
+            branch = "└─" if place == len(calls[name]) else "├─"
+            may = "  denied" if (name, one) in denied else ""
+            lines.append(f"  {branch} {one}  {spots[one].says}{may}")
+    alone = _parted(spots, calls)[1]
+    if alone:
+        lines.append(_ALONE + ", ".join(alone))
+    return "\n".join(lines)
+
+
+def nodes_svg(map_: NetworkMap) -> str:
+    """Draw the map of the nodes as a file."""
+    parts = [
+        f'<circle class="ring" cx="{map_.x}" cy="{map_.y}" r="{radius}"/>'
+        for radius in map_.rings
+    ]
+    parts += [
+        _mark(one.state, one.x - 5, one.y - 3)
+        + f"<title>{escape(one.name)}</title></path>"
+        for one in map_.dots
+    ]
+    for one in map_.labels:
+        away = f"  {one.away * 1000:.1f} ms" if one.away else ""
+        parts.append(
+            f'<text text-anchor="middle" x="{one.x}" y="{one.y}">'
+            f"{escape(one.name + away)}</text>"
+        )
+    parts.append(
+        f'<text class="soft" x="8" y="{HEIGHT - 8}">there and back, one ring is '
+        f"{map_.step * 1000:.1f} ms</text>"
+    )
+    return _file(WIDTH, HEIGHT, "The nodes by round trips", parts)
+
+
+def _file(width: int, height: int, title: str, parts: Iterable[str]) -> str:
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" '
+            f'width="{width}" height="{height}" role="img">',
+            f"<title>{escape(title)}</title>",
+            _STYLE,
+            *parts,
+            "</svg>",
+        ]
+    )

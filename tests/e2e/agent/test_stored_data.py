@@ -1,0 +1,96 @@
+"""What earlier versions have stored opens in this one, whole."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from running_agent import RunningAgent
+from stored_data import ASKED, tool
+
+ARCHIVES = sorted((Path(__file__).parents[2] / "data" / "stored").glob("*.tar.xz"))
+# What another start, on other ports, makes anew.
+OWN = ("ModifyIndex", "TaggedAddresses", "ServicePort", "Meta", "ServiceMeta")
+# Written after the snapshot was saved.
+LATER = ("shop/", "service/consul-replicate/")
+
+
+@pytest.fixture(params=ARCHIVES, ids=lambda path: path.name.partition(".")[0])
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    with tarfile.open(request.param) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path
+
+
+def lasting(answer: Any) -> Any:
+    """Return what must not change of the records about the agent itself."""
+    if isinstance(answer, dict):
+        is_own = answer.get("Node") == "n1"
+        return {
+            key: lasting(value)
+            for key, value in answer.items()
+            if not (is_own and key in OWN)
+        }
+    return [lasting(item) for item in answer] if isinstance(answer, list) else answer
+
+
+def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -> None:
+    said = json.loads((stored / "said.json").read_text())
+    server = agents(f"-data-dir={stored / 'data'}", f"-config-file={stored}/server.hcl")
+    assert (stored / "data/node-id").read_text() in str(server.get("/v1/agent/self"))
+    deadline = time.monotonic() + 30  # the agent tells the catalog of its services
+    while True:
+        found = {path: lasting(server.get(path)) for path in ASKED}
+        if found == lasting(said) or time.monotonic() > deadline:
+            break
+        time.sleep(0.1)
+    for path, answer in found.items():
+        assert answer == lasting(said[path]), path
+
+    # A template's files are removed with what they were made of. Their list is
+    # named by the folder, which is another one here.
+    [before] = (stored / "made").glob(".*")
+    tool(server, stored, "pyconsul-template -once -config each.hcl")
+    [now] = {*(stored / "made").glob(".*")} - {before}
+    before.replace(now)
+    assert (stored / "made/3.txt").exists()
+    server.request("DELETE", "/v1/kv/many/3")
+    tool(server, stored, "pyconsul-template -once -config each.hcl")
+    assert not (stored / "made/3.txt").exists()
+    assert (stored / "made/4.txt").exists()
+
+    # Events are handled after those that were.
+    server.request("PUT", "/v1/event/fire/deploy", b"2")
+    watch = "pyconsul watch -once -type=event -name=deploy -state-file=seen cat"
+    assert '"Payload":"Mg=="' in tool(server, stored, watch)
+
+    # What was replicated is known to be a copy.
+    status = "/v1/kv/service/consul-replicate/statuses?keys"
+    assert len(server.get(status)) == 1
+
+
+def test_a_snapshot_restores(stored: Path, agent: RunningAgent) -> None:
+    said = json.loads((stored / "said.json").read_text())
+    tool(agent, stored, "pyconsul snapshot restore backup.snap")
+    keys = {pair["Key"]: pair for pair in agent.get("/v1/kv/?recurse")}
+    before = {pair["Key"]: pair for pair in said["/v1/kv/?recurse"]}
+    # The lock's session was of a node of this name that is another one here.
+    gone = {key for key in before.keys() - keys.keys() if not key.startswith(LATER)}
+    assert gone == {"app/lock"}
+    assert all(before[key] == pair for key, pair in keys.items())
+    assert agent.get("/v1/query") == said["/v1/query"]
+    assert agent.get("/v1/catalog/service/db") == said["/v1/catalog/service/db"]
+
+
+@pytest.mark.parametrize("cache", ["plain.cache", "sealed.cache -cache-key-file key"])
+def test_variables_outlive_an_outage(
+    stored: Path, agent: RunningAgent, cache: str
+) -> None:
+    away = "-consul-addr 127.0.0.1:1 -start-without-consul -consul-retry-attempts 1"
+    line = f"envconsul -once {away} -key limit=app/limit -cache {cache} env"
+    assert "limit=10\n" in tool(agent, stored, line)

@@ -1,0 +1,79 @@
+"""The certificate that a client agent gets from servers, and the next one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from pathlib import Path
+
+import pytest
+from certificates import server_files
+
+from pyconsul.agent.cluster import auto_encrypt
+from pyconsul.agent.cluster.auto_encrypt import AutoEncryptClient
+from pyconsul.agent.tls_files import AgentTls
+from pyconsul.config.addresses import HostFacts
+from pyconsul.config.builder import build
+from pyconsul.config.flags import AGENT_FLAGS, parse_flags
+from pyconsul.mesh.certificates import make_root
+from pyconsul.mesh.settings import Settings
+from pyconsul.net.rpc.client_caller import ClientCaller
+from pyconsul.net.rpc.pool import RpcPool
+from pyconsul.testing import run_agent
+
+
+def test_it_is_renewed_when_the_root_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(auto_encrypt, "SPREAD_S", 0.0)
+    [files] = server_files(tmp_path, "dc1")
+    locked = {
+        "ca_file": files.ca_file,
+        "cert_file": files.cert_file,
+        "key_file": files.key_file,
+        "verify_incoming": True,
+        "verify_server_hostname": True,
+        "auto_encrypt": {"allow_tls": True},
+    }
+    with run_agent(settings=locked) as server:
+        port = server.ports["server"]
+        settings = {
+            "ca_file": files.ca_file,
+            "verify_server_hostname": True,
+            "auto_encrypt": {"tls": True, "dns_san": ["api.test"]},
+            "retry_join": ["127.0.0.1:1"],
+            "ports": {"server": port},
+            "data_dir": str(tmp_path),
+            "node_name": "new",
+        }
+        flags = parse_flags(["-hcl", json.dumps(settings)], AGENT_FLAGS)
+        config = build(flags, HostFacts("box", lambda: ["127.0.0.1"]))
+
+        async def act() -> None:
+            tls = AgentTls(config)
+            own = AutoEncryptClient(config, tls, str, lambda: [f"127.0.0.1:{port}"])
+            await own.first()
+            first = tls.given
+            assert first.certificate is not None
+            assert "private" not in repr(first).lower()
+            pool = RpcPool(datacenter="dc1", tls=tls.outgoing())
+            caller = ClientCaller(pool)
+            caller.add_server("s", f"127.0.0.1:{port}")
+            renewing = asyncio.create_task(own.run(caller))
+            renewed = asyncio.Event()
+            tls.on_change.append(renewed.set)
+            root = make_root("x.consul", Settings(), 7, time.time_ns())
+            own_root = {"PrivateKey": root.private_key, "RootCert": root.certificate}
+            body = {"Provider": "consul", "Config": own_root}
+            path = "/v1/connect/ca/configuration"
+            await asyncio.to_thread(server.request, "PUT", path, body)
+            async with asyncio.timeout(20):
+                await renewed.wait()
+            assert tls.given.certificate != first.certificate
+            assert tls.given.agents != first.agents
+            renewing.cancel()
+            caller.stop()
+            await pool.close()
+
+        asyncio.run(act())

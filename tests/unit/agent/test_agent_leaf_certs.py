@@ -1,0 +1,196 @@
+"""Certificates of an agent's services: kept, and renewed in time."""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future
+from collections.abc import Callable
+from random import Random
+from typing import Any, TypeVar, cast
+
+import pytest
+from jumping_time import run
+
+from pyconsul.agent.mesh import leaf_certs
+from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafKey
+from pyconsul.types.durations import HOUR, SECOND
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.gotime import Time
+from pyconsul.types.mesh import CARoots, CASignRequest, IssuedCert
+from pyconsul.types.messages import DCSpecificRequest, Reply
+
+T = TypeVar("T")
+WEB = LeafKey("web", "dc1", "secret")
+TTL = 72 * HOUR
+
+
+def now() -> int:
+    return int(asyncio.get_running_loop().time() * SECOND)
+
+
+class Servers:
+    """Sign whatever they are asked to, with the root that is active."""
+
+    def __init__(self) -> None:
+        self.root, self.index = "r1", 10
+        self.signed: list[CASignRequest] = []
+        self.error: ConsulError | None = None
+        self.waiting: list[Future[Reply]] = []
+
+    def roots(self) -> Reply:
+        found = CARoots(active_root_id=self.root, trust_domain="t.consul")
+        return Reply(found, self.index)
+
+    def replace_root(self) -> None:
+        self.root, self.index = self.root + "+", self.index + 1
+        for waiting in self.waiting:
+            if not waiting.done():
+                waiting.set_result(self.roots())
+
+    def call(self, method: str, args: Any) -> Reply | Future[Reply]:
+        if self.error is not None:
+            raise self.error
+        if isinstance(args, DCSpecificRequest):
+            if args.min_query_index != self.index:
+                return self.roots()
+            loop = asyncio.get_running_loop()
+            later: Future[Reply] = loop.create_future()
+            loop.call_later(
+                args.max_query_time / SECOND,
+                lambda: later.done() or later.set_result(self.roots()),
+            )
+            self.waiting.append(later)
+            return later
+        self.signed.append(args)
+        index = 100 + len(self.signed)
+        return Reply(
+            IssuedCert(
+                service=args.csr,
+                valid_after=Time(now()),
+                valid_before=Time(now() + TTL),
+                modify_index=index,
+            )
+        )
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing waits for threads, and the wall clock is the loop's."""
+
+    async def at_once(function: Callable[..., T], *args: Any) -> T:
+        return function(*args)
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    monkeypatch.setattr(leaf_certs, "_make_request", lambda uri, names: ("key", uri))
+    monkeypatch.setattr(leaf_certs.time, "time_ns", now)
+
+
+def test_a_service_keeps_its_certificate() -> None:
+    async def main() -> None:
+        servers = Servers()
+        kept = LeafCertCache(servers, Random(1))
+        first = await kept.get(WEB)
+        assert first.service == "spiffe://t.consul/ns/default/dc/dc1/svc/web"
+        assert first.private_key_pem == "key"
+        assert servers.signed[0].token == "secret"
+        assert await kept.get(WEB) is first
+        # Nothing new within the time that the client waits.
+        began = now()
+        assert await kept.get(WEB, first.modify_index, 5 * SECOND) is first
+        assert now() - began == 5 * SECOND
+        # Another token may not have the right: it asks for itself.
+        assert await kept.get(WEB._replace(token="other")) is not first
+        kept.stop()
+
+    run(main)
+
+
+def test_it_is_renewed_before_it_ends() -> None:
+    async def main() -> None:
+        kept = LeafCertCache(Servers(), Random(1))
+        first = await kept.get(WEB)
+        second = await kept.get(WEB, first.modify_index, TTL)
+        life = (second.valid_after - first.valid_after) / TTL
+        assert 0.66 <= life <= 0.9
+        kept.stop()
+
+    run(main)
+
+
+def test_another_root_renews_it_soon() -> None:
+    async def main() -> None:
+        servers = Servers()
+        kept = LeafCertCache(servers, Random(1))
+        first = await kept.get(WEB)
+        await asyncio.sleep(60)
+        servers.replace_root()
+        changed = now()
+        await kept.get(WEB, first.modify_index, TTL)
+        assert 0 < now() - changed <= leaf_certs.SPREAD_S * SECOND
+        kept.stop()
+
+    run(main)
+
+
+def test_servers_that_fail_are_asked_again_while_it_is_valid() -> None:
+    async def main() -> None:
+        servers = Servers()
+        kept = LeafCertCache(servers, Random(1))
+        first = await kept.get(WEB)
+        servers.error = ConsulError("no")
+        await asyncio.sleep(0.95 * TTL / SECOND)
+        assert await kept.get(WEB) is first
+        servers.error = None
+        later = await kept.get(WEB, first.modify_index, HOUR)
+        assert later.valid_after < first.valid_before
+        kept.stop()
+
+    run(main)
+
+
+def test_a_refusal_is_told_and_not_kept() -> None:
+    async def main() -> None:
+        servers = Servers()
+        kept = LeafCertCache(servers, Random(1))
+        servers.error = PermissionDeniedError()
+        with pytest.raises(PermissionDeniedError):
+            await kept.get(WEB)
+        servers.error = None
+        assert (await kept.get(WEB)).private_key_pem == "key"
+        kept.stop()
+
+    run(main)
+
+
+def test_an_unexpected_error_ends_the_wait_too() -> None:
+    async def main() -> None:
+        kept = LeafCertCache(cast(Any, None), Random(1))
+        with pytest.raises(AttributeError):
+            await kept.get(WEB)
+        kept.stop()
+
+    run(main)
+
+
+def test_a_service_without_a_name_is_asked_for_nowhere() -> None:
+    async def main() -> None:
+        servers = Servers()
+        kept = LeafCertCache(servers, Random(1))
+        with pytest.raises(ConsulError, match=r"expected format: .*/svc/a/b$"):
+            await kept.get(WEB._replace(service="a/b"))
+        assert not servers.signed
+        kept.stop()
+
+    run(main)
+
+
+def test_nobody_asks_for_ever() -> None:
+    async def main() -> None:
+        servers = Servers()
+        kept = LeafCertCache(servers, Random(1))
+        await kept.get(WEB)
+        await asyncio.sleep(10 * TTL / SECOND)
+        assert len(servers.signed) <= 3
+        kept.stop()
+
+    run(main)

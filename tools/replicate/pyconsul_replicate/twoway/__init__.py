@@ -1,0 +1,1 @@
+"""Two-way replication: merge rules, ledger, transactions."""

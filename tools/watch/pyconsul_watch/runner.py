@@ -1,0 +1,202 @@
+"""Any number of watches in one process, until a signal; read again on SIGHUP."""
+
+from __future__ import annotations
+
+import copy
+import signal
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import anyio
+import msgspec
+
+from pyconsul_client.client import Client
+from pyconsul_client.errors import ClientError
+from pyconsul_client.tool.standard_streams import StreamWriter
+from pyconsul_client.watches.handlers import CommandHandler, RequestHandler
+from pyconsul_client.watches.payload import dumps
+from pyconsul_client.watches.runner import Watches
+from pyconsul_client.watches.watcher import Watcher, WatchOptions
+
+from .json_lines import LineHandler, standard_output
+from .seen_events import SeenFile
+
+if TYPE_CHECKING:
+    from anyio.abc import TaskGroup
+
+    from pyconsul_client.options import Options
+    from pyconsul_client.watches.handlers import Done, Handler
+    from pyconsul_client.watches.plans import WatchPlan
+
+Say = Callable[[str], None]
+"""Tells who started this process, if anybody reads it."""
+
+
+class Setup(msgspec.Struct, frozen=True, kw_only=True):
+    """What all watches have in common."""
+
+    options: Options
+    """The agent; ``token`` stands in where a plan has none."""
+    how: WatchOptions
+    timeout: float
+    """Seconds a command may run; 0: no limit."""
+    named: bool = False
+    """Whether messages say which watch they are about."""
+    poll_interval: float = 10.0
+    """Seconds between two executions of a prepared query."""
+    seen: SeenFile | None = None
+    """Where the events are kept that were handled."""
+
+
+def errored(name: str, error: ClientError, delay: float) -> str:
+    """Return the line that Consul writes when a watch cannot read."""
+    now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3]
+    return (
+        f"{now}Z [ERROR] watch.watch: Watch errored: {name} "
+        f'error="{error}" retry={delay:.3g}s'
+    )
+
+
+class _Printed:
+    """Reports on standard error; with a label where there are several watches."""
+
+    def __init__(self, plan: WatchPlan, named: bool, say: Say) -> None:
+        self._say = say
+        self._name = f"type={plan.type}"
+        if named:
+            words = [
+                f"{name}={value if isinstance(value, str) else dumps(value)}"
+                for name, value in plan.given.items()
+            ]
+            self._name = " ".join([self._name, *words])
+        self._label = f"{self._name}: " if named else ""
+
+    def handled(self, done: Done) -> None:
+        if done.reason:
+            verb = "executing" if done.started else "starting"
+            self.wrong(f"Error {verb} handler: {done.reason}")
+
+    def failed(self, error: ClientError, delay: float) -> None:
+        self._say(errored(self._name, error, delay))
+
+    def wrong(self, text: str) -> None:
+        self._say(f"{self._label}{text}")
+
+
+class _Command:
+    """The watches of this process, their agent, and how it all ends."""
+
+    def __init__(self, setup: Setup, group: TaskGroup, say: Say) -> None:
+        self._say = say
+        self._setup = setup
+        self._group = group
+        self._clients: dict[str, Client] = {}
+        self._lines = standard_output()
+        self.watches = Watches(group, self._watcher, self._watch, self._end)
+        self.status = 0
+        """The exit status: 1 when something failed that ends a watch."""
+
+    async def aclose(self) -> None:
+        """Close the connections to the agent."""
+        for client in self._clients.values():
+            await client.aclose()
+
+    def _watcher(self, plan: WatchPlan) -> Watcher:
+        setup = self._setup
+        handler: Handler
+        if plan.http is not None:
+            handler = RequestHandler(plan.http)
+        elif plan.argv:
+            handler = CommandHandler(plan.argv, setup.timeout)
+        else:
+            handler = LineHandler(plan, self._lines)
+        slot = None
+        if setup.seen is not None and plan.type == "event":
+            slot = setup.seen.slot(plan.given)
+        return Watcher(
+            plan,
+            handler,
+            setup.how,
+            _Printed(plan, setup.named, self._say),
+            slot=slot,
+            poll_interval=setup.poll_interval,
+        )
+
+    def _client(self, token: str) -> Client:
+        client = self._clients.get(token)
+        if client is None:
+            options = copy.copy(self._setup.options)
+            options.renew_token()
+            if token != options.token:
+                options.token, options.token_file = token, ""
+            client = self._clients[token] = Client(options=options)
+        return client
+
+    async def _watch(self, plan: WatchPlan, watcher: Watcher) -> None:
+        ok = False
+        try:
+            client = self._client(plan.token)
+            ok = await watcher.watch(client, stale=self._setup.options.stale)
+        except BrokenPipeError:
+            # Whoever read our lines has seen enough.
+            self._end()
+        except (OSError, ClientError) as error:
+            self._say(f"Error: {error}")
+            self._end()
+        if not ok:
+            self.status = 1
+            if self._setup.how.on_error == "exit":
+                self._end()
+
+    def _end(self) -> None:
+        self._group.cancel_scope.cancel()
+
+
+async def run_watches(
+    plans: Sequence[WatchPlan],
+    setup: Setup,
+    reload: Callable[[], Sequence[WatchPlan]] | None = None,
+) -> int:
+    """Watch until a signal, or until all is over; return the exit status.
+
+    SIGINT and SIGTERM end it, and the handlers get them, too. SIGHUP calls
+    ``reload``, where there is one: what it raises is told, and nothing changes.
+    """
+    signals = [signal.SIGINT, signal.SIGTERM]
+    if reload is not None:
+        signals.append(signal.SIGHUP)
+    group = anyio.create_task_group()
+    stderr = StreamWriter(2)
+
+    def say(text: str) -> None:
+        stderr.write(f"{text}\n".encode("utf-8", "backslashreplace"))
+
+    command = _Command(setup, group, say)
+    with anyio.open_signal_receiver(*signals) as received:
+        # SIGHUP may have been blocked until now; children inherit what is blocked.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
+        async with group:
+            command.watches.configure(plans)
+
+            async def listen() -> None:
+                async for number in received:
+                    if number != signal.SIGHUP or reload is None:
+                        await command.watches.stop(number)
+                        group.cancel_scope.cancel()
+                        return
+                    say(_reload(command.watches, reload))
+
+            group.start_soon(listen)
+        await command.aclose()
+    return command.status
+
+
+def _reload(watches: Watches, reload: Callable[[], Sequence[WatchPlan]]) -> str:
+    """Return what became of it."""
+    try:
+        plans = reload()
+    except ClientError as error:
+        return f"Error reloading, the watches go on as they were: {error}"
+    watches.configure(plans)
+    return f"Reloaded: {len(plans)} watches"
