@@ -121,7 +121,10 @@ def main() -> int:
     mesh = {"connect": {"enabled": True}}
     with TemporaryDirectory() as folder, run_agent(settings=mesh) as agent:
         play(agent, Path(folder))
-    say(f"done in {time.monotonic() - began:.0f} s; read on in docs/mesh-proxy.md")
+    say(
+        f"done in {time.monotonic() - began:.0f} s; see "
+        "docs/how-to/mesh/built-in-proxy.md"
+    )
     return 0
 
 

@@ -17,7 +17,7 @@ LIMITS = """\
 
 `make docs` makes this page from the sources. Limits that a setting changes name it; the
 value is its default then. How much of a limit is in use, and how often it was reached,
-is in the [metrics](monitoring.md#metrics) of an agent.
+is in the [metrics](../how-to/operate/monitoring.md#metrics) of an agent.
 """
 COUNTED = """
 ## Of an agent
@@ -82,8 +82,11 @@ def _shown(name: str, value: int) -> str:
     return f"{value} bytes"
 
 
-PAGES = {"configuration-keys.md": key_table.table, "limits.md": limits}
+PAGES = {
+    "reference/configuration-keys.md": key_table.table,
+    "reference/limits.md": limits,
+}
 
 if __name__ == "__main__":
     for name, page in PAGES.items():
-        Path(__file__).with_name(name).write_text(page(), encoding="utf-8")
+        (Path(__file__).parent / name).write_text(page(), encoding="utf-8")

@@ -1,6 +1,7 @@
 """Bounds with a name, which say what happens at them and count how often it did.
 
-``docs/limits.md`` is made of them, and an agent tells of them as ``limits.reached``.
+``docs/reference/limits.md`` is generated from them, and an agent counts each time
+one is reached in the metric ``limits.reached``.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def test_the_unit_runs_a_command_that_exists() -> None:
 
 
 def test_the_unit_lets_the_documented_log_be_written() -> None:
-    text = (CONTRIB.parent / "docs" / "monitoring.md").read_text()
+    text = (CONTRIB.parent / "docs/how-to/operate/monitoring.md").read_text()
     path = re.search(r'log_file = "/var/log/([^/"]+)/', text)
     assert path is not None
     assert f"\nLogsDirectory={path[1]}\n" in UNIT.read_text()

@@ -22,7 +22,9 @@ def test_a_page_is_that_of_the_sources(name: str) -> None:
 
 
 def test_the_page_of_the_command_line_has_every_command() -> None:
-    table = (ROOT / "docs" / "commands.md").read_text("utf-8").partition("\n## ")[0]
+    table = (
+        (ROOT / "docs/reference/commands.md").read_text("utf-8").partition("\n## ")[0]
+    )
     named = set(re.findall(r"`([a-z -]+)`", table))
     assert [
         name for name in COMMANDS if not {name, name.rpartition(" ")[0]} & named

@@ -135,7 +135,10 @@ def settings_reader(page: str) -> Callable[[str, Path], object]:
 
     if "template" in page:
         return of_tool(FileConfig.keys)
-    tools = {"docs/envconsul.md": Settings.keys, "docs/replicate.md": Keys.keys}
+    tools = {
+        "docs/how-to/tools/envconsul.md": Settings.keys,
+        "docs/how-to/tools/replicate.md": Keys.keys,
+    }
     if page in tools:
         return of_tool(tools[page])
     return lambda text, file: parse_text(text, "hcl", file.name)

@@ -1,4 +1,4 @@
-"""The page of all configuration keys, ``docs/configuration-keys.md``.
+"""The page of all configuration keys, ``docs/reference/configuration-keys.md``.
 
 What a key does is in its row of ``schema.py``, its default in ``model.py``.
 """

@@ -2,7 +2,7 @@
 
 ``with run_agent() as agent`` and ``with run_cluster() as cluster``; fixtures of
 the same are in ``pyconsul.testing.plugin``. ``prepare()`` begins what the first
-child needs. Guide: ``docs/testing.md``.
+child needs. Guide: ``docs/how-to/use/testing.md``.
 """
 
 from pyconsul.testing.children import prepare

@@ -24,7 +24,7 @@ from pyconsul.types.errors import ConfigError
 from pyconsul_client import ApiError, TransportError
 
 pytest_plugins = ["pyconsul.testing.plugin"]
-# What docs/testing.md promises, with room, in starts of an empty Python: a busy
+# The manual's promise, with a margin, in starts of an empty Python: a busy
 # machine slows these down as well.
 AGENT, CLUSTER = 20, 70
 

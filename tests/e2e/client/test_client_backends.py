@@ -1,4 +1,4 @@
-"""What docs/client.md and docs/locks.md show, on asyncio and on trio."""
+"""The manual's client and lock examples, on asyncio and on trio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Resolvers with the files of ``docs/dns.md``, in a network of their own."""
+"""Resolvers with the files of ``docs/how-to/use/dns.md``, in a network of their own."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def program(name: str) -> str:
 
 def write_file(folder: Path, path: str) -> None:
     """Save the file of the manual that belongs at ``path``, as ``consul.conf``."""
-    texts = (text for _, text in blocks("docs/dns.md"))
+    texts = (text for _, text in blocks("docs/how-to/use/dns.md"))
     (text,) = (text for text in texts if text.startswith(f"# {path}\n"))
     (folder / "consul.conf").write_text(text)
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from typed_docs import blocks
 
-LOCKS = [text for _, text in blocks("docs/locks.md")]
-CALLS, VIEWS = (text for _, text in blocks("docs/client.md"))
+LOCKS = [text for _, text in blocks("docs/how-to/use/locks.md")]
+CALLS, VIEWS = (text for _, text in blocks("docs/reference/python-client.md"))
 
 
 def output(agent: Any, program: str) -> list[str]:
@@ -55,7 +55,7 @@ def test_calls_and_views(agent: Any) -> None:
 def test_programs_in_the_mesh(agent: Any, tmp_path: Path) -> None:
     pytest.importorskip("uvicorn")
     environment = os.environ | {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"}
-    programs = [text for _, text in blocks("docs/mesh-programs.md")]
+    programs = [text for _, text in blocks("docs/how-to/mesh/native-apps.md")]
     db, api, web, ask = programs
     with contextlib.ExitStack() as stack:
         for server in (db, api):

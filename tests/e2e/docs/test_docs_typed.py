@@ -50,7 +50,9 @@ def test_the_readme_leads_to_a_service(tmp_path: Path) -> None:
 def test_three_servers_with_every_door_locked(tmp_path: Path) -> None:
     [make, start, use] = blocks("README.md", "Three servers, every door locked")
     web = "dc1/server-127.0.0.3/web.hcl"
-    [_, later, tokens] = blocks("docs/security.md", "Lock a new cluster")
+    [_, later, tokens] = blocks(
+        "docs/how-to/secure/secure-cluster.md", "Lock a new cluster"
+    )
     text = f"""
         {make[1]}
         echo 'service {{ name = "web" }}' > {web}
@@ -79,7 +81,11 @@ def test_three_servers_with_every_door_locked(tmp_path: Path) -> None:
 
 def test_access_control(tmp_path: Path) -> None:
     sections = ("Access control alone", "Give an application its least rights")
-    found = [one for name in sections for one in blocks("docs/security.md", name)]
+    found = [
+        one
+        for name in sections
+        for one in blocks("docs/how-to/secure/secure-cluster.md", name)
+    ]
     text = "".join(script(found))
     start, line, rest = text.partition("> agent.log &\n")
     leads = "until_ok sh -c 'curl -s localhost:8500/v1/status/leader | grep -q :8300'\n"
@@ -91,7 +97,7 @@ def test_access_control(tmp_path: Path) -> None:
 
 
 def test_tls(tmp_path: Path) -> None:
-    text = "".join(script(blocks("docs/security.md", "TLS")))
+    text = "".join(script(blocks("docs/how-to/secure/secure-cluster.md", "TLS")))
     start, line, rest = text.partition("> tls.log &\n")
     done = typed(tmp_path, start + line + SERVING + rest)
     assert done.returncode == 0, (done.stdout, done.stderr)
@@ -100,7 +106,7 @@ def test_tls(tmp_path: Path) -> None:
 
 
 def test_the_service_definitions(tmp_path: Path) -> None:
-    text = "".join(script(blocks("docs/services.md")))
+    text = "".join(script(blocks("docs/how-to/use/services.md")))
     start, line, rest = text.partition("pyconsul agent -dev > agent.log &\n")
     done = typed(tmp_path, start + line + SERVING + rest)
     assert done.returncode == 0, (done.stdout, done.stderr)
@@ -114,11 +120,11 @@ def test_the_service_definitions(tmp_path: Path) -> None:
 
 
 def test_the_routes_of_the_mesh(tmp_path: Path) -> None:
-    text = "".join(script(blocks("docs/mesh-routing.md")))
+    text = "".join(script(blocks("docs/how-to/mesh/traffic-management.md")))
     start, line, rest = text.partition("pyconsul agent -dev > agent.log &\n")
     done = typed(tmp_path, start + line + SERVING + rest)
     assert done.returncode == 0, (done.stdout, done.stderr)
-    page = (ROOT / "docs/mesh-routing.md").read_text("utf-8")
+    page = (ROOT / "docs/how-to/mesh/traffic-management.md").read_text("utf-8")
     [header] = [x for x in page.splitlines() if x.startswith("X-Consul-Config")]
     assert header in done.stdout
     assert 'Successfully set up intention for "edge" -> "web"' in done.stdout
@@ -126,24 +132,28 @@ def test_the_routes_of_the_mesh(tmp_path: Path) -> None:
 
 
 def test_the_commands(tmp_path: Path) -> None:
-    text = "".join(script(blocks("docs/commands.md")))
+    text = "".join(script(blocks("docs/reference/commands.md")))
     start = "export HOME=$PWD SHELL=/bin/bash\npyconsul agent -dev > agent.log &\n"
     done = typed(tmp_path, start + SERVING + text)
     assert done.returncode == 0, (done.stdout, done.stderr)
-    page = (ROOT / "docs/commands.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/commands.md").read_text("utf-8")
     shown = page.partition("```\nshop/")[2].partition("```")[0]
     assert f"\nshop/{shown}" in done.stdout
     assert "completion.bash" in (tmp_path / ".bashrc").read_text()
 
 
 def test_the_certificates_of_agents(tmp_path: Path) -> None:
-    text = "".join(script(blocks("docs/security.md", "Certificates for agents")))
+    text = "".join(
+        script(
+            blocks("docs/how-to/secure/secure-cluster.md", "Certificates for agents")
+        )
+    )
     done = typed(tmp_path, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
     made = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("*.pem")}
     keys = {name for name in made if name.endswith("-key.pem")}
     assert {made[name] for name in keys} == {0o600}
-    page = (ROOT / "docs/security.md").read_text("utf-8")
+    page = (ROOT / "docs/how-to/secure/secure-cluster.md").read_text("utf-8")
     assert {name for name in made if f"`{name}`" in page} == {
         "consul-agent-ca.pem",
         "consul-agent-ca-key.pem",
@@ -153,7 +163,9 @@ def test_the_certificates_of_agents(tmp_path: Path) -> None:
 
 
 def test_who_may_connect(tmp_path: Path) -> None:
-    done = typed(tmp_path, waiting("".join(script(blocks("docs/mesh.md")))))
+    done = typed(
+        tmp_path, waiting("".join(script(blocks("docs/how-to/mesh/intentions.md"))))
+    )
     assert done.returncode == 0, (done.stdout, done.stderr)
     order = "web => db (allow)\n* => db (deny)\nAllowed\nDenied\n"
     assert order in done.stdout
@@ -163,7 +175,7 @@ def test_who_may_connect(tmp_path: Path) -> None:
 
 
 def test_the_proxy(tmp_path: Path) -> None:
-    text = waiting("".join(script(blocks("docs/mesh-proxy.md"))))
+    text = waiting("".join(script(blocks("docs/how-to/mesh/built-in-proxy.md"))))
     asks = "until_ok curl -sf localhost:{}/v1/status/leader\n"
     done = typed(tmp_path, text + asks.format(9191) + asks.format(9192))
     logs = [path.read_text() for path in tmp_path.glob("*.log")]
@@ -171,7 +183,9 @@ def test_the_proxy(tmp_path: Path) -> None:
 
 
 def test_the_tour(tmp_path: Path) -> None:
-    done = typed(tmp_path, waiting("".join(script(blocks("docs/tour.md")))))
+    done = typed(
+        tmp_path, waiting("".join(script(blocks("docs/getting-started/tutorial.md"))))
+    )
     assert done.returncode == 0, (done.stdout, done.stderr)
     assert "app/limit:10\n" in done.stdout
     assert "one at a time in the whole cluster\n" in done.stdout
@@ -185,7 +199,7 @@ def test_the_tour(tmp_path: Path) -> None:
 
 
 def test_a_cluster_on_one_machine(tmp_path: Path) -> None:
-    start, use = blocks("docs/operations.md", "A cluster on one machine")
+    start, use = blocks("docs/how-to/operate/deploy.md", "A cluster on one machine")
     settled = "[ $(pyconsul members | grep -c alive) = 4 ]"
     text = f"{start[1]}until_ok sh -c '{settled}'\n{SERVING}{use[1]}"
     done = typed(tmp_path, text)
@@ -197,11 +211,15 @@ def test_a_cluster_on_one_machine(tmp_path: Path) -> None:
 
 
 def test_two_datacenters_on_one_machine(tmp_path: Path) -> None:
-    start, use, tools = blocks("docs/federation.md", "Two datacenters on one machine")
+    start, use, tools = blocks(
+        "docs/how-to/operate/federation.md", "Two datacenters on one machine"
+    )
     settled = "[ $(pyconsul catalog datacenters | wc -l) = 2 ]"
     # Its agents take no commands of others.
     others, _, _ = tools[1].partition("pyconsul exec ")
-    query, _ = blocks("docs/federation.md", "When a service is gone here")
+    query, _ = blocks(
+        "docs/how-to/operate/federation.md", "When a service is gone here"
+    )
     text = f"{start[1]}until_ok sh -c '{settled}'\n{SERVING}{use[1]}{others}{query[1]}"
     done = typed(tmp_path, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
@@ -214,8 +232,10 @@ def test_two_datacenters_on_one_machine(tmp_path: Path) -> None:
 
 
 def test_a_network_area(tmp_path: Path) -> None:
-    start, *_ = blocks("docs/federation.md", "Two datacenters on one machine")
-    [area] = blocks("docs/federation.md", "Network areas")
+    start, *_ = blocks(
+        "docs/how-to/operate/federation.md", "Two datacenters on one machine"
+    )
+    [area] = blocks("docs/how-to/operate/federation.md", "Network areas")
     alone = start[1].replace(" -retry-join-wan=127.0.0.1", "")
     assert alone != start[1]
     other = SERVING.replace("\n", " -http-addr=127.0.0.2:8500\n")
@@ -229,7 +249,7 @@ def test_a_network_area(tmp_path: Path) -> None:
 
 
 def test_a_network_segment(tmp_path: Path) -> None:
-    start, use = blocks("docs/federation.md", "Network segments")[:2]
+    start, use = blocks("docs/how-to/operate/federation.md", "Network segments")[:2]
     settled = "[ $(pyconsul catalog nodes | grep -c 127.0.0) = 2 ]"
     text = f"{start[1]}until_ok sh -c '{settled}'\n{SERVING}{use[1]}"
     done = typed(tmp_path, text)
