@@ -1,24 +1,24 @@
-# Every target sets up .venv by itself; python3, make and a shell are enough.
-#   make demo      a cluster, a service and a template, working together
-#   make demo-wan  two datacenters: a service dies in one, DNS answers from the other
-#   make demo-mesh  a request allowed, the intention turned, the request refused
-#   make demo-ui   the web UI over a cluster with a shop and its troubles
-#   make test      what a change is likely to break: minutes
-#   make test-all  the rest: real clusters, foreign programs, the other agents
-#   make lowest    the unit tests with the lowest versions of what is needed
-#   make lint      ruff, its formatter, pyright
-#   make bench     the measurements
-#   make soak      odd bytes and tokens, DOORS_SEEDS or DOORS_SECONDS long, then
-#                  simulated clusters, SOAK_SEEDS seeds or SOAK_SECONDS long
+# Every target creates .venv if it is missing. You need python3, make and a shell.
+#   make demo       HAProxy follows a service whose instances fail
+#   make demo-wan   DNS fails over to a second datacenter
+#   make demo-mesh  an intention allows a request, then denies it
+#   make demo-ui    the web UI with a sample cluster
+#   make test       unit, simulation and conformance tests (a few minutes)
+#   make test-all   end-to-end, interop and cluster conformance tests
+#   make lowest     the unit tests with the lowest supported dependency versions
+#   make lint       ruff and pyright
+#   make bench      the benchmarks
+#   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
+#                   simulated clusters (SOAK_SEEDS or SOAK_SECONDS)
 
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 LOWEST := .venv-lowest
 ARGS ?=
-# The tests start hundreds of programs: none of them has to compile what it imports.
+# The tests start hundreds of programs, which start faster with cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
-# Many tests wait for programs: more workers than cores pay off.
+# Many tests wait for other processes, so more workers than cores are faster.
 WORKERS ?= 3
 PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 	--durations-min 2 $(ARGS)
@@ -50,7 +50,7 @@ demo-mesh: $(VENV)/.runtime
 demo-ui: $(VENV)/.runtime
 	$(BIN)/python demo/ui.py
 
-# The pictures of README and docs. They want Debian's chromium and fonts-inter.
+# Regenerates the screenshots in docs/images. It needs Debian's chromium and fonts-inter.
 screenshots: $(VENV)/.dev
 	$(BIN)/python docs/screenshots.py
 
@@ -73,7 +73,7 @@ conformance-cluster: $(VENV)/.dev
 
 conformance-security: $(VENV)/.dev
 	$(BIN)/python tests/run_conformance.py --area acl-enforce
-	# Their agents take addresses that two cases may both come to.
+	# These cases use fixed addresses, so they cannot run concurrently.
 	$(BIN)/python tests/run_conformance.py --area acl --area tls --jobs 1
 
 # The unit tests with the lowest version of every dependency that pyproject.toml allows.
@@ -96,7 +96,7 @@ format: $(VENV)/.dev
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-# The pages that are made from the sources.
+# Regenerates the reference pages that come from the source code.
 docs: $(VENV)/.dev
 	$(BIN)/python docs/generate.py
 
@@ -129,7 +129,7 @@ bench-gossip: $(VENV)/.dev
 bench-ui: $(VENV)/.dev
 	$(BIN)/python tests/bench/ui.py $(ARGS)
 
-# How long an agent with a million keys keeps its loop from heartbeats.
+# Measures the longest event-loop stall of an agent with a million keys.
 bench-stalls: $(VENV)/.dev
 	$(BIN)/python tests/bench/stalls.py $(ARGS)
 
