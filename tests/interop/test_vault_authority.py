@@ -16,7 +16,7 @@ from pyconsul.mesh.certificates import facts_of
 
 pytestmark = [pytest.mark.interop, needs_vault]
 
-MANUAL = Path(__file__).parents[2] / "docs/how-to/mesh/intentions.md"
+MANUAL = Path(__file__).parents[2] / "docs/how-to/mesh/certificate-authority.md"
 CONFIGURATION = "/v1/connect/ca/configuration"
 RSA = {"PrivateKeyType": "rsa", "PrivateKeyBits": 2048}
 

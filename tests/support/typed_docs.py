@@ -40,7 +40,7 @@ def script(found: list[tuple[str, str]]) -> Iterator[str]:
 
 
 def typed(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
-    """Type a text in a network of its own; each line of it has to work."""
+    """Run a script in a new network namespace, stopping at the first failure."""
     head = """
         set -e
         trap 'kill $(jobs -p) 2> /dev/null || true; wait' EXIT
@@ -55,7 +55,7 @@ def typed(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
         }
     """
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    # Whoever runs the tests may use an agent elsewhere.
+    # The developer's CONSUL_* variables might point to a real cluster.
     plain = {name: value for name, value in os.environ.items() if "CONSUL" not in name}
     return subprocess.run(
         ["unshare", "--net", "bash", "-c", head + text],

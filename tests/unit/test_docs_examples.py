@@ -54,8 +54,6 @@ FORMATS: dict[str, Callable[[str], object]] = {
     "yaml": yaml.safe_load,
 }
 RUN = {
-    ("README.md", "Install"),  # by .ci/run, as is the next
-    ("README.md", "Try it, test it"),
     *(
         found
         for path in (ROOT / "tests/e2e").rglob("*.py")

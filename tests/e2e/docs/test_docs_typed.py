@@ -1,4 +1,4 @@
-"""README, tour and the manual's cluster, typed in order as they stand there."""
+"""Run the shell examples of the README and the manual in order."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ SERVING = "until_ok pyconsul operator raft list-peers\n"
 
 
 def waiting(text: str) -> str:
-    """Return a script that is as patient as a person.
-
-    Who types sees an agent start and a check pass before going on.
-    """
+    """Add the waits that a reader would make for agents and health checks."""
     found: list[str] = []
     for line in text.splitlines(keepends=True):
         found.append(line)
@@ -32,31 +29,51 @@ def waiting(text: str) -> str:
                 "until_ok sh -c 'curl -s localhost:8500/v1/health/service/web?passing"
                 " | grep -q Port'\n"
             )
-        elif line.startswith("pyconsul leave"):
+        elif line == "pyconsul leave\n":
             found.append("until_ok sh -c '! curl -s localhost:8500'\n")
     return "".join(found)
 
 
-def test_the_readme_leads_to_a_service(tmp_path: Path) -> None:
-    text = "".join(script(blocks("README.md", "Find your first service")))
-    done = typed(tmp_path, waiting(text))
+def test_the_readme_works_in_one_shell_and_cleans_up(tmp_path: Path) -> None:
+    _install, start = blocks("README.md", "Quick start")
+    examples = blocks("README.md", "Examples")
+    cluster, use, stop = blocks("README.md", "A secure three-server cluster")
+    checkout, temporary = tmp_path / "checkout", tmp_path / "tmp"
+    checkout.mkdir()
+    temporary.mkdir()
+    text = f"""export TMPDIR={temporary}\n{waiting("".join(script([start, *examples])))}
+        {cluster[1]}
+        until_ok sh -c '. dc1/keep/env.sh; pyconsul kv put ready yes'
+        {use[1]}
+        {stop[1]}
+        echo "left over: [$(jobs -pr)$(env | grep CONSUL)] in $PWD"
+        """
+    done = typed(checkout, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
-    assert "Registered service: web\n" in done.stdout
-    assert '"Service": "web"' in done.stdout
-    assert "\nweb.service.consul.\t0\tIN\tSRV\t1 1 8080 " in done.stdout
-    assert done.stdout.endswith("10\n")
+    for expected in (
+        "\n1 1 8080 ",
+        "  server web 127.0.0.1:8080\n",
+        "the limit is 10\n",
+        '"Service": "web"',
+        ": Linux\n",
+        "Permission denied",
+        f"left over: [] in {checkout}\n",
+    ):
+        assert expected in done.stdout
+    assert [*checkout.iterdir(), *temporary.iterdir()] == []
 
 
-def test_three_servers_with_every_door_locked(tmp_path: Path) -> None:
-    [make, start, use] = blocks("README.md", "Three servers, every door locked")
+def test_a_secure_cluster_can_be_extended(tmp_path: Path) -> None:
+    start, use, _stop = blocks("README.md", "A secure three-server cluster")
+    generate, _, run = start[1].partition("\n")
     web = "dc1/server-127.0.0.3/web.hcl"
     [_, later, tokens] = blocks(
-        "docs/how-to/secure/secure-cluster.md", "Lock a new cluster"
+        "docs/how-to/secure/secure-cluster.md", "Secure a new cluster"
     )
     text = f"""
-        {make[1]}
+        {generate}
         echo 'service {{ name = "web" }}' > {web}
-        {start[1]}
+        {run}
         until_ok sh -c '. dc1/keep/env.sh; pyconsul health web'
         until_ok sh -c '. dc1/keep/env.sh; [ $(pyconsul members | grep -c alive) = 3 ]'
         {use[1]}
@@ -76,32 +93,27 @@ def test_three_servers_with_every_door_locked(tmp_path: Path) -> None:
     assert done.returncode == 0, (done.stdout, done.stderr)
     members, _, rest = done.stdout.partition("Success! Data written to: app/limit\n")
     assert members.count("alive") == 3
-    assert rest.startswith("Permission denied\n127.0.0.3\nAdded to dc1, ")
+    assert rest.startswith("Permission denied\n127.0.0.3\n")
 
 
 def test_access_control(tmp_path: Path) -> None:
-    sections = ("Access control alone", "Give an application its least rights")
-    found = [
-        one
-        for name in sections
-        for one in blocks("docs/how-to/secure/secure-cluster.md", name)
-    ]
-    text = "".join(script(found))
+    text = "".join(script(blocks("docs/how-to/secure/acls.md")))
     start, line, rest = text.partition("> agent.log &\n")
     leads = "until_ok sh -c 'curl -s localhost:8500/v1/status/leader | grep -q :8300'\n"
     done = typed(tmp_path, start + line + leads + rest)
     assert done.returncode == 0, (done.stdout, done.stderr)
     assert done.stdout.count("Success! Data written to: shop/colour\n") == 2
-    assert done.stdout.endswith("refused\n")
+    assert done.stdout.endswith("denied\n")
     assert "Permission denied" in done.stderr
 
 
 def test_tls(tmp_path: Path) -> None:
-    text = "".join(script(blocks("docs/how-to/secure/secure-cluster.md", "TLS")))
+    found = blocks("docs/how-to/secure/tls.md", "Enable mutual TLS (mTLS)")
+    text = "".join(script(found))
     start, line, rest = text.partition("> tls.log &\n")
     done = typed(tmp_path, start + line + SERVING + rest)
     assert done.returncode == 0, (done.stdout, done.stderr)
-    assert "\nrefused\n" in done.stdout
+    assert "\nrejected\n" in done.stdout
     assert done.stdout.endswith("Success! Data written to: colour\n")
 
 
@@ -144,16 +156,14 @@ def test_the_commands(tmp_path: Path) -> None:
 
 def test_the_certificates_of_agents(tmp_path: Path) -> None:
     text = "".join(
-        script(
-            blocks("docs/how-to/secure/secure-cluster.md", "Certificates for agents")
-        )
+        script(blocks("docs/how-to/secure/tls.md", "Create agent certificates"))
     )
     done = typed(tmp_path, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
     made = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("*.pem")}
     keys = {name for name in made if name.endswith("-key.pem")}
     assert {made[name] for name in keys} == {0o600}
-    page = (ROOT / "docs/how-to/secure/secure-cluster.md").read_text("utf-8")
+    page = (ROOT / "docs/how-to/secure/tls.md").read_text("utf-8")
     assert {name for name in made if f"`{name}`" in page} == {
         "consul-agent-ca.pem",
         "consul-agent-ca-key.pem",
@@ -162,7 +172,7 @@ def test_the_certificates_of_agents(tmp_path: Path) -> None:
     }
 
 
-def test_who_may_connect(tmp_path: Path) -> None:
+def test_intentions(tmp_path: Path) -> None:
     done = typed(
         tmp_path, waiting("".join(script(blocks("docs/how-to/mesh/intentions.md"))))
     )
@@ -182,7 +192,7 @@ def test_the_proxy(tmp_path: Path) -> None:
     assert done.returncode == 0, (done.stdout, done.stderr, *logs)
 
 
-def test_the_tour(tmp_path: Path) -> None:
+def test_the_tutorial(tmp_path: Path) -> None:
     done = typed(
         tmp_path, waiting("".join(script(blocks("docs/getting-started/tutorial.md"))))
     )
@@ -215,18 +225,16 @@ def test_two_datacenters_on_one_machine(tmp_path: Path) -> None:
         "docs/how-to/operate/federation.md", "Two datacenters on one machine"
     )
     settled = "[ $(pyconsul catalog datacenters | wc -l) = 2 ]"
-    # Its agents take no commands of others.
+    # Remote execution is disabled on these agents.
     others, _, _ = tools[1].partition("pyconsul exec ")
-    query, _ = blocks(
-        "docs/how-to/operate/federation.md", "When a service is gone here"
-    )
+    query, _ = blocks("docs/how-to/operate/federation.md", "Service failover")
     text = f"{start[1]}until_ok sh -c '{settled}'\n{SERVING}{use[1]}{others}{query[1]}"
     done = typed(tmp_path, text)
     assert done.returncode == 0, (done.stdout, done.stderr)
     assert done.stdout.startswith("amsterdam\nlondon\n")
     assert "Success! Data written to: shop/greeting\nhello\n" in done.stdout
     assert "hello 127.0.0.2" in done.stdout
-    assert 'nobody else does it\n{\n    "ID": "' in done.stdout
+    assert 'holding the lock\n{\n    "ID": "' in done.stdout
     assert '"Datacenter": "london"' in done.stdout
     assert "8300 l1.node.london.consul." in done.stdout
 

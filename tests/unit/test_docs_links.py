@@ -1,0 +1,51 @@
+"""Relative links and anchors in the README and the manual resolve."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+INDEX = ROOT / "docs/README.md"
+MANUAL = sorted((ROOT / "docs").rglob("*.md"))
+
+
+def prose(page: Path) -> str:
+    return re.sub(r"^```.*?^```$", "", page.read_text("utf-8"), flags=re.M | re.S)
+
+
+def links(page: Path) -> list[tuple[Path, str]]:
+    """Return the target file and anchor of each relative link."""
+    text = re.sub(r"`[^`\n]*`", "", prose(page))
+    found = re.findall(r"\]\((?![a-z]+:)([^)#\s]*)#?([^)\s]*)\)", text)
+    return [((page.parent / (to or page.name)).resolve(), at) for to, at in found]
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings of a page."""
+    counts = Counter(
+        re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+        for heading in re.findall(r"^#+ (.*)$", prose(page), re.M)
+    )
+    repeated = {f"{name}-{n}" for name in counts for n in range(1, counts[name])}
+    return set(counts) | repeated
+
+
+@pytest.mark.parametrize(
+    "page", [ROOT / "README.md", *MANUAL], ids=lambda page: str(page.relative_to(ROOT))
+)
+def test_relative_links_resolve(page: Path) -> None:
+    broken = [
+        f"{target}#{anchor}"
+        for target, anchor in links(page)
+        if not target.exists() or (anchor and anchor not in anchors(target))
+    ]
+    assert broken == []
+
+
+def test_the_index_lists_every_page() -> None:
+    listed = {target for target, _ in links(INDEX)}
+    assert {page.resolve() for page in MANUAL if page != INDEX} - listed == set()
