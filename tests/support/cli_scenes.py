@@ -335,8 +335,8 @@ SCENES: dict[str, tuple[Step, ...]] = {
             },
             out=("Configuration updated!",),
             err=(
-                "Warning: the authority has no setting 'LeafCertTLT', so it counts for"
-                " nothing; did you mean LeafCertTTL?",
+                "Warning: unknown CA setting 'LeafCertTLT' is ignored;"
+                " did you mean LeafCertTTL?",
             ),
         ),
         Step(

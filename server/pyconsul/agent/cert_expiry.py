@@ -1,7 +1,7 @@
-"""Tells in time that a certificate of the agent, or its authority, ends.
+"""Advance warning that the agent's TLS or CA certificates will expire.
 
-In the log, as metrics, in ``pyconsul info`` and to systemd. No check of the node says
-it: a node with a warning is left out where only passing instances are asked for.
+Expiry is reported in the log, in metrics, in ``pyconsul info`` and to systemd. It is
+not a node check, because a warning would remove the node from passing-only queries.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from pyconsul.config.tls import LISTENERS
 log = logging.getLogger("agent")
 DAY_S = 86400
 SOON_S = 30 * DAY_S
-_ENDED = "a certificate has ended"
+_ENDED = "a certificate has expired"
 
 
 class CertExpiryMonitor:
-    """Collects ``agent.tls.cert.expiry``; warns once a day of what ends soon."""
+    """Collects ``agent.tls.cert.expiry`` and warns daily about expiring
+    certificates.
+    """
 
     def __init__(
         self,
@@ -32,51 +34,58 @@ class CertExpiryMonitor:
         clock: Callable[[], float] = time.time,
         made: Callable[[], float] = float,
     ) -> None:
-        """``made`` returns when the certificate ends that servers gave; 0: none."""
+        """``made`` returns the expiry time of the auto-encrypt certificate, or 0."""
         self._config = config
         self._clock = clock
-        self._made = made
+        self._auto_cert_expiry = made
         self._read: dict[str, tuple[int, float]] = {}
-        """When each file was changed last, and when what is in it ends."""
-        self._said: dict[str, float] = {}
+        """The modification time and earliest certificate expiry of each file."""
+        self._warned_at: dict[str, float] = {}
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the gauge: the seconds that are left to the first that ends."""
+        """Set the gauge to the seconds until the first certificate expires."""
         now = self._clock()
-        found = self._left()
+        found = self._seconds_left()
         for path, left in found.items():
-            if left < SOON_S and now - self._said.get(path, 0.0) >= DAY_S:
-                self._said[path] = now
+            if left < SOON_S and now - self._warned_at.get(path, 0.0) >= DAY_S:
+                self._warned_at[path] = now
                 log.warning(
-                    "certificate ends soon: file=%s days=%d", path, left // DAY_S
+                    "certificate expires soon: file=%s days=%d", path, left // DAY_S
                 )
         if found:
             metrics.gauge("agent.tls.cert.expiry", int(min(found.values())))
-        if made := self._made():  # it holds for days, and is renewed by itself
+        if (
+            made := self._auto_cert_expiry()
+        ):  # short-lived and renewed automatically, so no warning
             metrics.gauge("agent.tls.auto_cert.expiry", int(made - now))
 
     def stats(self) -> dict[str, str]:
-        """Return the days that each file is still good for."""
-        return {path: str(int(left // DAY_S)) for path, left in self._left().items()}
+        """Return the days until expiry for each certificate file."""
+        return {
+            path: str(int(left // DAY_S)) for path, left in self._seconds_left().items()
+        }
 
     def soon(self) -> str:
-        """Say in a few words what ends soon; nothing if nothing does."""
-        days = min((left // DAY_S for left in self._left().values()), default=SOON_S)
+        """Return a short warning if a certificate expires soon, otherwise ``""``."""
+        days = min(
+            (left // DAY_S for left in self._seconds_left().values()), default=SOON_S
+        )
         if days * DAY_S >= SOON_S:
             return ""
         return (
-            "a certificate has ended"
+            "a certificate has expired"
             if days < 0
-            else f"a certificate ends in {days:.0f} days"
+            else f"a certificate expires in {days:.0f} days"
         )
 
-    def _left(self) -> dict[str, float]:
-        """Return the seconds that each file is still good for."""
+    def _seconds_left(self) -> dict[str, float]:
+        """Return the seconds until expiry for each certificate file."""
         now = self._clock()
         found: dict[str, float] = {}
         for path in sorted(self._paths()):
-            with contextlib.suppress(OSError, ValueError):  # a reload says it
-                found[path] = self._end(path) - now
+            # a reload reports these errors
+            with contextlib.suppress(OSError, ValueError):
+                found[path] = self._expiry(path) - now
         return found
 
     def _paths(self) -> set[str]:
@@ -84,11 +93,11 @@ class CertExpiryMonitor:
         used = [tls_files(config, listener) for listener in LISTENERS]
         return {path for one in used for path in (one.cert_file, one.ca_file) if path}
 
-    def _end(self, path: str) -> float:
+    def _expiry(self, path: str) -> float:
         changed = os.stat(path).st_mtime_ns
         known = self._read.get(path)
         if known is None or known[0] != changed:
-            # Agents without certificates start sooner for it.
+            # Imported lazily so that agents without certificates start faster.
             from cryptography import x509
 
             with open(path, "rb") as file:

@@ -1,7 +1,7 @@
-"""The parts of one agent: made together, started in order, told of each other.
+"""Construction, wiring and startup of an agent's components.
 
-A start that fails raises ``StartError`` naming the step; what was begun until
-then ends with ``closing``.
+A failed start raises ``StartError`` naming the step. The ``closing`` stack stops the
+components that had already started.
 """
 
 from __future__ import annotations
@@ -45,29 +45,32 @@ from pyconsul_client.watches.plans import WatchPlan
 
 log = logging.getLogger("agent")
 ANSWER_S = 0.05
-"""What the answer to an order to leave has to get out."""
+"""Seconds allowed for the response to a leave request to be sent before exit."""
 START_S = 45.0
-"""When a start is over for systemd, which kills after 90 s, though nobody was joined:
-the first server of a cluster may have to wait longer for the next one."""
+"""Seconds after which systemd is told "ready" even if no join has succeeded.
+
+systemd kills a starting service after 90 s, and a cluster's first server might wait
+longer for its peers.
+"""
 QUIET_S = 1.0
-"""Configuration files that change within this time of each other are read once."""
+"""Configuration file changes within this many seconds trigger only one reload."""
 
 
 class Shutdown:
-    """When an agent ends, and with which exit status."""
+    """The agent's shutdown signal and exit status."""
 
     def __init__(self) -> None:
         self.status = 0
         self.event = asyncio.Event()
 
     def now(self, status: int) -> None:
-        """End it."""
+        """Request an immediate shutdown with this exit status."""
         self.status = status
         self.event.set()
 
 
 class Components:
-    """All that runs in an agent."""
+    """Owns all components of a running agent."""
 
     def __init__(
         self,
@@ -77,13 +80,13 @@ class Components:
         systemd: Notifier,
         end: Shutdown,
     ) -> None:
-        """Nothing runs yet; raises ``StartError`` for what cannot."""
+        """Create the components without starting them; raises ``StartError``."""
         self._config = config
         self._load_config = load_config
         self._systemd = systemd
         self._end = end
-        self._serves = False
-        """Whether all has started."""
+        self._is_serving = False
+        """Whether startup has finished."""
         self._rejoin_age = RejoinAge(config, time.time)
         self._rejoin_age.check()
         self._entries = BootstrapEntries(config)
@@ -93,7 +96,7 @@ class Components:
         side: AgentDelegate
         kind = ServerDelegate if config.server else ClientDelegate
         side = kind(config, pools, tls)
-        self._side = side
+        self._delegate = side
         process = Process(
             side=side,
             reload=self.reload,
@@ -105,16 +108,20 @@ class Components:
         agent.sync.members = pools.alive
         side.on_server.append(agent.sync.server_up)
         side.on_leader_change.append(self._on_leader_change)
-        self._rooms = Collectors(agent.telemetry)
-        self._rooms.add_pools(pools.named(), pools.segments.members)
-        self._ends = CertExpiryMonitor(lambda: self._config, made=self._made_ends)
-        self._rooms.collectors.append(self._ends)
-        agent.more_stats["certificate_days"] = self._ends.stats
+        self._collectors = Collectors(agent.telemetry)
+        self._collectors.add_pools(pools.named(), pools.segments.members)
+        self._cert_expiry = CertExpiryMonitor(
+            lambda: self._config, made=self._auto_cert_expiry
+        )
+        self._collectors.collectors.append(self._cert_expiry)
+        agent.more_stats["certificate_days"] = self._cert_expiry.stats
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
-        caller = side.measured(self._rooms)
-        faces = Listeners(config, caller, agent, side, self._rooms, agent.tokens, tls)
-        self._faces = faces
-        self._envoys = XdsServer(config, agent, caller, tls)
+        caller = side.measured(self._collectors)
+        faces = Listeners(
+            config, caller, agent, side, self._collectors, agent.tokens, tls
+        )
+        self._listeners = faces
+        self._xds = XdsServer(config, agent, caller, tls)
         agent.for_envoys = envoys_view(config)
         self._certificate: AutoEncryptClient | None = None
         if wants_certificate(config.raw):
@@ -122,7 +129,7 @@ class Components:
                 config, tls, lambda: agent.tokens.agent, side.server_addresses
             )
         self._watches = ConfiguredWatches(faces.http.app, lambda: agent.tokens.agent)
-        # What they hold now is in use: whatever changes during the start counts.
+        # Record the files' state now so that changes during startup are detected.
         self._config_files, self._tls_files = WatchedFiles(), WatchedFiles()
         if config.auto_reload_config:
             self._config_files.add(Path(path) for path in config.config_sources)
@@ -139,7 +146,7 @@ class Components:
     async def start(
         self, watches: Sequence[WatchPlan], closing: contextlib.AsyncExitStack
     ) -> None:
-        """Start all; raises ``StartError``."""
+        """Start all components; raises ``StartError``."""
         agent = self._agent
         closing.push_async_callback(self._entries.stop)
         closing.callback(agent.stop_checks)
@@ -149,22 +156,22 @@ class Components:
         agent.load(self._config)
         closing.callback(agent.stop_telemetry)
         closing.push_async_callback(self._pools.stop)
-        await self._side.listen(closing)
+        await self._delegate.listen(closing)
         if self._certificate is not None:
             await self._certificate.first()
         await self._pools.start()
-        await self._side.start(closing)
-        agent.start_telemetry()  # it asks the pools and Raft, too
+        await self._delegate.start(closing)
+        agent.start_telemetry()  # its collectors need the pools and Raft
         await self._pools.first_joins()
-        await self._faces.start(closing)
-        closing.push_async_callback(self._envoys.stop)
-        self._envoys.start()
+        await self._listeners.start(closing)
+        closing.push_async_callback(self._xds.stop)
+        self._xds.start()
         self._watches.configure(watches)
 
     async def run(self) -> None:
-        """Work until an order, or a task that cannot go on, ends it."""
+        """Run the background tasks until shutdown is requested or a task fails."""
         config = self._config
-        self._serves = True
+        self._is_serving = True
         self._ready_if_leading()
         work: list[asyncio.Future[Any]] = [
             asyncio.ensure_future(self._agent.run()),
@@ -174,24 +181,24 @@ class Components:
             asyncio.ensure_future(self._rejoin_age.run()),
         ]
         if self._systemd.active:
-            telling = self._systemd.keep_telling(self._in_a_line, START_S)
-            work.append(asyncio.ensure_future(telling))
+            watching = self._systemd.keep_telling(self._status_line, START_S)
+            work.append(asyncio.ensure_future(watching))
         reap_orphans()
         if self._pools.wan is not None:
             work.append(asyncio.ensure_future(self._pools.flood()))
         caller = self._agent.caller
         if self._certificate is not None:
             work.append(asyncio.ensure_future(self._certificate.run(caller)))
-        elif self._side.signs_agents:
+        elif self._delegate.signs_agents:
             trusting = trust_agents(caller, config.datacenter, self._tls)
             work.append(asyncio.ensure_future(trusting))
         if config.auto_reload_config:
-            telling = self._config_files.tell(lambda _: self.reload_and_say(), QUIET_S)
-            work.append(asyncio.ensure_future(telling))
+            watching = self._config_files.tell(lambda _: self.reload_and_say(), QUIET_S)
+            work.append(asyncio.ensure_future(watching))
         certificates = self._tls_files
         self._tls.on_change.append(lambda: certificates.keep(self._tls.paths()))
-        telling = certificates.tell(self._read_certificates, QUIET_S)
-        work.append(asyncio.ensure_future(telling))
+        watching = certificates.tell(self._read_certificates, QUIET_S)
+        work.append(asyncio.ensure_future(watching))
         if not config.disable_coordinates:
             sender = CoordinateSender(
                 caller, self._pools, config, lambda: self._agent.tokens.agent
@@ -207,7 +214,7 @@ class Components:
             await asyncio.gather(*work, return_exceptions=True)
 
     async def _join(self) -> None:
-        """Join whom the configuration names; goes on until all is over."""
+        """Run ``retry_join`` and shut down if it gives up; this never returns."""
         try:
             await self._pools.keep_joining(self._systemd.ready)
         except* ConsulError as errors:
@@ -217,19 +224,21 @@ class Components:
         await asyncio.Event().wait()
 
     def _ready_if_leading(self) -> None:
-        """Tell that we serve, though those we are to join may not be there yet."""
-        if self._serves and self._side.leads():
+        """Tell systemd that the agent is ready if it is the leader, even before
+        joins.
+        """
+        if self._is_serving and self._delegate.leads():
             self._systemd.ready()
 
-    def _in_a_line(self) -> str:
-        """Return what ``systemctl status`` shows."""
+    def _status_line(self) -> str:
+        """Return the status line for ``systemctl status``."""
         kind = "server" if self._config.server else "client"
-        kind = "leader" if self._side.leads() else kind
-        soon = self._ends.soon()
+        kind = "leader" if self._delegate.leads() else kind
+        soon = self._cert_expiry.soon()
         return f"{kind}, {self._pools.alive()} members alive" + (soon and f"; {soon}")
 
-    def _made_ends(self) -> float:
-        """Return when the certificate ends that servers gave; 0: there is none."""
+    def _auto_cert_expiry(self) -> float:
+        """Return the auto-encrypt certificate's expiry in Unix seconds, or 0."""
         return self._certificate.ends / SECOND if self._certificate else 0.0
 
     # -- events ------------------------------------------------------------------
@@ -242,13 +251,13 @@ class Components:
 
     def _on_lan(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):
-            self._rooms.on_lan(event)
+            self._collectors.on_lan(event)
             log_members(event, "lan")
             if event.kind == "join":
                 self._pools.servers_changed.set()
-            self._side.on_members(event)
+            self._delegate.on_members(event)
         elif isinstance(event, UserEvent):
-            self._rooms.on_lan(event)
+            self._collectors.on_lan(event)
             if event.name == NEW_LEADER_EVENT:
                 leader = event.payload.decode(errors="replace")
                 log.info("New leader elected: payload=%s", leader)
@@ -260,46 +269,46 @@ class Components:
     def _on_wan(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):
             log_members(event, "wan")
-            self._side.on_datacenters(event)
+            self._delegate.on_datacenters(event)
 
-    # -- orders --------------------------------------------------------------------
+    # -- control
 
     async def leave(self) -> None:
-        """Leave the pools, let others finish with us, then end the process."""
+        """Leave the cluster gracefully, drain, and then shut down."""
         log.info("Requesting agent leave")
         self._systemd.stopping()
-        crowd = self._pools.alive() > 1
-        await self._side.hand_over()
+        has_peers = self._pools.alive() > 1
+        await self._delegate.hand_over()
         await self._pools.leave()
-        if crowd:
-            await self._side.drain()
+        if has_peers:
+            await self._delegate.drain()
         self._end.status = 0
         asyncio.get_running_loop().call_later(ANSWER_S, self._end.event.set)
 
     def _read_certificates(self, changed: set[Path]) -> None:
-        """Use other certificates as soon as their files are whole."""
+        """Reload changed certificate files; keep the old certificates if that fails."""
         files = ",".join(sorted(map(str, changed)))
         try:
             self._tls.read_again()
         except ConsulError as error:
             log.error(
-                "Certificates changed but cannot be used; the agent goes on with "
-                'those it has: files=%s error="%s"',
+                "Certificates changed but cannot be used; keeping the current ones: "
+                'files=%s error="%s"',
                 files,
                 error,
             )
         else:
-            log.info("Certificates read again: files=%s", files)
+            log.info("Certificates reloaded: files=%s", files)
 
     def reload_and_say(self) -> None:
-        """Reload; an error is in the log."""
+        """Reload the configuration, logging errors instead of raising them."""
         with contextlib.suppress(ConsulError):
             self.reload()
 
     def reload(self) -> None:
-        """Take what may change while running; errors leave all as it was.
+        """Reload the configuration; on error, the previous one stays in effect.
 
-        Who asked gets the error, and the log has it, too.
+        The error is both logged and raised.
         """
         was_ready = self._systemd.is_ready
         if was_ready:
@@ -310,7 +319,7 @@ class Components:
             entries = BootstrapEntries(fresh)
             self._config = self._reloader.reload(self._config, fresh)
             self._entries.replace(entries)
-            if self._side.leads():
+            if self._delegate.leads():
                 self._entries.write(self._agent.caller)
         except ConsulError as error:
             log.error('Reload config failed: error="%s"', error)

@@ -1,8 +1,8 @@
-"""A ``data_dir`` belongs to one process at a time.
+"""An exclusive lock that keeps two agents from using the same ``data_dir``.
 
-Two servers on one directory would write two histories into one log. The lock is
-the kernel's: it ends with its holder, however that ends, and a copied or left-over
-file holds nothing. The file has the holder's process id, for messages.
+Two servers would corrupt a shared Raft log. The kernel releases the lock when its
+holder exits for any reason, so a copied or leftover lock file is harmless. The file
+contains the holder's PID for error messages.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ except ImportError:  # Windows
 log = logging.getLogger("agent")
 FILE = "agent.lock"
 PATIENCE_S = 10.0
-"""A container that is replaced may overlap with the next one for some seconds."""
+"""Seconds to wait for the lock; a container can briefly overlap its replacement."""
 _RETRY_S = 0.1
 
 
 async def hold(folder: str, closing: contextlib.AsyncExitStack) -> None:
-    """Lock a folder until ``closing`` ends; raises ``StartError`` if it is in use."""
+    """Lock a data directory until ``closing`` exits; raise ``StartError`` if in use."""
     if not folder or fcntl is None:
         return
     path = os.path.join(folder, FILE)
@@ -38,16 +38,16 @@ async def hold(folder: str, closing: contextlib.AsyncExitStack) -> None:
         raise StartError(f"failed to lock data_dir: {os_reason(error)}") from None
     closing.callback(os.close, file)
     deadline = asyncio.get_running_loop().time() + PATIENCE_S
-    told = False
+    warned = False
     while not _try_lock(file):
         holder = os.pread(file, 20, 0).decode("ascii", "replace").strip() or "unknown"
         if asyncio.get_running_loop().time() > deadline:
             raise StartError(
                 f'data_dir "{folder}" is used by another agent, process {holder}: '
-                "stop that one, or give this one a data_dir of its own"
+                "stop that agent, or use a different data_dir"
             )
-        if not told:
-            told = True
+        if not warned:
+            warned = True
             log.warning("Waiting for data_dir: path=%s used_by=%s", folder, holder)
         await asyncio.sleep(_RETRY_S)
     os.ftruncate(file, 0)

@@ -1,4 +1,4 @@
-"""What the configuration may ask about the host: its name, addresses, limits."""
+"""Host information for the configuration: host name, addresses and limits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pyconsul_client.system.interfaces import interfaces
 
 
 def host_facts() -> HostFacts:
-    """Return this host's facts; addresses are looked up when asked for."""
+    """Return this host's ``HostFacts``; addresses are looked up on demand."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return HostFacts(
         socket.gethostname().strip(),
@@ -29,7 +29,7 @@ def host_facts() -> HostFacts:
 
 
 def private_ipv4() -> list[str]:
-    """Return the IPv4 addresses of this host that are private and can be reached."""
+    """Return this host's private IPv4 addresses, except loopback and link-local."""
     blocks = rfc_networks("6890")
     found = [
         one.address
@@ -59,7 +59,7 @@ def _inside(
 
 
 def host_node_id() -> str:
-    """Return the node id that is always this host's, empty if it has none."""
+    """Return a stable node ID derived from the host's identity, or ``""`` if none."""
     identity = host_identity()
     digest = hashlib.sha512(identity.encode()).digest()
     return str(uuid.UUID(bytes=digest[:16])) if identity else ""

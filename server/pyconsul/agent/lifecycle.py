@@ -1,7 +1,7 @@
-"""One agent's process: its signals, its files, its exit status.
+"""The lifecycle of an agent process: signals, node ID, PID file and exit status.
 
-What runs is ``components.py``. A start that fails raises ``StartError`` naming the
-step and leaves nothing behind; cancellation is the way to stop.
+``components.py`` contains the parts that run. A failed start raises ``StartError``
+naming the step and cleans up. Cancelling ``Lifecycle.run`` stops the agent.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from pyconsul_client.tool.notify import Notifier, for_this_process
 log = logging.getLogger("agent")
 GRACEFUL_S = 15.0
 LoadConfig = Callable[[Mapping[str, Any]], AgentConfig]
-"""Reads flags and files again; given what servers have told the agent."""
+"""A function that rereads flags and files and merges in the auto-config settings."""
 
 
 def node_id(config: AgentConfig) -> str:
-    """Return the node's id: configured, remembered, or new (then remembered)."""
+    """Return the configured, persisted or newly generated node ID, and persist it."""
     path = os.path.join(config.data_dir, "node-id") if config.data_dir else ""
     chosen = config.node_id
     if not chosen and path:
@@ -66,8 +66,8 @@ def node_id(config: AgentConfig) -> str:
 class Lifecycle:
     """Builds and runs one agent; ``run`` returns the exit status.
 
-    ``signals``: whether the process's signals are for this agent (it then has to
-    run in the main thread).
+    If ``signals`` is true, the agent handles the process's signals and must run in the
+    main thread.
     """
 
     def __init__(
@@ -79,15 +79,17 @@ class Lifecycle:
         signals: bool = True,
     ) -> None:
         self._config = config
-        self._takes_signals = signals
+        self._handles_signals = signals
         self._output = output
         self._load_config = load_config
-        self._end = Shutdown()
+        self._shutdown = Shutdown()
         self._leaving: asyncio.Task[None] | None = None
         self._systemd = for_this_process() if signals else Notifier({})
 
     async def run(self) -> int:
-        """Start, serve until told to stop, stop; raises ``StartError``."""
+        """Run the agent until shutdown and return the exit status; raises
+        ``StartError``.
+        """
         async with contextlib.AsyncExitStack() as closing:
             try:
                 parts = await self._started(closing)
@@ -99,40 +101,42 @@ class Lifecycle:
                 log.info("Consul agent running!")
                 await parts.run()
                 self._systemd.stopping()
-        log.info("Exit code: code=%d", self._end.status)
-        return self._end.status
+        log.info("Exit code: code=%d", self._shutdown.status)
+        return self._shutdown.status
 
     async def _started(self, closing: contextlib.AsyncExitStack) -> Components | None:
-        """Return what runs, ``None`` when a signal ended its start."""
+        """Start the agent and return its components, or ``None`` if a signal aborted
+        it.
+        """
         loop = asyncio.get_running_loop()
         starting = loop.create_task(self._start(closing))
-        if self._takes_signals:
-            self._take_signals(starting)
+        if self._handles_signals:
+            self._install_signal_handlers(starting)
         try:
             await asyncio.wait([starting])
         finally:
-            # Whoever ends us ends the start, too.
+            # Cancelling this task must also cancel the startup task.
             starting.cancel()
             await asyncio.wait([starting])
         return None if starting.cancelled() else starting.result()
 
     async def _start(self, closing: contextlib.AsyncExitStack) -> Components:
         config = self._config
-        said = list(config.warnings)
-        watches = read_startable(config, said)
-        for warning in said:
+        warning_texts = list(config.warnings)
+        watches = read_startable(config, warning_texts)
+        for warning in warning_texts:
             log.warning("%s", warning)
         await hold(config.data_dir, closing)
-        told: Mapping[str, Any] = {}
+        auto_config: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):
-            told = await fetch_auto_config(config)
-            config = replace(self._load_config(told), node_id=config.node_id)
+            auto_config = await fetch_auto_config(config)
+            config = replace(self._load_config(auto_config), node_id=config.node_id)
         parts = Components(
             config,
             self._output,
-            lambda: self._load_config(told),
+            lambda: self._load_config(auto_config),
             self._systemd,
-            self._end,
+            self._shutdown,
         )
         await parts.start(watches, closing)
         if config.pid_file:
@@ -140,10 +144,10 @@ class Lifecycle:
             closing.callback(_remove, config.pid_file)
         return parts
 
-    def _take_signals(self, starting: asyncio.Task[Components]) -> None:
-        """Heed signals; the same handlers also end a start that is under way.
+    def _install_signal_handlers(self, starting: asyncio.Task[Components]) -> None:
+        """Install signal handlers that work both during and after startup.
 
-        One that comes as the start ends would otherwise reach neither.
+        With separate handlers, a signal at the end of startup could be lost.
         """
         loop, config = asyncio.get_running_loop(), self._config
         interrupted = not config.skip_leave_on_interrupt
@@ -170,15 +174,15 @@ class Lifecycle:
         log.info("Caught: signal=%s", name)
         if not _has_started(starting):
             starting.cancel()
-            self._end.status = 1
+            self._shutdown.status = 1
             return
-        if self._end.event.is_set() or self._leaving is not None:
-            # A second signal: no more patience.
-            self._end.now(1)
+        if self._shutdown.event.is_set() or self._leaving is not None:
+            # A second signal forces an immediate exit.
+            self._shutdown.now(1)
             return
         if not graceful:
             log.info("Graceful shutdown disabled. Exiting")
-            self._end.now(1)
+            self._shutdown.now(1)
             return
         log.info("Gracefully shutting down agent...")
         leaving = self._leave(starting.result())
@@ -190,11 +194,11 @@ class Lifecycle:
                 await parts.leave()
         except TimeoutError:
             log.error("Timed out on graceful leave")
-            self._end.now(1)
+            self._shutdown.now(1)
 
 
 def _has_started(starting: asyncio.Task[Components]) -> bool:
-    """Tell whether a start came to its end, and well."""
+    """Return whether startup has completed successfully."""
     if not starting.done() or starting.cancelled():
         return False
     return starting.exception() is None

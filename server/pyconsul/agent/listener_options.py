@@ -1,4 +1,4 @@
-"""What the agent's configuration means for its HTTP and DNS faces."""
+"""Derivation of HTTP and DNS listener options from the agent configuration."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pyconsul_client.formats.host_port import split_host_port
 
 
 def http_options(config: AgentConfig) -> HttpOptions:
-    """Return the settings of the HTTP face."""
+    """Return the settings of the HTTP server."""
     raw = config.raw
     return HttpOptions(
         node_name=config.node_name,
@@ -54,13 +54,13 @@ def http_options(config: AgentConfig) -> HttpOptions:
 
 
 def dns_options(config: AgentConfig) -> DnsOptions:
-    """Return the settings of the DNS face."""
+    """Return the settings of the DNS server."""
     dns = config.dns
     return DnsOptions(
         datacenter=config.datacenter,
         node_name=config.node_name,
         segment=config.segment,
-        # Names of questions are compared in small letters.
+        # Query names are compared in lower case.
         domain=config.domain.strip(".").lower(),
         alt_domain=config.alt_domain.strip(".").lower(),
         node_ttl=dns.node_ttl // SECOND,
@@ -88,7 +88,7 @@ def dns_options(config: AgentConfig) -> DnsOptions:
 
 
 def ui_path(config: AgentConfig) -> str:
-    """Return where the UI is served, empty when it is off."""
+    """Return the URL path of the web UI, or ``""`` if the UI is disabled."""
     if not config.ui and not config.ui_dir:
         return ""
     settings: dict[str, Any] = config.raw.get("ui_config") or {}
@@ -98,7 +98,7 @@ def ui_path(config: AgentConfig) -> str:
 
 @contextlib.contextmanager
 def listening(network: str, host: str, port: int) -> Generator[None]:
-    """Turn a failure to listen into Go's words for it; ``unix`` has no port."""
+    """Convert a bind failure to a ``StartError`` with a Go-style message."""
     try:
         yield
     except OSError as error:
@@ -108,7 +108,7 @@ def listening(network: str, host: str, port: int) -> Generator[None]:
 
 
 def own_socket(path: str, settings: Mapping[str, Any]) -> None:
-    """Give a Unix socket the owner and mode of ``unix_sockets``; ``StartError``."""
+    """Apply the ``unix_sockets`` owner and mode to a socket; raises ``StartError``."""
     failing = "Failed setting up socket"
     user, group = settings.get("user"), settings.get("group")
     mode = str(settings.get("mode") or "")
@@ -125,7 +125,7 @@ def own_socket(path: str, settings: Mapping[str, Any]) -> None:
 
 def _mode(text: str) -> int:
     if not re.fullmatch("[0-7]{1,4}", text):
-        raise ValueError(f'mode: "{text}" is no octal number such as "0770"')
+        raise ValueError(f'mode: "{text}" is not an octal number such as "0770"')
     return int(text, 8)
 
 

@@ -1,4 +1,4 @@
-"""The faces of one agent: HTTP, and DNS on each of its addresses."""
+"""The HTTP, HTTPS and DNS listeners of an agent."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ log = logging.getLogger("agent")
 
 
 class Listeners:
-    """``http`` and the DNS servers, over one ``Caller``."""
+    """Owns the agent's HTTP server and one DNS server per address."""
 
     def __init__(
         self,
         config: AgentConfig,
         caller: Caller,
         agent: AgentApi,
-        side: AgentDelegate,
-        rooms: Collectors,
+        delegate: AgentDelegate,
+        collectors: Collectors,
         tokens: AgentTokens,
         tls: AgentTls,
     ) -> None:
@@ -51,27 +51,27 @@ class Listeners:
         add_agent_routes(routes, agent)
         if ui_path(config) and not config.ui_dir:
             ui.add_routes(routes, ui_path(config))
-        snapshot.add_routes(routes, side.snapshots)
+        snapshot.add_routes(routes, delegate.snapshots)
         if config.enable_debug or config.dev_mode:
             debug.add_routes(routes, agent)
         self.http = HttpServer(caller, routes, options)
-        self.http.app.leads = side.may_keep
-        self.http.app.contact_ms = side.kept_contact_ms
-        rooms.add_http(self.http)
+        self.http.app.leads = delegate.may_keep
+        self.http.app.contact_ms = delegate.kept_contact_ms
+        collectors.add_http(self.http)
         self._tokens = tokens
         self._dns: list[DnsServer] = []
         for _ in config.dns_addrs if config.ports.dns > 0 else ():
             server = DnsServer(caller, self._dns_options(config))
-            rooms.add_dns(server, config.node_name)
+            collectors.add_dns(server, config.node_name)
             self._dns.append(server)
-        # Kept answers hold while this server leads, whatever the cells say.
-        side.on_leader_change.append(lambda _: self._forget())
+        # Cached responses are valid only while leadership is unchanged.
+        delegate.on_leader_change.append(lambda _: self._clear_caches())
 
-        tokens.on_change.append(self._take_tokens)
-        self._take_tokens()
+        tokens.on_change.append(self._apply_tokens)
+        self._apply_tokens()
 
-    def _take_tokens(self) -> None:
-        """Have requests and questions without a token use the agent's own."""
+    def _apply_tokens(self) -> None:
+        """Apply the agent's current default token and DNS token to the listeners."""
         self.http.app.default_token = self._tokens.default
         for server in self._dns:
             server.reconfigure(self._dns_options(self._config))
@@ -79,13 +79,13 @@ class Listeners:
     def _dns_options(self, config: AgentConfig) -> DnsOptions:
         return replace(dns_options(config), token=self._tokens.dns)
 
-    def _forget(self) -> None:
+    def _clear_caches(self) -> None:
         self.http.app.forget()
         for server in self._dns:
             server.hot.clear()
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Listen until ``closing`` ends; raises ``StartError``."""
+        """Open all listeners until ``closing`` exits; raises ``StartError``."""
         config = self._config
         for address, server in zip(config.dns_addrs, self._dns, strict=False):
             host = address.strip("[]")
@@ -111,11 +111,13 @@ class Listeners:
                 port,
             )
         port = config.ports.https
-        patience_s = config.limits.https_handshake_timeout / SECOND
+        handshake_timeout_s = config.limits.https_handshake_timeout / SECOND
         for address in config.https_addrs if port > 0 else ():
             host = address.strip("[]")
             with listening("tcp", host, port):
-                await self.http.start(host, port, self._tls.https_context, patience_s)
+                await self.http.start(
+                    host, port, self._tls.https_context, handshake_timeout_s
+                )
             log.info(
                 "Starting server: address=%s:%d network=tcp protocol=https",
                 address,
@@ -123,7 +125,7 @@ class Listeners:
             )
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Take new settings (reload)."""
+        """Apply a reloaded configuration and clear the response caches."""
         self._config = config
         app = self.http.app
         app.options = replace(

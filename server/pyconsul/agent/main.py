@@ -1,4 +1,4 @@
-"""``pyconsul agent`` and ``pyconsul validate``: settings in, exit status out."""
+"""The entry points of ``pyconsul agent`` and ``pyconsul validate``."""
 
 from __future__ import annotations
 
@@ -26,35 +26,37 @@ if TYPE_CHECKING:
 def agent_main(flags: ParsedFlags) -> int:
     """Run an agent until it is stopped; return the exit status."""
     if flags.operands:
-        return _refuse(f"==> Unexpected extra arguments: [{' '.join(flags.operands)}]")
+        return _fail(f"==> Unexpected extra arguments: [{' '.join(flags.operands)}]")
     host = host_facts()
     try:
         config = build(flags, host)
     except ConfigError as error:
-        status = _refuse(f"==> {error}")
+        status = _fail(f"==> {error}")
         if "data_dir cannot be empty" in str(error):
             hint(
-                "'pyconsul agent -dev' keeps everything in memory, to try things; "
-                "-data-dir=FOLDER keeps it for good."
+                "Use 'pyconsul agent -dev' to try it in memory, or "
+                "-data-dir=DIRECTORY to store data on disk."
             )
         return status
-    return _run(config, lambda told: build(flags, host, told))
+    return _run(config, lambda auto_config: build(flags, host, auto_config))
 
 
 GC_THRESHOLDS = (10_000, 3, 1500)
-"""Allocations before a young pass, and passes before an older one.
+"""The garbage collector's generation thresholds.
 
-A pass looks at 10,000 objects, or at 50,000 that thousands of connections have just
-brought: 30 ms. One over all would take 100 with a thousand Envoys, so it is rare.
+A young collection scans 10,000 objects, or 50,000 (30 ms) after thousands of new
+connections. A full collection takes 100 ms with a thousand Envoys, so it is rare.
 """
 
 SWITCH_S = 0.0005
-"""What the loop waits for a thread that computes, each time it comes back from the
-kernel. With Python's 5 ms it is held up for 50 while a snapshot is read."""
+"""The thread switch interval: how long the loop waits for the GIL after a syscall.
+
+With Python's default of 5 ms, reading a snapshot stalls the loop for 50 ms.
+"""
 
 
 def tune_interpreter() -> None:
-    """Set collector and threads as an agent needs them."""
+    """Tune the garbage collector and the thread switch interval for an agent."""
     # Waiters and connections are long-lived and mostly free of cycles: with the
     # default thresholds passes over them dominate a profile of 10,000 blocked queries.
     gc.set_threshold(*GC_THRESHOLDS)
@@ -73,21 +75,21 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
         AgentTls(config)
         config = replace(config, node_id=node_id(config))
     except ConsulError as error:
-        return _refuse(f"==> {error}")
+        return _fail(f"==> {error}")
     stdout = StandardStream(1)
     if not config.log_json:
         stdout.write(banner(config))
     try:
         output = open_logs(config, stdout)
     except OSError as error:
-        return _refuse(f"==> Could not open log file: {os_reason(error)}")
+        return _fail(f"==> Could not open log file: {os_reason(error)}")
     except ValueError as error:
-        return _refuse(f"==> {error}")
+        return _fail(f"==> {error}")
 
     async def serve() -> int:
         life = Lifecycle(config, output, load_config)
-        # What was built so far lives as long as the process. Imports leave next
-        # to no garbage: a collection would find it in 20 ms of the start.
+        # Everything built so far lives as long as the process. Imports leave almost no
+        # garbage, so collecting first would only add 20 ms to startup.
         gc.freeze()
         tune_interpreter()
         return await life.run()
@@ -97,7 +99,7 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
             return runner.run(serve())
     except ConsulError as error:
         logging.getLogger("agent").error('Error starting agent: error="%s"', error)
-        return _refuse(f"==> Error starting agent: {error}")
+        return _fail(f"==> Error starting agent: {error}")
     except KeyboardInterrupt:
         return 1
     finally:
@@ -105,7 +107,7 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    """Return what makes the event loops of agents: uvloop's, where it is."""
+    """Return uvloop's event loop factory if it is installed, otherwise asyncio's."""
     try:
         import uvloop
     except ImportError:
@@ -114,7 +116,7 @@ def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 def banner(config: AgentConfig) -> str:
-    """Return what an agent prints before its log."""
+    """Return the startup banner that an agent prints before its log."""
     ports = config.ports
     bootstrap = "true" if config.bootstrap else "false"
     server = "true" if config.server else "false"
@@ -160,11 +162,11 @@ def validate_main(flags: ParsedFlags) -> int:
 
     kind = flags.options.get("config_format", "")
     if kind not in ("", "hcl", "json"):
-        return _refuse("-config-format must be either 'hcl' or 'json")
+        return _fail("-config-format must be either 'hcl' or 'json")
     flags.sources += flags.operands
     if not flags.sources:
-        return _refuse("Must specify at least one config file or directory")
-    # An agent's flags may say more: its address, and whether it runs scripts.
+        return _fail("Must specify at least one config file or directory")
+    # Flags of the real agent might set the address and enable scripts, so be lenient.
     facts = host_facts()
     facts = HostFacts(
         facts.hostname,
@@ -174,17 +176,17 @@ def validate_main(flags: ParsedFlags) -> int:
     )
     try:
         config = build(flags, facts)
-        said = list(config.warnings)
-        read_startable(replace(config, enable_local_script_checks=True), said)
+        warning_texts = list(config.warnings)
+        read_startable(replace(config, enable_local_script_checks=True), warning_texts)
     except ConsulError as error:
-        return _refuse(f"Config validation failed: {error}")
+        return _fail(f"Config validation failed: {error}")
     if not flags.options.get("quiet"):
-        for text in said:
+        for text in warning_texts:
             print(text, file=sys.stderr)
         print("Configuration is valid!")
     return 0
 
 
-def _refuse(text: str) -> int:
+def _fail(text: str) -> int:
     print(text, file=sys.stderr)
     return 1

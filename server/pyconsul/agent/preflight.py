@@ -1,7 +1,4 @@
-"""What a configuration alone says against a start of its agent.
-
-``pyconsul validate`` asks the same.
-"""
+"""Configuration checks that run before startup and in ``pyconsul validate``."""
 
 from __future__ import annotations
 
@@ -16,17 +13,20 @@ from pyconsul.types.errors import StartError
 from pyconsul_client.watches.plans import WatchPlan
 
 
-def read_startable(config: AgentConfig, said: list[str]) -> list[WatchPlan]:
-    """Return the watches; adds warnings to ``said`` and raises ``StartError``."""
-    plans = read_watches(config.watches, said)
-    _refuse_policies(config)
+def read_startable(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:
+    """Validate a configuration and return its watch plans.
+
+    Warnings are appended to ``warnings``. Raises ``StartError``.
+    """
+    plans = read_watches(config.watches, warnings)
+    _validate_policies(config)
     BootstrapEntries(config)
     refuse_definitions(config)
     return plans
 
 
-def _refuse_policies(config: AgentConfig) -> None:
-    """Raise ``StartError`` for policies that are unknown."""
+def _validate_policies(config: AgentConfig) -> None:
+    """Raise ``StartError`` for an unsupported default or down ACL policy."""
     acl: Mapping[str, Any] = config.raw.get("acl") or {}
     kind = "server" if config.server else "client"
     down = ("allow", "deny", "extend-cache", "async-cache")

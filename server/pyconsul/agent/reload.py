@@ -1,4 +1,4 @@
-"""What a reload takes from a fresh configuration, and what needs a restart."""
+"""Configuration reload: which settings are reloadable and which need a restart."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ TAKEN = frozenset(
         "watches",
     }
 )
-"""Fields of ``AgentConfig`` that a reload takes as they are."""
+"""The ``AgentConfig`` fields that a reload applies."""
 TAKEN_LIMITS = frozenset(
     {
         "http_max_conns_per_client",
@@ -62,26 +62,28 @@ _TLS = frozenset(
         "enable_agent_tls_for_checks",
     }
 )
-_TAKEN_RAW = frozenset({"config_entries", "telemetry", "watches"}) | _TLS
+_RELOADABLE_RAW = frozenset({"config_entries", "telemetry", "watches"}) | _TLS
 _SHOWN = {"dns": "dns_config", "http": "http_config", "acl_tokens": "acl.tokens"}
-_MADE = frozenset({"raw", "prometheus_retention", "node_id", "dev_mode"})
+_DERIVED = frozenset({"raw", "prometheus_retention", "node_id", "dev_mode"})
 
 
 def reloaded(old: AgentConfig, fresh: AgentConfig) -> AgentConfig:
-    """Return ``old`` with what may change taken from ``fresh``."""
+    """Return ``old`` with its reloadable settings replaced by the values in
+    ``fresh``.
+    """
     limits = {name: getattr(fresh.limits, name) for name in TAKEN_LIMITS}
     changes = {name: getattr(fresh, name) for name in TAKEN - {"limits"}}
-    raw = {key: value for key, value in old.raw.items() if key not in _TAKEN_RAW}
-    raw |= {key: value for key, value in fresh.raw.items() if key in _TAKEN_RAW}
+    raw = {key: value for key, value in old.raw.items() if key not in _RELOADABLE_RAW}
+    raw |= {key: value for key, value in fresh.raw.items() if key in _RELOADABLE_RAW}
     return replace(old, **changes, limits=replace(old.limits, **limits), raw=raw)
 
 
 def needs_restart(old: AgentConfig, fresh: AgentConfig) -> list[str]:
-    """Return the keys that differ but are read at the start only, sorted."""
+    """Return the sorted keys that changed but take effect only after a restart."""
     found: list[str] = []
     for one in fields(AgentConfig):
         name = one.name
-        if name in _MADE or (name in TAKEN and name != "limits"):
+        if name in _DERIVED or (name in TAKEN and name != "limits"):
             continue
         before, now = getattr(old, name), getattr(fresh, name)
         if before != now:
@@ -89,7 +91,7 @@ def needs_restart(old: AgentConfig, fresh: AgentConfig) -> list[str]:
     seen = {one.name for one in fields(AgentConfig)}
     sections = {"limits", "dns_config", "http_config", "acl", "service", "check"}
     for key in old.raw.keys() | fresh.raw.keys():
-        if key in seen or key in sections or key in _TAKEN_RAW or key in found:
+        if key in seen or key in sections or key in _RELOADABLE_RAW or key in found:
             continue
         if old.raw.get(key) != fresh.raw.get(key):
             found.append(key)
@@ -111,7 +113,7 @@ def _differing(name: str, before: Any, now: Any) -> list[str]:
 
 @dataclass(slots=True, kw_only=True)
 class Reloader:
-    """The running parts that take new settings."""
+    """Applies a reloaded configuration to the running components."""
 
     agent: FullAgent
     output: LogOutput
@@ -121,21 +123,21 @@ class Reloader:
     tls: AgentTls
 
     def reload(self, old: AgentConfig, fresh: AgentConfig) -> AgentConfig:
-        """Take a fresh configuration and return what holds now.
+        """Apply a new configuration and return the configuration now in effect.
 
-        Raises ``ConsulError`` with everything as it was.
+        On ``ConsulError``, the previous configuration stays in effect.
         """
         self.output.reopen()
-        said: list[str] = []
-        plans = read_watches(fresh.watches, said)
+        warning_texts: list[str] = []
+        plans = read_watches(fresh.watches, warning_texts)
         config = reloaded(old, fresh)
-        # What can fail comes first; the agent's part repairs itself.
+        # Steps that can fail come first; agent.reconfigure rolls itself back.
         try:
             tls = self.tls.load(config)
         except StartError as error:
             raise StartError(f"Failed reloading tls configuration: {error}") from None
         self.agent.reconfigure(config)
-        for text in (*fresh.warnings, *said):
+        for text in (*fresh.warnings, *warning_texts):
             log.warning("%s", text)
         later = needs_restart(old, fresh)
         if later:

@@ -1,4 +1,4 @@
-"""Which settings and variables are secret, by their names."""
+"""Redaction of secrets in settings and URLs, based on their key names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PARAMETER = re.compile(r"([?&]([^\s=&]+)=)[^\s&#]+")
 
 
 def hidden(value: Any, name: str = "") -> Any:
-    """Return a value with what its keys call secret hidden."""
+    """Return a copy of a nested value with the values of secret keys redacted."""
     if isinstance(value, Mapping):
         given = cast("Mapping[str, Any]", value)
         return {key: hidden(inner, key.lower()) for key, inner in given.items()}
@@ -26,7 +26,7 @@ def hidden(value: Any, name: str = "") -> Any:
 
 
 def hide_password(text: str) -> str:
-    """Return a text with its URLs as Go writes them: ``http://user:***@host``."""
+    """Mask the passwords in any URLs as Go does: ``http://user:***@host``."""
     return _PASSWORD.sub(r"\1***@", text) if "@" in text else text
 
 

@@ -1,4 +1,4 @@
-"""The agent's certificates: as its configuration names them, and as they are now."""
+"""Loading and reloading of the agent's TLS certificates and contexts."""
 
 from __future__ import annotations
 
@@ -24,19 +24,23 @@ RPC = "internal_rpc"
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """What servers have given this agent, beside what is in its files."""
+    """The TLS material that an agent receives from servers, in addition to its
+    files.
+    """
 
     certificate: MadeCertificate | None = None
     servers: str = ""
-    """PEM of the authorities of servers."""
+    """The PEM CA certificates that sign the servers' certificates."""
     agents: str = ""
-    """PEM of the roots that agents' certificates were signed with by servers."""
+    """The PEM mesh roots that sign the agents' auto-encrypt certificates."""
     verify_server_hostname: bool = False
-    """Whether servers ask for their names to be compared."""
+    """Whether the servers require agents to verify server host names."""
 
 
 def tls_files(config: AgentConfig, listener: str = "") -> TlsFiles:
-    """Return the files of a listener (a key of ``LISTENERS``), or of all."""
+    """Return the TLS files of a listener in ``LISTENERS``, or the defaults for
+    ``""``.
+    """
     settings = tls_settings(config.raw, listener)
     return TlsFiles(
         settings.ca_file,
@@ -50,7 +54,7 @@ def tls_files(config: AgentConfig, listener: str = "") -> TlsFiles:
 
 
 def _grpc_files(config: AgentConfig) -> TlsFiles:
-    """Return the files of the gRPC ports: those of HTTPS, if they have none."""
+    """Return the gRPC TLS files, falling back to the HTTPS certificate and key."""
     files, https = tls_files(config, "grpc"), tls_files(config, "https")
     if files.cert_file:
         return files
@@ -60,7 +64,10 @@ def _grpc_files(config: AgentConfig) -> TlsFiles:
 def server_names(
     config: AgentConfig, datacenter: str, given: Given | None = None
 ) -> Sequence[str] | None:
-    """Return what ``OutgoingTls.names`` has to for servers of a datacenter."""
+    """Return the names that the certificate of a datacenter's servers must match.
+
+    An empty result means no name check, and ``None`` means no outgoing TLS.
+    """
     settings = tls_settings(config.raw, RPC)
     if not settings.verify_outgoing and not wants_certificate(config.raw):
         return None
@@ -73,14 +80,14 @@ def server_names(
 
 @dataclass(frozen=True, slots=True)
 class LoadedTls:
-    """All that was read at one moment."""
+    """A consistent set of TLS contexts that were loaded together."""
 
     config: AgentConfig
     given: Given
     https: ssl.SSLContext
     grpc: ssl.SSLContext
     grpc_asks: bool
-    """Whether Envoys have to show a certificate."""
+    """Whether gRPC clients must present a certificate."""
     incoming: ssl.SSLContext
     newcomers: ssl.SSLContext
     outgoing: ssl.SSLContext
@@ -88,45 +95,47 @@ class LoadedTls:
 
 
 class AgentTls:
-    """What every listener and client of the agent uses, from the next connection on.
+    """Holds the current TLS contexts for all of the agent's listeners and clients.
 
-    ``load`` reads, and may fail; ``take`` has it used everywhere, at once. So a pair
-    of files that is half written changes nothing.
+    ``load`` reads the files and can fail. ``take`` then switches all new connections
+    atomically, so a half-written certificate and key pair has no effect.
     """
 
     def __init__(self, config: AgentConfig, given: Given | None = None) -> None:
-        """Read all files; ``StartError`` has Consul's words for what is wrong."""
-        self._now = load(config, given or Given())
+        """Load all TLS files; raises ``StartError`` with Consul's error message."""
+        self._current = load(config, given or Given())
         self.on_change: list[Callable[[], None]] = []
-        """Called once others are used."""
+        """Callbacks that run after the TLS contexts are replaced."""
 
     def load(self, config: AgentConfig) -> LoadedTls:
-        """Read the files of a configuration; raises ``StartError``."""
-        return load(config, self._now.given)
+        """Load a configuration's TLS files without applying them; raises
+        ``StartError``.
+        """
+        return load(config, self._current.given)
 
     def take(self, loaded: LoadedTls) -> None:
-        """Use what was read."""
-        self._now = loaded
+        """Switch to newly loaded TLS contexts and run the change callbacks."""
+        self._current = loaded
         for changed in self.on_change:
             changed()
 
     def take_given(self, given: Given) -> None:
-        """Use what servers gave; raises ``StartError``."""
-        if given != self._now.given:
-            self.take(load(self._now.config, given))
+        """Apply TLS material received from the servers; raises ``StartError``."""
+        if given != self._current.given:
+            self.take(load(self._current.config, given))
 
     def read_again(self) -> None:
-        """Read the files again: they have changed; raises ``StartError``."""
-        self.take(self.load(self._now.config))
+        """Reload and apply the TLS files; raises ``StartError``."""
+        self.take(self.load(self._current.config))
 
     @property
     def given(self) -> Given:
-        """What servers gave."""
-        return self._now.given
+        """The TLS material that was received from the servers."""
+        return self._current.given
 
     def paths(self) -> set[Path]:
-        """Return the files there are to watch."""
-        used = (tls_files(self._now.config, one) for one in (*LISTENERS, ""))
+        """Return the paths of all configured TLS files, to watch them for changes."""
+        used = (tls_files(self._current.config, one) for one in (*LISTENERS, ""))
         return {
             Path(path)
             for one in used
@@ -134,62 +143,64 @@ class AgentTls:
             if path
         }
 
-    # -- what listeners and clients ask: ``IncomingTls`` and ``DialingTls``
+    # -- implementation of ``IncomingTls`` and ``DialingTls``
 
     def https_context(self) -> ssl.SSLContext:
-        """Return what answers browsers and API clients."""
-        return self._now.https
+        """Return the server context for HTTPS."""
+        return self._current.https
 
     def grpc_context(self) -> ssl.SSLContext:
-        """Return what answers Envoys; for any thread."""
-        return self._now.grpc
+        """Return the server context for gRPC; this is safe to call from any thread."""
+        return self._current.grpc
 
     @property
     def grpc_asks(self) -> bool:
-        """Whether Envoys have to show a certificate."""
-        return self._now.grpc_asks
+        """Whether gRPC clients must present a certificate."""
+        return self._current.grpc_asks
 
     @property
     def answers(self) -> bool:
-        """Whether the RPC port has TLS."""
-        return self._now.rpc.answers
+        """Whether the RPC port accepts TLS."""
+        return self._current.rpc.answers
 
     @property
     def complete(self) -> bool:
-        """Whether there are a certificate and an authority for RPC."""
-        return self._now.rpc.complete
+        """Whether both a certificate and a CA are configured for RPC."""
+        return self._current.rpc.complete
 
     @property
     def verify_incoming(self) -> bool:
-        """Whether who comes to the RPC port has to show a certificate."""
-        return self._now.rpc.verify_incoming
+        """Whether clients of the RPC port must present a certificate."""
+        return self._current.rpc.verify_incoming
 
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
-        """Return what the RPC port answers with."""
-        return self._now.newcomers if newcomers else self._now.incoming
+        """Return the RPC server context; ``newcomers`` need no client certificate."""
+        return self._current.newcomers if newcomers else self._current.incoming
 
     def client_context(self) -> ssl.SSLContext:
-        """Return what servers are asked with."""
-        return self._now.outgoing
+        """Return the client context for RPC connections to servers."""
+        return self._current.outgoing
 
     def names(self, datacenter: str = "") -> Sequence[str] | None:
-        """Return what ``OutgoingTls.names`` has to; none: of the own datacenter."""
-        config, given = self._now.config, self._now.given
+        """Return the expected server certificate names, by default for this
+        datacenter.
+        """
+        config, given = self._current.config, self._current.given
         return server_names(config, datacenter or config.datacenter, given)
 
     def outgoing(self) -> OutgoingTls:
-        """Return how servers of the own datacenter are asked."""
+        """Return the TLS settings for connections to this datacenter's servers."""
         return OutgoingTls(self, lambda host, port: self.names())
 
 
 def load(config: AgentConfig, given: Given) -> LoadedTls:
-    """Read all files; ``StartError`` has Consul's words for what is wrong."""
+    """Load all TLS files; raises ``StartError`` with Consul's error message."""
     made = given.certificate
     https = tls_files(config, "https")
     https = replace(https, made=made, roots=given.servers + given.agents)
     grpc = replace(_grpc_files(config), made=made)
     rpc = replace(tls_files(config, RPC), made=made)
-    # Whoever may have a service's certificate signed is no server for it.
+    # Do not trust the mesh roots for servers: any service can get a leaf from them.
     outgoing = replace(rpc, roots=given.servers)
     incoming = replace(rpc, roots=given.agents)
     try:
@@ -209,17 +220,19 @@ def load(config: AgentConfig, given: Given) -> LoadedTls:
 
 
 def warn_of_tls(config: AgentConfig, tls: AgentTls) -> None:
-    """Say what lets nobody in."""
+    """Log a warning for each TLS setting that would reject all connections."""
     has_any = tls_files(config, "https").cert_file or tls.given.certificate
     if config.ports.https > 0 and not has_any:
-        log.warning("HTTPS refuses everybody: set cert_file and key_file")
+        log.warning("HTTPS refuses all connections: set cert_file and key_file")
     if config.ports.grpc_tls > 0 and not (
         _grpc_files(config).cert_file or tls.given.certificate
     ):
-        log.warning("ports.grpc_tls refuses everybody: set cert_file and key_file")
+        log.warning(
+            "ports.grpc_tls refuses all connections: set cert_file and key_file"
+        )
     settings = tls_settings(config.raw, RPC)
     if settings.verify_incoming and not settings.verify_outgoing:
         log.warning(
-            "verify_incoming refuses this agent's own kind of connections: "
-            "set verify_outgoing, too"
+            "verify_incoming refuses connections from agents with this "
+            "configuration: also set verify_outgoing"
         )

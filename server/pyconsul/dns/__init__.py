@@ -1,1 +1,1 @@
-"""The DNS face: names and answers."""
+"""The DNS interface: message codec, resolver and server."""

@@ -1,8 +1,8 @@
-"""DNS messages: questions read strictly, answers packed for a size (RFC 1035).
+"""Strict parsing of DNS queries and size-limited encoding of responses (RFC 1035).
 
-Only what the zone needs is encoded here; anything else is relayed as bytes.
-A reply never exceeds the size it is packed for: answers leave from the end,
-and the TC bit says so when truncation is enabled.
+Only the record types of the Consul domain are encoded; other responses are relayed as
+bytes. If a response is too large, answer records are dropped from the end, and the TC
+bit is set if truncation is enabled.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ AXFR, ANY = 252, 255
 
 NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
 _BADVERS = 1 << 24
-"""The upper bits of rcode 16, as the OPT record's TTL has them (RFC 6891 6.1.3)."""
+"""The upper bits of rcode 16 (BADVERS) in the OPT record's TTL (RFC 6891 6.1.3)."""
 
 QR, AA, TC, RD, RA, CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080, 0x0010
 
 QUERY_BYTES_MAX = 4096
-"""A question with its options is far smaller; the rest is not read."""
+"""The largest accepted query; real queries with options are far smaller."""
 
 TCP_REPLY_BYTES_MAX = 65523
 PLAIN_UDP_BYTES_MAX = 512  # RFC 1035 section 4.2.1
 EDNS_MARGIN_BYTES = 7  # observed: answers are cut to the client's size - 7
 _RECORD_BYTES_MIN = 12
-"""What an answer takes without its data: a pointer to its name, and ten bytes."""
+"""The size of a record without its data: a name pointer and ten header bytes."""
 ANSWERS_MAX = 4096
 SRV_ANSWERS_MAX = 1024
 
 _HOST = re.compile(r"[A-Za-z0-9._-]+")
-"""What resolvers take as the name of a host; no URL, and no port behind it."""
+"""A host name as resolvers accept it, without a URL scheme or port."""
 _HEADER = struct.Struct("!HHHHHH")
 _RR_TAIL = struct.Struct("!HHIH")
 _SRV = struct.Struct("!HHH")
@@ -47,7 +47,7 @@ _QUESTION_POINTER = b"\xc0\x0c"
 
 
 class FormatError(Exception):
-    """The message is malformed; ``reply`` is FORMERR bytes, or empty: silence."""
+    """A query is malformed; ``reply`` is the error response to send, if not empty."""
 
     def __init__(self, reply: bytes = b"") -> None:
         super().__init__("malformed DNS message")
@@ -65,7 +65,7 @@ class Edns:
 
     @property
     def client(self) -> str:
-        """The subnet's address, ``""`` without one (RFC 7871 section 6)."""
+        """The EDNS client subnet address, or ``""`` if absent (RFC 7871 section 6)."""
         family, size = self.subnet[:2], {b"\0\1": 4, b"\0\2": 16}
         width = size.get(family)
         address = self.subnet[4:]
@@ -76,7 +76,7 @@ class Edns:
 
 @dataclass(slots=True)
 class Query:
-    """One question as it came in. ``labels`` keep their case."""
+    """A parsed DNS query; ``labels`` keep their original case."""
 
     id: int
     flags: int
@@ -132,7 +132,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(slots=True)
 class Answer:
-    """The sections of a reply before order, limits and packing."""
+    """The sections of a DNS response, before shuffling, truncation and encoding."""
 
     rcode: int = NOERROR
     answers: list[Record] = field(default_factory=list[Record])
@@ -140,18 +140,20 @@ class Answer:
     additional: list[Record] = field(default_factory=list[Record])
     authoritative: bool = True
     recursion_available: bool = False
-    """RA is set although the server forwards nothing."""
+    """Whether to set the RA flag even if no recursors are configured."""
     ordered: bool = False
-    """The answers are in an order that says something: it stays."""
+    """Whether the order of the answer records matters, so they are not shuffled."""
     belongs_together: bool = False
-    """The answers are no choice among many: only the size limits them."""
+    """Whether the records form one unit, to which ``udp_answer_limit`` does not
+    apply.
+    """
     scoped: bool = False
-    """The answer depends on the subnet of the client."""
+    """Whether the response depends on the client's subnet."""
 
 
 @dataclass(slots=True, frozen=True)
 class Packing:
-    """Limits and switches of packing, from ``dns_config``."""
+    """The ``dns_config`` limits and options that affect response encoding."""
 
     udp_answer_limit: int = 3
     a_record_limit: int = 0
@@ -161,10 +163,10 @@ class Packing:
 
 
 def parse_query(data: bytes) -> Query:
-    """Return the first question of ``data``.
+    """Parse a DNS message and return its first question.
 
-    Raises ``FormatError``: with no reply for what is no query at all, with a
-    FORMERR or NOTIMP reply for a broken or unserved one.
+    Raises ``FormatError``. The error carries no reply if the message is not a query,
+    and a FORMERR, NOTIMP or BADVERS reply if the query is malformed or unsupported.
     """
     if len(data) < 12:
         raise FormatError
@@ -187,7 +189,7 @@ def parse_query(data: bytes) -> Query:
         if size == 0:
             break
         total += size + 1
-        # A question comes first, so there is nothing it could point at.
+        # The question comes first, so it cannot contain a compression pointer.
         if size > 63 or at + size > len(data) or total > 254:
             raise broken
         labels.append(data[at : at + size])
@@ -198,7 +200,7 @@ def parse_query(data: bytes) -> Query:
     at += 4
     edns = _find_edns(data, at, extra) if questions == 1 and extra else None
     if edns is not None and edns.version:
-        # RFC 6891 section 6.1.3: say which version we know.
+        # RFC 6891 section 6.1.3: respond with the EDNS version that is supported.
         head = _HEADER.pack(ident, QR | (flags & RD), 1, 0, 0, 1)
         opt = b"\0" + _RR_TAIL.pack(OPT, edns.udp_size, _BADVERS, 0)
         raise FormatError(head + data[12:at] + opt)
@@ -231,7 +233,7 @@ def _find_edns(data: bytes, at: int, extra: int) -> Edns | None:
 
 
 def error_reply(query: Query, rcode: int, *, recursion: bool) -> bytes:
-    """Return a reply without records."""
+    """Return an encoded response with an error code and no records."""
     answer = Answer(rcode=rcode, authoritative=False)
     packing = Packing(recursion_available=recursion)
     return pack(query, answer, packing, None, tcp=False)
@@ -240,9 +242,9 @@ def error_reply(query: Query, rcode: int, *, recursion: bool) -> bytes:
 def pack(
     query: Query, answer: Answer, packing: Packing, random: Random | None, *, tcp: bool
 ) -> bytes:
-    """Return the reply's bytes in random order, within the transport's size.
+    """Encode a response with shuffled answers, truncated to the transport's limit.
 
-    The cost is that of what fits, however many answers there are.
+    The cost depends on the number of records that fit, not on the total number.
     """
     edns = query.edns
     plain_udp = not tcp and (edns is None or edns.udp_size <= PLAIN_UDP_BYTES_MAX)
@@ -253,7 +255,7 @@ def pack(
     else:
         assert edns is not None
         size_max = edns.udp_size - EDNS_MARGIN_BYTES
-    answers = _drawn(answer, random, size_max // _RECORD_BYTES_MIN + 1)
+    answers = _shuffled(answer, random, size_max // _RECORD_BYTES_MIN + 1)
     if packing.a_record_limit > 0:
         answers = _limit_addresses(answers, packing.a_record_limit)
     has_services = any(r.type == SRV for r in answers)
@@ -289,7 +291,7 @@ def pack(
     while low < high:
         middle = (low + high + 1) // 2
         if fitting and guesses:
-            # Mostly all are like those that fit.
+            # Records usually have similar sizes, so extrapolate.
             guesses -= 1
             middle = min(max(low * size_max // len(fitting), low + 1), high)
         candidate = build(middle, cut=True)
@@ -299,7 +301,7 @@ def pack(
             high = middle - 1
     if fitting:
         return fitting
-    # Not even one answer fits with its glue: first the glue goes, then it.
+    # Not even one answer fits with its glue: drop the glue, then the answer.
     for count in (min(1, len(answers)), 0):
         fitting = build(count, cut=True, bare=True)
         if len(fitting) <= size_max:
@@ -307,8 +309,8 @@ def pack(
     return fitting
 
 
-def _drawn(answer: Answer, random: Random | None, most: int) -> list[Record]:
-    """Return the answers in random order, no more than could have room."""
+def _shuffled(answer: Answer, random: Random | None, most: int) -> list[Record]:
+    """Return at most ``most`` answer records, shuffled unless their order matters."""
     answers = answer.answers
     if answer.ordered or random is None or not answers or answers[0].type == CNAME:
         return answers[:most]
@@ -330,9 +332,9 @@ def _limit_addresses(answers: list[Record], limit: int) -> list[Record]:
 def _glue(
     kept: Sequence[Record], answer: Answer, first: dict[str | None, Record]
 ) -> list[Record]:
-    """Return the first additional record of each target still answered.
+    """Return the first additional record for the target of each SRV record in ``kept``.
 
-    ``first`` is filled at the first call.
+    ``first`` is an index by name, which the first call fills.
     """
     if not first:
         for record in answer.additional:
@@ -353,11 +355,11 @@ def _encode(
     compress: bool,
     size_max: int,
 ) -> bytearray:
-    """Return the reply without its EDNS record, which comes last.
+    """Encode a response without its EDNS record, which the caller appends.
 
-    It ends early when it is longer than ``size_max``. A record that the wire cannot
-    carry, of whatever the catalog took from others, is left out: it must not cost
-    the rest.
+    Encoding stops early once the output exceeds ``size_max``. A record that cannot be
+    encoded because of invalid catalog data is skipped, so the other records are still
+    served.
     """
     out = bytearray(_HEADER.size)
     out += query.question
@@ -445,9 +447,9 @@ def _put_edns(out: bytearray, edns: Edns, *, scoped: bool) -> None:
 
 
 def host_name(text: str) -> str:
-    """Return the name of a host as DNS has it, ``""`` for what nobody could ask for.
+    """Return a host name in DNS form, or ``""`` if it is not a valid DNS name.
 
-    Letters beyond ASCII are written as programs ask for them (IDNA, RFC 3490).
+    Non-ASCII names are converted with IDNA (RFC 3490), as clients do.
     """
     name = text.rstrip(".")
     if not name.isascii():
@@ -459,7 +461,7 @@ def host_name(text: str) -> str:
 
 
 def is_encodable(name: str) -> bool:
-    """Say whether ``name`` fits the wire: labels of 1-63 bytes, 253 in all."""
+    """Return whether ``name`` is ASCII with labels of 1-63 bytes, 253 in total."""
     text = name.rstrip(".")
     if not text or len(text) > 253 or not text.isascii():
         return False

@@ -1,4 +1,4 @@
-"""Asking another DNS server: one packed question, one packed answer."""
+"""A DNS client that sends one encoded query and returns the encoded response."""
 
 from __future__ import annotations
 
@@ -17,24 +17,26 @@ class _Exchange(asyncio.DatagramProtocol):
         self.reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: object) -> None:
-        if _answers(data, self._request):
+        if _matches(data, self._request):
             succeed(self.reply, data)
 
     def error_received(self, exc: Exception) -> None:
         fail(self.reply, exc)
 
 
-def _answers(reply: bytes, request: bytes) -> bool:
-    """Tell an answer from a stray or a forgery, by its ID and its question."""
-    asked = slice(_HEADER_BYTES, request.index(0, _HEADER_BYTES) + 5)
-    return reply[:2] == request[:2] and reply[asked].lower() == request[asked].lower()
+def _matches(reply: bytes, request: bytes) -> bool:
+    """Return whether a reply has the request's ID and question, to reject forgeries."""
+    section = slice(_HEADER_BYTES, request.index(0, _HEADER_BYTES) + 5)
+    return (
+        reply[:2] == request[:2] and reply[section].lower() == request[section].lower()
+    )
 
 
 async def exchange(question: bytes, host: str, port: int, *, tcp: bool) -> bytes:
-    """Return the server's answer, under the question's ID.
+    """Send a query to a DNS server and return the response with the original ID.
 
-    Towards the server a fresh one is drawn. Raises ``OSError`` or ``EOFError``; the
-    caller limits the time.
+    A fresh random ID is used on the wire. Raises ``OSError`` or ``EOFError``. The
+    caller must apply a timeout.
     """
     request = secrets.token_bytes(2) + question[2:]
     if tcp:
@@ -45,8 +47,8 @@ async def exchange(question: bytes, host: str, port: int, *, tcp: bool) -> bytes
             reply = await reader.readexactly(size)
         finally:
             writer.close()
-        if not _answers(reply, request):
-            raise OSError("the server answered another question")
+        if not _matches(reply, request):
+            raise OSError("the response does not match the query")
     else:
         transport, waiting = await asyncio.get_running_loop().create_datagram_endpoint(
             lambda: _Exchange(request), remote_addr=(host, port)

@@ -1,4 +1,4 @@
-"""Host names outside our zones, looked up for answers inside them."""
+"""Resolution of external host names that catalog entries use as addresses."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pyconsul.dns.result import CHAIN_RECORDS_MAX
 
 
 async def outside_addresses(recursor: Recursor, name: str, ttl: int) -> list[Record]:
-    """Ask the recursors for the A records of ``name``, with what leads there."""
-    # The odd query: loaded when first met. dnslib has no types.
+    """Query the recursors for the A records of ``name``, including CNAME records."""
+    # This path is rare, so dnslib is imported lazily. It has no type annotations.
     dnslib: Any = import_module("dnslib")
     question = bytes(dnslib.DNSRecord.question(name, "A").pack())
     reply = await recursor.forward(question, tcp=False)

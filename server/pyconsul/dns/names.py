@@ -1,4 +1,4 @@
-"""What a name below the domain asks for."""
+"""Parsing of DNS names under the Consul domain into lookups."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ _KEYWORDS = frozenset(("service", "connect", "ingress", "node", "query", "addr")
 
 @dataclass(slots=True, frozen=True)
 class Lookup:
-    """A parsed name; ``kind`` is a keyword, or ``none`` for a malformed name.
+    """A parsed query name.
 
-    ``datacenter`` is empty for the agent's own.
+    ``kind`` is a keyword such as ``service``, or ``none`` for a malformed name.
+    ``datacenter`` is empty for the local datacenter.
     """
 
     kind: str
@@ -34,7 +35,7 @@ def below(name: str, domain: str) -> str | None:
 
 
 def parse_name(prefix: str, *, is_srv: bool) -> Lookup:
-    """Read the labels left of the domain, lower-case, scanning from the right."""
+    """Parse the lower-case labels that precede the domain, from right to left."""
     labels = prefix.split(".") if prefix else []
     for at in range(len(labels) - 1, -1, -1):
         label = labels[at]

@@ -1,4 +1,4 @@
-"""Settings of the DNS face (``dns_config`` of the configuration)."""
+"""Settings of the DNS interface (``dns_config`` in the agent configuration)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class DnsOptions:
-    """Times in seconds; domains lower-case without the final dot."""
+    """DNS settings; times are in seconds, domains lower-case without a final dot."""
 
     datacenter: str
     node_name: str
@@ -27,19 +27,24 @@ class DnsOptions:
     enable_additional_node_meta_txt: bool = True
     allow_stale: bool = True
     max_stale_s: float = 87600 * 3600.0
-    """Stale answers whose contact with the leader is older are asked of it."""
+    """A stale result with a longer last contact time is fetched again from the
+    leader.
+    """
     use_cache: bool = False
-    """A client agent answers from replies that it follows
-    (``calls/query_cache.py``)."""
+    """Whether a client agent serves DNS from its cache of blocking queries."""
     cache_max_age_s: float = 0.0
-    """A reply not confirmed for longer is fetched anew; 0: however old."""
+    """A cached result not confirmed for this long is fetched again; 0 means no
+    limit.
+    """
     cache_fetch_rate: float = math.inf
     recursors: tuple[tuple[str, int], ...] = ()
     recursor_timeout_s: float = 2.0
     recursor_random: bool = False
-    """Ask the recursors in random order, not in that of the configuration."""
+    """Whether to query the recursors in random order instead of the configured
+    order.
+    """
     translate_wan_addrs: bool = False
-    """Answers about another datacenter have its WAN addresses."""
+    """Whether responses about other datacenters use WAN addresses."""
     soa_refresh: int = 3600
     soa_retry: int = 600
     soa_expire: int = 86400
@@ -47,7 +52,9 @@ class DnsOptions:
     token: str = ""
 
     def ttl_for_service(self, service: str) -> int:
-        """Return the exact entry's TTL, else the longest matching prefix's."""
+        """Return a service's TTL, by exact name or else by the longest matching
+        prefix.
+        """
         exact = self.service_ttl.get(service)
         if exact is not None:
             return exact

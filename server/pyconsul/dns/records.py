@@ -1,4 +1,4 @@
-"""Records of answers, made of what the catalog holds."""
+"""Construction of DNS records from catalog data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def address_record(
 
 
 def node_name(node: Node, options: DnsOptions) -> str:
-    """Return the name under which a node is found."""
+    """Return the fully qualified DNS name of a node."""
     datacenter = node.datacenter or options.datacenter
     return f"{node.node}.node.{datacenter}.{options.domain}"
 
@@ -30,12 +30,12 @@ def replace_ttl(record: Record, ttl: int) -> Record:
 
 
 def is_wanted(record: Record, qtype: int) -> bool:
-    """Say whether a question of a type is answered by a record."""
+    """Return whether a record answers a query of type ``qtype``."""
     return qtype in (record.type, codec.ANY)
 
 
 def weight(instance: CheckServiceNode) -> int:
-    """Return the SRV weight: that of the instance's state."""
+    """Return an instance's SRV weight, which depends on its health status."""
     weights = instance.service.weights
     if weights is None:
         return 1

@@ -1,4 +1,4 @@
-"""Questions outside our zones, forwarded as they came."""
+"""Forwarding of queries for other domains to the configured recursors."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pyconsul.dns.exchange import exchange
 from pyconsul_client.limits import Limit
 
 IN_FLIGHT_MAX = Limit(512, "dns_forwarded")
-"""Questions to `recursors` at a time; a further one is answered SERVFAIL."""
+"""Concurrent queries to `recursors`. Additional queries get SERVFAIL."""
 
 
 class Recursor:
-    """Asks the configured servers in turn, in an order of ``random`` if given."""
+    """Tries the upstream DNS servers one by one, shuffled if ``random`` is given."""
 
     def __init__(
         self,

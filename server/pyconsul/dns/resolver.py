@@ -1,4 +1,4 @@
-"""From a question to the sections of its answer."""
+"""Resolution of DNS queries against the catalog."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ _HEX_PAIRS = re.compile("(?:[0-9a-f]{2})+")
 
 
 class Resolver:
-    """Answers questions of the own zones by ``Caller.call``."""
+    """Resolves queries for the Consul domains through RPC calls."""
 
     def __init__(
         self,
@@ -75,17 +75,19 @@ class Resolver:
         unix_time: Callable[[], float],
         followed: QueryCache | None = None,
     ) -> None:
-        self._followed = followed
+        self._query_cache = followed
         self._caller = caller
         self._options = options
         self._recursor = recursor
         self._unix_time = unix_time
-        # One may be a part of the other, which is then asked for the rest.
+        # One domain can be a suffix of the other, so try the longer domain first.
         domains = filter(None, (options.domain, options.alt_domain))
         self._domains = sorted(domains, key=len, reverse=True)
 
     def zone_of(self, name: str) -> str | None:
-        """Return what is left of our domain in ``name``; ``None`` if outside."""
+        """Return the labels of ``name`` before the Consul domain, or ``None`` if
+        outside.
+        """
         domain = self._domain_of(name)
         return None if domain is None else below(name, domain)
 
@@ -94,9 +96,9 @@ class Resolver:
         return next(inside, None)
 
     async def resolve(self, query: Query, client: str = "") -> Resolved | None:
-        """Answer ``query``; ``None`` when it belongs to no zone of ours.
+        """Resolve ``query``; return ``None`` if it must be forwarded to a recursor.
 
-        ``client`` is the address it came from, which its EDNS subnet overrides.
+        ``client`` is the source address, which an EDNS client subnet overrides.
         """
         name = query.name
         if query.qtype == codec.AXFR:
@@ -115,21 +117,21 @@ class Resolver:
             )
             alternative = self._options.alt_domain
             if alternative and self._domain_of(name) == alternative:
-                # A resolver refuses a zone's SOA and NS that name another zone.
+                # Resolvers reject SOA and NS records that name a different zone.
                 _move_zone(resolved.answer, self._options.domain, alternative)
             return resolved
         except NoPathToDatacenterError:
-            resolved = self._nothing(codec.NXDOMAIN)
+            resolved = self._negative_response(codec.NXDOMAIN)
             resolved.cells = None
             return resolved
         except ConsulError:
             return Resolved(Answer(codec.SERVFAIL, authoritative=False), None)
 
-    # -- what every answer uses
+    # -- shared helpers
 
     async def _call(self, method: str, args: Any, resolved: Resolved) -> Any:
-        if self._followed is not None and method in FOLLOWED and args.allow_stale:
-            reply = await self._followed.get(
+        if self._query_cache is not None and method in FOLLOWED and args.allow_stale:
+            reply = await self._query_cache.get(
                 method, args, self._options.cache_max_age_s
             )
             if not reply.cells:
@@ -137,13 +139,13 @@ class Resolver:
         else:
             reply = self._caller.call(method, args)
         if isinstance(reply, Future):
-            # Something may change between that answer and our subscription.
+            # The data can change before the cache subscribes, so do not cache.
             resolved.cells = None
             reply = await reply
         elif resolved.cells is not None:
             resolved.cells.extend(reply.cells)
         if not args.allow_stale:
-            # Only the leader may give it, and only while it leads.
+            # Only the current leader may serve this read, so do not cache it.
             resolved.cells = None
         elif reply.last_contact_ms > self._options.max_stale_s * 1000:
             return await self._call(method, replace(args, allow_stale=False), resolved)
@@ -163,7 +165,9 @@ class Resolver:
         )
         return Record(o.domain, codec.SOA, o.soa_min_ttl, data)
 
-    def _nothing(self, rcode: int, resolved: Resolved | None = None) -> Resolved:
+    def _negative_response(
+        self, rcode: int, resolved: Resolved | None = None
+    ) -> Resolved:
         """Return NXDOMAIN or NODATA with the zone's SOA."""
         resolved = resolved or Resolved(Answer())
         resolved.answer = Answer(rcode, authority=[self._soa()])
@@ -190,10 +194,10 @@ class Resolver:
         if lookup.kind == "addr":
             return self._address(lookup.subject, qtype)
         if lookup.kind == "query":
-            # Executed anew each time: its order is its answer's.
+            # Prepared queries are never cached, and their order is preserved.
             resolved = Resolved(Answer(ordered=True), None, chain_max=chain_max)
             return await self._query(lookup, name, qtype, depth, client, resolved)
-        return self._nothing(codec.NXDOMAIN)
+        return self._negative_response(codec.NXDOMAIN)
 
     async def _zone_records(self, qtype: int) -> Resolved:
         o = self._options
@@ -217,8 +221,8 @@ class Resolver:
             resolved.answer.answers = servers
         return resolved
 
-    def _is_far(self, datacenter: str) -> bool:
-        """Say whether to give the WAN addresses of a datacenter."""
+    def _uses_wan(self, datacenter: str) -> bool:
+        """Return whether responses about a datacenter use WAN addresses."""
         o = self._options
         return o.translate_wan_addrs and datacenter not in ("", o.datacenter)
 
@@ -226,7 +230,7 @@ class Resolver:
 
     async def _node(self, lookup: Lookup, qtype: int, depth: int) -> Resolved:
         o = self._options
-        # The address comes first, so that it is not cut off by a long description.
+        # The address comes first so that long TXT records cannot displace it.
         resolved = Resolved(Answer(ordered=True, belongs_together=True))
         wanted = (codec.A, codec.AAAA, codec.ANY, codec.TXT)
         if qtype not in wanted:
@@ -241,9 +245,9 @@ class Resolver:
             "Catalog.NodeServices", args, resolved
         )
         if found is None:
-            return self._nothing(codec.NXDOMAIN, resolved)
+            return self._negative_response(codec.NXDOMAIN, resolved)
         answer = resolved.answer
-        seen = wan_node if self._is_far(lookup.datacenter) else lan_node
+        seen = wan_node if self._uses_wan(lookup.datacenter) else lan_node
         node = seen(found.node, ip_versions(qtype))
         if qtype != codec.TXT:
             answer.answers = await self._target_records(
@@ -274,12 +278,12 @@ class Resolver:
         if not host:
             return []
         cname = Record(owner, codec.CNAME, ttl, host)
-        return [cname, *await self._chase(host, ttl, depth + 1, resolved)]
+        return [cname, *await self._follow_cname(host, ttl, depth + 1, resolved)]
 
-    async def _chase(
+    async def _follow_cname(
         self, target: str, ttl: int, depth: int, resolved: Resolved
     ) -> list[Record]:
-        """Return what ``target`` resolves to, with owners spelled out."""
+        """Follow a CNAME target and return its records with explicit owner names."""
         name = target.rstrip(".").lower()
         prefix = self.zone_of(name)
         if prefix is not None:
@@ -304,22 +308,22 @@ class Resolver:
         return await outside_addresses(self._recursor, name, ttl)
 
     def _address(self, digits: str, qtype: int) -> Resolved:
-        """Return the address that ``<hex>.addr`` spells.
+        """Resolve a ``<hex>.addr`` name to the address that it encodes.
 
-        Only where that type was asked for: BIND takes an A record in answer to an
-        AAAA question for an error, and who looks up the target of an SRV record
-        asks for both.
+        The record is returned only if its type was requested. Clients query both A and
+        AAAA for an SRV target, and BIND treats an A record in an AAAA response as an
+        error.
         """
         size = len(digits) // 2
         if size not in (4, 16):
             return Resolved(Answer())
         if _HEX_PAIRS.fullmatch(digits) is None:
-            return self._nothing(codec.NXDOMAIN)
+            return self._negative_response(codec.NXDOMAIN)
         value = int(digits, 16)
         address = IPv4Address(value) if size == 4 else IPv6Address(value)
         record = address_record(None, address, self._options.node_ttl)
         if not is_wanted(record, qtype):
-            return self._nothing(codec.NOERROR)
+            return self._negative_response(codec.NOERROR)
         return Resolved(Answer(answers=[record]))
 
     # -- services
@@ -341,14 +345,16 @@ class Resolver:
         rows: list[Row] = await self._call("Health.ServiceNodes", args, to)
         return await to.in_turns(usable(rows, o.only_passing))
 
-    async def _seen_from_here(
+    async def _translate_addresses(
         self,
         instances: list[CheckServiceNode],
         datacenter: str,
         qtype: int,
         resolved: Resolved,
     ) -> list[CheckServiceNode]:
-        seen = seen_from(instances, ip_versions(qtype), is_far=self._is_far(datacenter))
+        seen = seen_from(
+            instances, ip_versions(qtype), is_far=self._uses_wan(datacenter)
+        )
         return await resolved.in_turns(seen)
 
     async def _service(
@@ -362,8 +368,8 @@ class Resolver:
             to=resolved,
         )
         if not instances:
-            return self._nothing(codec.NXDOMAIN, resolved)
-        instances = await self._seen_from_here(
+            return self._negative_response(codec.NXDOMAIN, resolved)
+        instances = await self._translate_addresses(
             instances, lookup.datacenter, qtype, resolved
         )
         ttl = self._options.ttl_for_service(lookup.subject)
@@ -372,7 +378,7 @@ class Resolver:
         else:
             await self._service_addresses(instances, name, qtype, ttl, depth, resolved)
         if not resolved.answer.answers:
-            return self._nothing(codec.NOERROR, resolved)
+            return self._negative_response(codec.NOERROR, resolved)
         return resolved
 
     async def _query(
@@ -400,15 +406,15 @@ class Resolver:
             "PreparedQuery.Execute", args, resolved
         )
         if found is None or not found.nodes:
-            resolved = self._nothing(codec.NXDOMAIN, resolved)
+            resolved = self._negative_response(codec.NXDOMAIN, resolved)
         else:
             ttl = o.ttl_for_service(found.service)
             if found.dns.ttl:
                 try:
                     ttl = parse_duration(found.dns.ttl) // SECOND
                 except DurationError:
-                    ttl = 0  # not one that a server of ours took
-            nodes = await self._seen_from_here(
+                    ttl = 0  # pyconsul servers do not accept such a TTL
+            nodes = await self._translate_addresses(
                 found.nodes, found.datacenter, qtype, resolved
             )
             if qtype == codec.SRV:
@@ -416,7 +422,7 @@ class Resolver:
             else:
                 await self._service_addresses(nodes, name, qtype, ttl, depth, resolved)
             if not resolved.answer.answers:
-                resolved = self._nothing(codec.NOERROR, resolved)
+                resolved = self._negative_response(codec.NOERROR, resolved)
         resolved.answer.scoped = True
         return resolved
 
@@ -433,11 +439,11 @@ class Resolver:
         work = address_records(instances, name, qtype, ttl, answers)
         hosts = await resolved.in_turns(work)
         if not answers and hosts and qtype != codec.MX:
-            # A name may have one CNAME only: the first instance's.
+            # A name can have only one CNAME, so use the first instance.
             found = await self._target_records(
                 None, hosts[0], qtype, ttl, depth, resolved
             )
-            # All of it with the TTL of the service, as far as there is room.
+            # All records get the service's TTL, up to the chain limit.
             answers += [
                 replace_ttl(record, ttl) for record in found[: resolved.chain_max + 1]
             ]
@@ -457,7 +463,7 @@ class Resolver:
         )
         for host, glue in found:
             if host:
-                chased = await self._chase(host, ttl, depth + 1, resolved)
+                chased = await self._follow_cname(host, ttl, depth + 1, resolved)
                 glue[:0] = [
                     replace_ttl(record, ttl) for record in chased[: resolved.chain_max]
                 ]
@@ -466,10 +472,10 @@ class Resolver:
 
     # -- reverse
 
-    async def _named(
+    async def _reverse_name(
         self, address: IPv4Address | IPv6Address, resolved: Resolved
     ) -> str:
-        """Return the name of the node or service with an address, or nothing."""
+        """Return the DNS name of the node or service with this address, or ``""``."""
         o = self._options
         args = DCSpecificRequest(token=o.token, allow_stale=o.allow_stale)
         nodes: list[Row] = await self._call("Catalog.ListNodes", args, resolved)
@@ -489,23 +495,22 @@ class Resolver:
         rows: list[Row] = await self._call("Catalog.ServiceNodes", args, resolved)
         for row in rows:
             instance: ServiceInstance = row.record
-            # Others have it for some networks only.
+            # Other instances have the address only as a tagged address.
             own = instance.service.address
             if own and parse_address(own) == address:
                 return instance.service.service
         return ""
 
     async def _resolve_arpa(self, name: str, qtype: int) -> Resolved | None:
-        """Answer a reverse question, of whatever type, with a PTR record.
+        """Resolve a reverse query of any type to a PTR record.
 
-        ``None`` hands it to the recursors, or there are none to ask.
-        A service's own address is found by a scan of the catalog, so these
-        answers are not kept.
+        Return ``None`` if the query must be forwarded to the recursors. These responses
+        are not cached, because finding a service address scans the catalog.
         """
         address = parse_reverse(name)
         resolved = Resolved(Answer(), None)
         if address is not None:
-            target = await self._named(address, resolved)
+            target = await self._reverse_name(address, resolved)
             if target and codec.is_encodable(target):
                 resolved.answer.answers = [Record(None, codec.PTR, 0, target)]
                 if qtype == codec.SOA:
@@ -513,21 +518,21 @@ class Resolver:
                 return resolved
         if self._recursor:
             return None
-        # What has no recursors says here, too, that they all failed.
+        # Without recursors, respond as if all recursors had failed.
         resolved.answer = Answer(
             codec.SERVFAIL, authoritative=False, recursion_available=True
         )
         return resolved
 
 
-def _move_zone(answer: Answer, domain: str, asked: str) -> None:
-    """Have SOA and NS records, and their glue, name the domain that was asked."""
+def _move_zone(answer: Answer, domain: str, queried: str) -> None:
+    """Rewrite SOA, NS and glue records from ``domain`` to the queried domain."""
     moved: set[str | None] = set()
 
     def name(old: str) -> str:
         if old != domain and not old.endswith("." + domain):
             return old
-        return old.removesuffix(domain) + asked
+        return old.removesuffix(domain) + queried
 
     def record(old: Record) -> Record:
         data = old.data

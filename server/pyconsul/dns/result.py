@@ -1,4 +1,4 @@
-"""An answer of our zones, and whether it may be kept."""
+"""A resolved DNS response and the information needed to cache it."""
 
 from __future__ import annotations
 
@@ -14,35 +14,37 @@ from pyconsul.types.messages import Cell
 T = TypeVar("T")
 
 CHAIN_RECORDS_MAX = 5
-"""``Resolved.chain_max`` of a question without EDNS."""
+"""The value of ``Resolved.chain_max`` for queries without EDNS."""
 
 
 @dataclass(slots=True, eq=False)
 class Resolved:
-    """An answer with what it was read from.
+    """A DNS response with the watch cells of the data that it depends on.
 
-    ``cells`` is ``None`` when the answer must not be kept (it came from a
-    recursor, an error, or a scan of the whole catalog).
+    ``cells`` is ``None`` if the response must not be cached, for example because it
+    came from a recursor, an error or a scan of the whole catalog.
     """
 
     answer: Answer
     cells: list[Cell] | None = field(default_factory=list[Cell])
     contact_s: float = 0.0
-    """Seconds since the leader was heard by who answered."""
+    """Seconds since the responding server last had contact with the leader."""
     chain_max: int = CHAIN_RECORDS_MAX
-    """How many records of what a host name leads to a service answer has."""
+    """The maximum number of records to include from a host name's CNAME chain."""
     has_clock: bool = False
-    """An SOA record is in it, whose serial is the time."""
+    """Whether the response contains an SOA record, whose serial is the current time."""
 
     async def in_turns(self, work: SlicedWork[T]) -> T:
-        """Return the result of work on what was read."""
+        """Run time-sliced work and return its result, watching for data changes."""
         result = run_sliced(work)
         if isinstance(result, Future):
             return await self.outlast(cast("Future[T]", result))
         return result
 
     async def outlast(self, wait: Awaitable[T]) -> T:
-        """Wait; an answer of what changes meanwhile is not kept."""
+        """Await ``wait``; if the data changes meanwhile, mark the response
+        uncacheable.
+        """
         cells = self.cells or []
         for cell in cells:
             cell.subscribe(self)
@@ -53,5 +55,5 @@ class Resolved:
                 cell.unsubscribe(self)
 
     def fire(self) -> None:
-        """Something that was read has changed."""
+        """Mark the response as uncacheable because its data has changed."""
         self.cells = None

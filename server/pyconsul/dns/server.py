@@ -1,9 +1,9 @@
-"""The DNS listeners: UDP read in bursts, TCP in frames, hot answers kept.
+"""The UDP and TCP DNS listeners and their response cache.
 
-A kept answer holds a few packed replies of different random order under the
-question's bytes (everything after the ID). It is dropped when a cell it was
-read from fires; one of its orders is drawn anew every ``HITS_A_DRAW`` uses, so
-that the order stays random. Serving one is a lookup and a ``sendto``.
+A cache entry is keyed by the query's bytes after the ID, and holds several encoded
+responses with different record orders. It is dropped when one of its watch cells fires.
+One order is reshuffled every ``HITS_A_DRAW`` hits to keep the order random. A cache hit
+costs one lookup and one ``sendto``.
 """
 
 from __future__ import annotations
@@ -34,24 +34,25 @@ log = logging.getLogger("pyconsul.dns")
 
 UDP_BUFFER_BYTES = 65535
 BURST_MAX = 64
-"""Datagrams read before other work of the loop gets a turn."""
+"""The maximum number of datagrams to read before yielding to the event loop."""
 KEPT_ANSWERS_MAX = 4096
 KEPT_BYTES_MAX = 2048
-"""A packed reply above this is not kept."""
+"""Encoded responses larger than this are not cached."""
 ORDERS = 16
 HITS_A_DRAW = 32
 CLOCK_ANSWER_S = 1.0
-"""An answer with an SOA serial (the time) is kept no longer than this."""
+"""The maximum cache lifetime of a response with an SOA serial, which is the time."""
 PENDING_MAX = Limit(2048, "dns_pending")
-"""Questions being resolved at a time; further ones by UDP are dropped, and clients ask
-again."""
+"""DNS queries being resolved concurrently. Additional UDP queries are dropped, and
+clients retry.
+"""
 TCP_CONNECTIONS_MAX = Limit(256, "dns_tcp")
-"""DNS connections by TCP; a further one is closed."""
+"""Open DNS connections over TCP. Additional connections are closed."""
 TCP_IDLE_S = 20.0
 
 
-class _Kept:
-    """Packed orders of one answer, valid until a cell fires."""
+class _CacheEntry:
+    """A cached response, encoded in several record orders."""
 
     __slots__ = (
         "cells",
@@ -79,12 +80,12 @@ class _Kept:
         self.orders: list[bytes] = []
 
     def fire(self) -> None:
-        """A cell changed: forget the answer."""
+        """Remove this entry from the cache because its data has changed."""
         self.owner.drop(self)
 
 
 class DnsResponseCache:
-    """Answers by the bytes of their question; bounded in number and size."""
+    """A bounded cache of UDP responses, keyed by the bytes of the query."""
 
     def __init__(
         self, packing: Packing, random: Random, max_stale_s: float = math.inf
@@ -92,73 +93,73 @@ class DnsResponseCache:
         self._packing = packing
         self._max_stale_s = max_stale_s
         self._random = random
-        self._kept: dict[bytes, _Kept] = {}
+        self._entries: dict[bytes, _CacheEntry] = {}
 
     def get(self, data: bytes, now: float) -> bytes | None:
-        """Return the reply to the UDP question ``data``; O(1)."""
-        kept = self._kept.get(data[2:])
-        if kept is None:
+        """Return the cached response to the UDP query ``data``, or ``None``."""
+        entry = self._entries.get(data[2:])
+        if entry is None:
             return None
-        if now > kept.expires:
-            self.drop(kept)
+        if now > entry.expires:
+            self.drop(entry)
             return None
-        hits = kept.hits = kept.hits + 1
-        orders = kept.orders
+        hits = entry.hits = entry.hits + 1
+        orders = entry.orders
         count = len(orders)
-        if (count < ORDERS or not hits % HITS_A_DRAW) and kept.has_orders:
-            self._draw(kept)
+        if (count < ORDERS or not hits % HITS_A_DRAW) and entry.has_orders:
+            self._add_order(entry)
             count = len(orders)
         return data[:2] + orders[hits % count]
 
     def put(self, data: bytes, query: Query, resolved: Resolved, now: float) -> None:
-        """Keep an answer until one of its cells fires."""
+        """Cache a response, if it is cacheable, until one of its watch cells fires."""
         if resolved.cells is None:
             return
         if query.edns is not None and (query.edns.other_options or query.edns.subnet):
             return  # cookies make each question unique
         key = data[2:]
-        if key in self._kept:
+        if key in self._entries:
             return
-        kept = _Kept(self, key, query, resolved)
-        self._draw(kept)
-        if len(kept.orders[0]) > KEPT_BYTES_MAX:
+        entry = _CacheEntry(self, key, query, resolved)
+        self._add_order(entry)
+        if len(entry.orders[0]) > KEPT_BYTES_MAX:
             return
-        # By then the contact with the leader may be too old for a stale answer.
-        kept.expires = now + self._max_stale_s - resolved.contact_s
+        # After this time, the response could be staler than ``max_stale`` allows.
+        entry.expires = now + self._max_stale_s - resolved.contact_s
         if resolved.has_clock:
-            kept.expires = min(kept.expires, now + CLOCK_ANSWER_S)
-        if len(self._kept) >= KEPT_ANSWERS_MAX:
-            self.drop(next(iter(self._kept.values())))
-        self._kept[key] = kept
-        for cell in kept.cells:
-            cell.subscribe(kept)
+            entry.expires = min(entry.expires, now + CLOCK_ANSWER_S)
+        if len(self._entries) >= KEPT_ANSWERS_MAX:
+            self.drop(next(iter(self._entries.values())))
+        self._entries[key] = entry
+        for cell in entry.cells:
+            cell.subscribe(entry)
 
-    def drop(self, kept: _Kept) -> None:
-        """Forget one answer and its subscriptions."""
-        if self._kept.pop(kept.key, None) is not None:
-            for cell in kept.cells:
-                cell.unsubscribe(kept)
+    def drop(self, entry: _CacheEntry) -> None:
+        """Remove an entry and unsubscribe it from its watch cells."""
+        if self._entries.pop(entry.key, None) is not None:
+            for cell in entry.cells:
+                cell.unsubscribe(entry)
 
     def clear(self) -> None:
-        """Forget everything (a new leader, new ACLs, new settings)."""
-        for kept in list(self._kept.values()):
-            self.drop(kept)
+        """Remove all entries, as needed when the leader, ACLs or settings change."""
+        for entry in list(self._entries.values()):
+            self.drop(entry)
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
-    def _draw(self, kept: _Kept) -> None:
+    def _add_order(self, entry: _CacheEntry) -> None:
         packed = codec.pack(
-            kept.query, kept.resolved.answer, self._packing, self._random, tcp=False
+            entry.query, entry.resolved.answer, self._packing, self._random, tcp=False
         )[2:]
-        if len(kept.orders) < ORDERS:
-            kept.orders.append(packed)
+        if len(entry.orders) < ORDERS:
+            entry.orders.append(packed)
         else:
-            kept.orders[self._random.randrange(ORDERS)] = packed
+            entry.orders[self._random.randrange(ORDERS)] = packed
 
 
 class DnsServer:
-    """Serves DNS on UDP and TCP of one address."""
+    """Serves DNS over UDP and TCP on one address."""
 
     def __init__(
         self,
@@ -173,9 +174,10 @@ class DnsServer:
         # Order only spreads load; a seeded fast generator is enough.
         self._random = random or Random(SystemRandom().getrandbits(64))
         self.measure: Callable[[int, float, bool], None] | None = None
-        """Told of answers: how many, the milliseconds each took, and whether
-        they were to reverse questions."""
-        self._followed: QueryCache | None = None
+        """A metrics callback, called with the number of responses, the milliseconds per
+        response, and whether the queries were reverse lookups.
+        """
+        self._query_cache: QueryCache | None = None
         self.reconfigure(options)
         self._socket: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
@@ -184,21 +186,21 @@ class DnsServer:
         self._closed = False
 
     def reconfigure(self, options: DnsOptions) -> None:
-        """Take new settings; what is being resolved ends with the old ones."""
+        """Apply new settings; queries in progress finish with the old settings."""
         self._recursor = Recursor(
             options.recursors,
             options.recursor_timeout_s,
             self._random if options.recursor_random else None,
         )
-        if self._followed is not None:
-            self._followed.close()
-            self._followed = None
+        if self._query_cache is not None:
+            self._query_cache.close()
+            self._query_cache = None
         if options.use_cache:
-            self._followed = QueryCache(
+            self._query_cache = QueryCache(
                 self._caller, time.monotonic, options.cache_fetch_rate
             )
         self._resolver = Resolver(
-            self._caller, options, self._recursor, self._unix_time, self._followed
+            self._caller, options, self._recursor, self._unix_time, self._query_cache
         )
         self._packing = Packing(
             udp_answer_limit=options.udp_answer_limit,
@@ -211,12 +213,12 @@ class DnsServer:
 
     @property
     def pending(self) -> int:
-        """How many queries are being resolved."""
+        """The number of active query and TCP connection tasks."""
         return len(self._tasks)
 
     @property
     def tcp_connections(self) -> int:
-        """How many clients are connected."""
+        """The number of open TCP connections."""
         return self._connections
 
     @property
@@ -245,15 +247,15 @@ class DnsServer:
         asyncio.get_running_loop().add_reader(udp.fileno(), self._read_burst)
 
     async def stop(self) -> None:
-        """Close the listeners and cancel what is being resolved."""
+        """Close the listeners and cancel the queries in progress."""
         self._closed = True
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
         if self._tcp is not None:
             self._tcp.close()
-        if self._followed is not None:
-            self._followed.close()
+        if self._query_cache is not None:
+            self._query_cache.close()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -264,7 +266,7 @@ class DnsServer:
         receive, send, get = self._receive, self._send_back, self.hot.get
         now = time.monotonic()
         began = time.perf_counter()
-        given = taken = 0
+        cache_hits = received = 0
         for _ in range(BURST_MAX):
             try:
                 data, where = receive(UDP_BUFFER_BYTES)
@@ -272,20 +274,20 @@ class DnsServer:
                 break
             except OSError:
                 continue  # an ICMP error of an earlier reply
-            taken += 1
+            received += 1
             reply = get(data, now)
             if reply is None:
                 self._answer_udp(data, where)
                 continue
-            given += 1
+            cache_hits += 1
             try:
                 send(reply, where)
             except OSError:
-                continue  # UDP may lose a reply; the client asks again
-        if given and self.measure is not None:
-            # Those of a burst are timed together: a clock costs as much as one.
-            each = (time.perf_counter() - began) / taken
-            self.measure(given, each * 1000, False)
+                continue  # UDP is lossy anyway; the client retries
+        if cache_hits and self.measure is not None:
+            # Time the whole burst: reading the clock costs as much as one response.
+            each = (time.perf_counter() - began) / received
+            self.measure(cache_hits, each * 1000, False)
 
     def _answer_udp(self, data: bytes, where: Where) -> None:
         try:

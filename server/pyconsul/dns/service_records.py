@@ -1,6 +1,6 @@
-"""From the instances of a service to records.
+"""Conversion of service instances to DNS records.
 
-There may be thousands, so this is work by turns.
+A service can have thousands of instances, so these functions are time-sliced.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from pyconsul.types.tagged_addresses import VERSIONS, lan_checked, wan_checked
 
 
 def usable(rows: list[Row], only_passing: bool) -> SlicedWork[list[CheckServiceNode]]:
-    """Return the instances that are to be given."""
-    refused = ("critical", "warning") if only_passing else ("critical",)
+    """Return the instances that are healthy enough to appear in a response."""
+    excluded = ("critical", "warning") if only_passing else ("critical",)
     found: list[CheckServiceNode] = []
     for row in rows:
         yield
         instance: CheckServiceNode = row.record
         for check in instance.checks:
-            if check.status in refused:
+            if check.status in excluded:
                 break
         else:
             found.append(instance)
@@ -46,7 +46,9 @@ def address_records(
     ttl: int,
     answers: list[Record],
 ) -> SlicedWork[list[str]]:
-    """Add each address once; return the names of hosts among them."""
+    """Append a record per distinct IP address; return the targets that are host
+    names.
+    """
     seen: set[str] = set()
     hosts: list[str] = []
     for instance in instances:
@@ -69,14 +71,14 @@ def address_records(
 
 
 def ip_versions(qtype: int) -> tuple[int, ...]:
-    """Return the versions of the addresses that answer a question."""
+    """Return the IP versions that match a query type."""
     return {codec.A: (4,), codec.AAAA: (6,)}.get(qtype, VERSIONS)
 
 
 def seen_from(
     instances: list[CheckServiceNode], versions: tuple[int, ...], *, is_far: bool
 ) -> SlicedWork[list[CheckServiceNode]]:
-    """Return instances with the addresses that they have here."""
+    """Return the instances with their addresses translated for the LAN or the WAN."""
     seen = wan_checked if is_far else lan_checked
     found: list[CheckServiceNode] = []
     for instance in instances:
@@ -92,9 +94,10 @@ def service_records(
     answers: list[Record],
     options: DnsOptions,
 ) -> SlicedWork[list[tuple[str, list[Record]]]]:
-    """Add an answer for each; return what belongs to them.
+    """Append an SRV record to ``answers`` for each distinct instance.
 
-    That is the name of a host to be looked up, if it is one, and records.
+    Return one pair per record: the host name that still needs resolving (or ``""``) and
+    the additional records.
     """
     o = options
     seen: set[tuple[str, str, int]] = set()
@@ -119,7 +122,7 @@ def service_records(
         else:
             target = owner
             if not codec.is_encodable(target):
-                # A name that DNS cannot carry, such as one with an umlaut.
+                # The node name is not a valid DNS name, for example not ASCII.
                 datacenter = node.datacenter or o.datacenter
                 target = f"{hex_name(address)}.addr.{datacenter}.{o.domain}"
         if not codec.is_encodable(target):
@@ -136,10 +139,10 @@ def service_records(
 def _at_own_address(
     instance: CheckServiceNode, seen: CheckServiceNode
 ) -> CheckServiceNode:
-    """Return an instance as it is seen, with an address of its own if need be.
+    """Return the translated instance, with an explicit service address if needed.
 
-    One at another address of its node gets it, since the node's name, which SRV
-    records would give, stands for the first.
+    If translation changed the node address, the service gets that address. Otherwise
+    the SRV target would be the node name, which resolves to the primary address.
     """
     if seen.service.address or seen.node.address == instance.node.address:
         return seen

@@ -1,8 +1,8 @@
-"""UDP replies that leave from the address that was asked.
+"""UDP replies that are sent from the address that the query was sent to.
 
-A client drops a reply from elsewhere. Behind ``0.0.0.0`` or ``::`` the kernel
-would choose the address by the route back, which on a machine with several is often
-another one, so that each packet says where it arrived (``ip(7)``, RFC 3542).
+Clients drop replies from any other address. On a socket bound to ``0.0.0.0`` or ``::``,
+the kernel picks the source address by route, which is often wrong on a multihomed host.
+Packet info (``ip(7)``, RFC 3542) supplies the right address.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from pyconsul_client.system.listen import peer_address
 
 Where = tuple[Any, ...]
-"""Whom to answer: the peer's address, or that and where its packet arrived."""
+"""A reply destination: the peer address, optionally paired with packet info."""
 Receive = Callable[[int], tuple[bytes, Where]]
 Send = Callable[[bytes, Where], object]
 
@@ -27,7 +27,7 @@ _CONTROL_BYTES = 128
 
 
 def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
-    """Return how to receive from and answer by a socket bound to ``host``."""
+    """Return the receive and send functions for a socket bound to ``host``."""
     if host not in ("0.0.0.0", "::") or sys.platform != "linux":
         return udp.recvfrom, udp.sendto
     if host == "::":
@@ -37,7 +37,7 @@ def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
 
     def receive(size: int) -> tuple[bytes, Where]:
         data, control, _, address = udp.recvmsg(size, _CONTROL_BYTES)
-        return data, (address, [_back(*item) for item in control])
+        return data, (address, [_reply_pktinfo(*item) for item in control])
 
     def send(data: bytes, where: Where) -> object:
         address, control = where
@@ -47,12 +47,12 @@ def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
 
 
 def client(where: Where) -> str:
-    """Return the address of who asked."""
+    """Return the IP address of the client that sent the query."""
     return peer_address(where if isinstance(where[0], str) else where[0])
 
 
-def _back(level: int, kind: int, data: bytes) -> tuple[int, int, bytes]:
-    """Turn where a packet arrived into where its answer leaves, by any interface."""
+def _reply_pktinfo(level: int, kind: int, data: bytes) -> tuple[int, int, bytes]:
+    """Convert received packet info to the packet info that sets the reply's source."""
     if level == socket.IPPROTO_IP:
         _, local, _ = _V4.unpack(data[: _V4.size])
         return level, kind, _V4.pack(0, local, bytes(4))

@@ -1,8 +1,8 @@
-"""JSON objects on disk that know their own checksum.
+"""JSON objects that are stored with an embedded checksum.
 
-The last member, ``"Checksum"``, is the CRC of all that stands before it. Readers
-that do not know it, Consul among them, pass over it; objects without one are
-taken as they are, since earlier versions wrote none.
+The last member, ``"Checksum"``, is the CRC-32 of all preceding bytes. Readers that do
+not support it, such as Consul, ignore it. Objects without a checksum are accepted,
+because earlier versions did not write one.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from __future__ import annotations
 import re
 from zlib import crc32
 
-_SEAL = re.compile(rb',?"Checksum":"([0-9a-f]{8})"\}\s*\Z')
+_CHECKSUM = re.compile(rb',?"Checksum":"([0-9a-f]{8})"\}\s*\Z')
 
 
 class ChecksumError(ValueError):
-    """The object is not what was written."""
+    """A stored JSON object does not match its checksum."""
 
 
 def add_checksum(text: bytes) -> bytes:
@@ -27,12 +27,12 @@ def add_checksum(text: bytes) -> bytes:
 
 
 def verify_checksum(text: bytes) -> bytes:
-    """Return the text as it was read; raises ``ChecksumError`` for another one."""
-    found = _SEAL.search(text)
+    """Return ``text`` unchanged; raise ``ChecksumError`` if its checksum is wrong."""
+    found = _CHECKSUM.search(text)
     if found is None:
         if b'"Checksum"' in text:
             raise ChecksumError("its checksum is damaged")
         return text
     if crc32(text[: found.start()]) != int(found[1], 16):
-        raise ChecksumError("its checksum is another one")
+        raise ChecksumError("its checksum does not match its content")
     return text

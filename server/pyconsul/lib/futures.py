@@ -1,4 +1,4 @@
-"""Futures that take their outcome from others, without a task for it."""
+"""Helpers that chain futures with callbacks, without creating tasks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast, overload
 
 from pyconsul.types.errors import CommandError
 
-# Called by these names, as ``super()`` costs a third of what a future does.
+# These are called directly because ``super()`` adds a third to a future's cost.
 _future: Any = Future
 _init = _future.__init__
 _set_result = _future.set_result
@@ -19,70 +19,73 @@ R = TypeVar("R")
 
 
 def succeed(future: Future[T], value: T) -> None:
-    """Set the result, unless the future is done: whoever waited may have gone."""
+    """Set a future's result unless it is already done, for example cancelled."""
     if not future.done():
         future.set_result(value)
 
 
 def fail(future: Future[Any], error: BaseException) -> None:
-    """Set the error, unless the future is done."""
+    """Set a future's exception unless it is already done."""
     if not future.done():
         future.set_exception(error)
 
 
 class EagerFuture(Future[Any]):
-    """A future whose result is told in the turn of the loop in which it is set.
+    """A future that runs its callbacks synchronously when its result is set.
 
-    Any other costs a turn for each function between a write and its answer. Those
-    told are named by ``when_done``. Errors and cancellations come a turn later, as
-    usual: who sets them is often in the middle of something.
+    A normal future costs one event loop iteration per function between a write and its
+    response. Only callbacks added with ``when_done`` run eagerly. Exceptions and
+    cancellations are delivered in the next iteration as usual, because the code that
+    sets them is often in the middle of an operation.
     """
 
-    __slots__ = ("_told",)  # A dict would cost as much as the future.
+    __slots__ = (
+        "_eager_callbacks",
+    )  # An instance dict would cost as much as the future.
 
     def __init__(self, *, loop: AbstractEventLoop) -> None:
         _init(self, loop=loop)
-        self._told: tuple[Callable[[Future[Any]], object], ...] = ()
+        self._eager_callbacks: tuple[Callable[[Future[Any]], object], ...] = ()
 
     def tell(self, callback: Callable[[Future[Any]], object]) -> None:
-        """Call back with this future once it is done."""
+        """Add an eager callback, which is called with this future when it is done."""
         if self.done():
             self.add_done_callback(callback)
         else:
-            self._told += (callback,)
+            self._eager_callbacks += (callback,)
 
     def set_result(self, result: Any) -> None:
-        """Set the result and tell everybody."""
+        """Set the result and run the eager callbacks immediately."""
         _set_result(self, result)
-        if self._told:
-            self._tell()
+        if self._eager_callbacks:
+            self._run_callbacks()
 
     def set_exception(self, exception: type | BaseException) -> None:
-        """Set an error; everybody is told in the next turn."""
+        """Set the exception; callbacks run in the next loop iteration."""
         super().set_exception(exception)
-        self.get_loop().call_soon(self._tell)
+        self.get_loop().call_soon(self._run_callbacks)
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel; everybody is told in the next turn."""
+        """Cancel the future; callbacks run in the next loop iteration."""
         if not super().cancel(msg):
             return False
-        self.get_loop().call_soon(self._tell)
+        self.get_loop().call_soon(self._run_callbacks)
         return True
 
-    def _tell(self) -> None:
-        told, self._told = self._told, ()
-        for callback in told:
+    def _run_callbacks(self) -> None:
+        callbacks, self._eager_callbacks = self._eager_callbacks, ()
+        for callback in callbacks:
             try:
                 callback(self)
             except Exception as error:
-                # Whoever set the result has others to tell.
+                # One failing callback must not prevent the others from running.
                 self.get_loop().call_exception_handler(
                     {"message": "a callback failed", "exception": error}
                 )
 
 
 def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> None:
-    """Call back once a future is done: at once, if it is ``EagerFuture``."""
+    """Call ``callback`` when the future is done, eagerly for an ``EagerFuture``."""
     if isinstance(future, EagerFuture):
         future.tell(callback)
     else:
@@ -90,7 +93,7 @@ def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> Non
 
 
 def copy_outcome(targets: Iterable[Future[T]], done: Future[T]) -> None:
-    """Give all ``targets`` the outcome of a future that is done."""
+    """Copy the result, exception or cancellation of ``done`` to all ``targets``."""
     error = None if done.cancelled() else done.exception()
     for target in targets:
         if done.cancelled():
@@ -102,7 +105,7 @@ def copy_outcome(targets: Iterable[Future[T]], done: Future[T]) -> None:
 
 
 def link_futures(source: Future[T], target: Future[T]) -> None:
-    """Give ``target`` the outcome of ``source``, and ``source`` its cancellation."""
+    """Copy the outcome of ``source`` to ``target``, and propagate cancellation back."""
 
     def cancel(done: Future[T]) -> None:
         if done.cancelled():
@@ -133,10 +136,11 @@ def then(
     function: Callable[[Any], Any],
     failed: Callable[[BaseException], Any] | None = None,
 ) -> Any:
-    """Apply ``function`` to a value now, or when its future has it.
+    """Apply ``function`` to a value, or to a future's result when it is ready.
 
-    Errors pass through, or ``failed`` makes another or a value of them.
-    Cancelling the returned future (the client left) cancels the one below.
+    Exceptions propagate, unless ``failed`` maps them to a value or another exception.
+    Cancelling the returned future, as a client disconnect does, cancels the source
+    future.
     """
     if not isinstance(value, Future):
         return function(value)
@@ -148,29 +152,29 @@ def then_shielded(
     function: Callable[[Any], R | Future[R]],
     refusal: str = "",
 ) -> Future[R]:
-    """Return a future of ``function(result)``, which runs whoever still waits.
+    """Return a future of ``function(result)`` that runs even if the caller cancels.
 
-    For commands: they commit whether or not their client listens, so cancelling
-    the returned future leaves ``proposed`` alone. ``refusal`` is put before the
-    text of a command that was refused.
+    Raft commands commit whether or not their client is still waiting, so cancelling the
+    returned future does not cancel ``proposed``. ``refusal`` is prefixed to the message
+    of a ``CommandError``.
     """
-    failed = partial(_refused, refusal) if refusal else None
+    failed = partial(_prefix_error, refusal) if refusal else None
     return _Chain(proposed, function, failed, cancels=False)
 
 
-def _refused(before: str, error: BaseException) -> BaseException:
+def _prefix_error(prefix: str, error: BaseException) -> BaseException:
     is_command = isinstance(error, CommandError)
-    return CommandError(f"{before}{error}") if is_command else error
+    return CommandError(f"{prefix}{error}") if is_command else error
 
 
 class _Chain(EagerFuture):
-    """The outcome of a function of another future's.
+    """A future for the result of applying a function to another future's result.
 
-    A class rather than closures: one that refers to itself is a cycle, which
-    only the garbage collector would free, and every request would leave it.
+    This is a class because a self-referencing closure would leave a reference cycle for
+    the garbage collector on every request.
     """
 
-    __slots__ = ("_below", "_cancels", "_failed", "_function")
+    __slots__ = ("_awaited", "_cancels", "_failed", "_function")
 
     def __init__(
         self,
@@ -181,57 +185,57 @@ class _Chain(EagerFuture):
         cancels: bool,
     ) -> None:
         _init(self, loop=source.get_loop())
-        self._told = ()
-        self._below: Future[Any] | None = source if cancels else None
+        self._eager_callbacks = ()
+        self._awaited: Future[Any] | None = source if cancels else None
         self._cancels = cancels
         self._function = function
         self._failed = failed
         if isinstance(source, EagerFuture) and not source.done():
-            source._told += (self._convert,)
+            source._eager_callbacks += (self._convert,)
         else:
             source.add_done_callback(self._convert)
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel, and what it waits for."""
+        """Cancel this future and the future that it is waiting for."""
         if not super().cancel(msg):
             return False
-        below, self._below = self._below, None
-        if below is not None:
-            below.cancel()
+        awaited, self._awaited = self._awaited, None
+        if awaited is not None:
+            awaited.cancel()
         return True
 
     def _convert(self, done: Future[Any]) -> None:
-        """Take the outcome below to the function, and what that returns."""
-        self._below = None
+        """Pass the source's result to the function and adopt the return value."""
+        self._awaited = None
         if done.cancelled() or (self._cancels and self.done()):
             self.cancel()
             return
         error = done.exception()
         if error is not None:
-            self._take(error if self._failed is None else self._failed(error))
+            self._adopt(error if self._failed is None else self._failed(error))
             return
         try:
-            answer = self._function(done.result())
+            outcome = self._function(done.result())
         except Exception as raised:
-            answer = raised
-        if isinstance(answer, (Future, BaseException)):
-            self._take(answer)
+            outcome = raised
+        if isinstance(outcome, (Future, BaseException)):
+            self._adopt(outcome)
         elif not self.done():
-            self.set_result(answer)
+            self.set_result(outcome)
 
-    def _take(self, answer: Any) -> None:
-        if isinstance(answer, BaseException):
-            fail(self, answer)
-        elif not isinstance(answer, Future):
-            succeed(self, answer)
+    def _adopt(self, outcome: Any) -> None:
+        if isinstance(outcome, BaseException):
+            fail(self, outcome)
+        elif not isinstance(outcome, Future):
+            succeed(self, outcome)
         else:
-            below = cast("Future[Any]", answer)
+            awaited = cast("Future[Any]", outcome)
             if self.done():
-                below.cancel()
+                awaited.cancel()
             else:
-                self._below = below
-                when_done(below, self._settle)
+                self._awaited = awaited
+                when_done(awaited, self._settle)
 
     def _settle(self, done: Future[Any]) -> None:
-        self._below = None
+        self._awaited = None
         copy_outcome((self,), done)

@@ -1,4 +1,4 @@
-"""What both sides of gRPC say around a message: its length, and how a call ended."""
+"""gRPC message framing and status codes, shared by clients and servers."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from enum import IntEnum
 
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
-"""The call that tells whether a service is well."""
+"""The method path of the standard gRPC health check."""
 
 
 class Status(IntEnum):
-    """How a call ended."""
+    """A gRPC status code."""
 
     OK = 0
     CANCELED = 1
@@ -32,22 +32,25 @@ class Status(IntEnum):
 
 
 def framed(message: bytes) -> bytes:
-    """Return a message as it stands in a stream, not compressed."""
+    """Return an uncompressed message with its gRPC length prefix."""
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 def only_message(data: bytes | bytearray) -> bytes:
-    """Return the one message of a stream; raises ``ValueError``."""
+    """Return the single message in ``data``; raise ``ValueError`` otherwise."""
     if data[:1] != b"\0" or len(data) != 5 + int.from_bytes(data[1:5], "big"):
-        raise ValueError("want one message without compression")
+        raise ValueError("expected exactly one uncompressed message")
     return bytes(data[5:])
 
 
 def messages(data: bytearray) -> Iterator[bytes]:
-    """Take the complete messages off the begin of a stream; raises ``ValueError``."""
+    """Remove and yield the complete messages at the start of a buffer.
+
+    Raises ``ValueError`` for a compressed message.
+    """
     while len(data) >= 5 and len(data) >= (end := 5 + int.from_bytes(data[1:5], "big")):
         if data[0]:
-            raise ValueError("want messages without compression")
+            raise ValueError("compressed messages are not supported")
         message = bytes(data[5:end])
         del data[:end]
         yield message

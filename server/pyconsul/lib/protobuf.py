@@ -1,7 +1,7 @@
-"""The little of protocol buffers that one stream of messages needs; pure.
+"""A minimal Protocol Buffers encoder and decoder.
 
-A message is the bytes of its fields. Fields with their default value are left
-out, as proto3 wants it; messages inside of others are always there.
+A message is the concatenation of its encoded fields. Scalar fields with their default
+value are omitted, as in proto3. Embedded messages are always written.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ _BITS_64 = (1 << 64) - 1
 
 
 class DecodeError(ValueError):
-    """The bytes are no message."""
+    """The bytes are not a valid protobuf message."""
 
 
 def varint(value: int) -> bytes:
-    """Return a number; negative ones are as large as they get."""
+    """Encode an integer as a varint; negative values use 64-bit two's complement."""
     value &= _BITS_64
     found = bytearray()
     while value > 0x7F:
@@ -29,27 +29,27 @@ def varint(value: int) -> bytes:
 
 
 def number(field: int, value: int) -> bytes:
-    """Return a number, a boolean or an enumeration; nothing for 0."""
+    """Encode an integer, boolean or enum field; 0 is omitted."""
     return varint(field << 3 | _VARINT) + varint(value) if value else b""
 
 
 def message(field: int, body: bytes) -> bytes:
-    """Return a message inside of another one."""
+    """Encode an embedded message field."""
     return varint(field << 3 | _BYTES) + varint(len(body)) + body
 
 
 def text(field: int, value: str) -> bytes:
-    """Return a text; nothing for ``""``."""
+    """Encode a string field; an empty string is omitted."""
     return message(field, value.encode("utf-8", "surrogateescape")) if value else b""
 
 
 def texts(field: int, values: Iterable[str] | None) -> bytes:
-    """Return a repeated text."""
+    """Encode a repeated string field."""
     return b"".join(message(field, value.encode()) for value in values or ())
 
 
 def mapping(field: int, pairs: Mapping[str, str | bytes] | None) -> bytes:
-    """Return a map from texts to texts or to messages."""
+    """Encode a map field with string keys and string or message values."""
     found: list[bytes] = []
     for key, value in (pairs or {}).items():
         body = value.encode() if isinstance(value, str) else value
@@ -58,7 +58,10 @@ def mapping(field: int, pairs: Mapping[str, str | bytes] | None) -> bytes:
 
 
 def decode(data: bytes) -> dict[int, int | bytes]:
-    """Return numbers and bytes by field, the last of each; raises ``DecodeError``."""
+    """Return a message's values by field number; the last of repeated values wins.
+
+    Raises ``DecodeError``.
+    """
     found: dict[int, int | bytes] = {}
     at = 0
     while at < len(data):
@@ -72,9 +75,9 @@ def decode(data: bytes) -> dict[int, int | bytes]:
         elif kind in _SIZE_OF_FIXED:
             size = _SIZE_OF_FIXED[kind]
         else:
-            raise DecodeError(f"field {field} is of an unknown kind")
+            raise DecodeError(f"field {field} has an unknown wire type")
         if at + size > len(data):
-            raise DecodeError(f"field {field} is cut short")
+            raise DecodeError(f"field {field} is truncated")
         found[field] = data[at : at + size]
         at += size
     return found
@@ -89,4 +92,4 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
         shift += 7
         if byte < 0x80:
             return value & _BITS_64, at
-    raise DecodeError("a number has no end")
+    raise DecodeError("unterminated varint")

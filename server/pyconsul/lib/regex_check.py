@@ -1,4 +1,4 @@
-"""Regular expressions that others run: what is wrong with them, if anything."""
+"""Syntax validation of regular expressions that other programs will run."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from pyconsul_client.formats.goregex import NoEngineError, RegexError, compile_r
 
 
 def pattern_problem(pattern: str) -> str:
-    """Return what is wrong with Go's syntax, ``""`` if nothing is, or nobody knows."""
+    """Return the error in a Go regular expression, or ``""`` if it is valid.
+
+    The result is also ``""`` if no engine is installed that can check the pattern.
+    """
     if not pattern:
         return ""
     try:

@@ -1,4 +1,4 @@
-"""Files without a name, for what is too large for memory."""
+"""Anonymous temporary files for data that is too large for memory."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import BinaryIO, cast
 
 
 def temporary(folder: Path | None = None) -> BinaryIO:
-    """Return such a file; end it by ``dispose``."""
+    """Create an anonymous temporary file, to be closed with ``dispose``."""
     return cast("BinaryIO", tempfile.TemporaryFile(dir=folder))
 
 
 def dispose(file: BinaryIO) -> None:
-    """Close a file, in a thread: the system takes long to free a large one."""
+    """Close a file in a worker thread, because freeing a large file is slow."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
@@ -27,7 +27,7 @@ def dispose(file: BinaryIO) -> None:
 
 @contextmanager
 def scratch(folder: Path | None = None) -> Generator[BinaryIO, None, None]:
-    """Lend a temporary file."""
+    """Yield a temporary file and close it when the block exits."""
     file = temporary(folder)
     try:
         yield file

@@ -1,8 +1,8 @@
-"""Deadlines of many waiters on one timer of the loop.
+"""A timer wheel that serves the deadlines of many waiters with one loop timer.
 
-Deadlines are rounded up to ``GRAIN_S``, so that waiters share a slot; only the
-earliest slot has a timer. Adding and removing cost a dict operation, where a
-timer each costs an allocation and a place in the loop's heap.
+Deadlines are rounded up to ``GRAIN_S`` so that waiters share a slot, and only the
+earliest slot has a timer. Adding or removing a waiter is one dict operation. A timer
+per waiter would cost an allocation and an entry in the loop's heap.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from math import ceil
 from typing import Protocol
 
 GRAIN_S = 0.02
-"""How much later than asked a waiter may be woken."""
+"""The timer resolution: a waiter is woken at most this many seconds late."""
 
 
 class Waiter(Protocol):
-    """Who has a deadline; hashed by identity."""
+    """An object with a deadline in a ``TimerWheel``; it is hashed by identity."""
 
     def answer(self) -> None:
-        """The deadline has come."""
+        """Handle the expiry of the deadline."""
         ...
 
 
 class TimerWheel:
-    """Slots of waiters by time."""
+    """Groups waiters into time slots and wakes them when their slot is due."""
 
     def __init__(self) -> None:
         self._slots: dict[int, dict[Waiter, None]] = {}
@@ -46,7 +46,7 @@ class TimerWheel:
         return slot
 
     def remove(self, waiter: Waiter, slot: int) -> None:
-        """Forget ``waiter``; an empty slot goes when its time comes."""
+        """Remove ``waiter`` from its slot; an empty slot is deleted when it is due."""
         waiters = self._slots.get(slot)
         if waiters is not None:
             waiters.pop(waiter, None)
@@ -62,7 +62,7 @@ class TimerWheel:
     def _run(self, loop: AbstractEventLoop) -> None:
         self._timer = None
         now = loop.time()
-        # A loop's clock may be a moment early; what it promised is due.
+        # The timer can fire slightly early, so the armed slot always counts as due.
         while self._order and (
             self._order[0] <= self._armed or self._order[0] * GRAIN_S <= now
         ):

@@ -1,8 +1,8 @@
-"""Long work on the event loop, a few milliseconds a turn.
+"""Cooperative time slicing for long computations on the event loop.
 
-Such work is a generator: it yields wherever it may be interrupted, and returns its
-result. All of it together gets ``TURN_S`` of each turn of the loop, however much there
-is; heartbeats, leases and gossip go out between.
+A computation is a generator that yields wherever it can be interrupted and returns its
+result. All computations share a budget of ``TURN_S`` per loop iteration, so heartbeats,
+leases and gossip are not delayed.
 """
 
 from __future__ import annotations
@@ -22,22 +22,23 @@ SlicedWork = Generator[object, None, T]
 
 
 def run_sliced(work: SlicedWork[T]) -> T | Future[T]:
-    """Return the result of work if this turn has time for it, else a future of it.
+    """Run ``work`` and return its result, or a future if it exceeds this time slice.
 
-    Cancelling the future ends the work. Without a running loop nobody else waits.
+    Cancelling the future stops the work. Without a running event loop, the work runs to
+    completion immediately.
     """
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         return run_to_end(work)
-    turns = _of_loop.get(loop)
-    if turns is None:
-        turns = _of_loop[loop] = _Turns()
-    return turns.begin(loop, work)
+    scheduler = _schedulers.get(loop)
+    if scheduler is None:
+        scheduler = _schedulers[loop] = _Scheduler()
+    return scheduler.begin(loop, work)
 
 
 async def await_sliced(work: SlicedWork[T]) -> T:
-    """Return the result of work."""
+    """Run ``work`` in time slices and return its result."""
     result = run_sliced(work)
     if isinstance(result, Future):
         return await cast("Future[T]", result)
@@ -45,21 +46,21 @@ async def await_sliced(work: SlicedWork[T]) -> T:
 
 
 class LazyValue(Generic[T]):
-    """A value that takes long to make: it is made once, for all who wait for it."""
+    """An expensive value that is computed once, in time slices, for all callers."""
 
     def __init__(self, work: SlicedWork[T]) -> None:
         self.work = work
-        self._made: T | Future[T] | None = None
+        self._result: T | Future[T] | None = None
 
     def make(self) -> T | Future[T]:
-        """Return the value, or a future of it that nobody may cancel."""
-        if self._made is None:
-            self._made = run_sliced(self.work)
-        return self._made
+        """Return the value, or a shared future of it that callers must not cancel."""
+        if self._result is None:
+            self._result = run_sliced(self.work)
+        return self._result
 
 
 def run_to_end(work: SlicedWork[T]) -> T:
-    """Return the result of work, all of which is done now."""
+    """Run ``work`` to completion without time slicing and return its result."""
     while True:
         try:
             next(work)
@@ -67,19 +68,19 @@ def run_to_end(work: SlicedWork[T]) -> T:
             return end.value
 
 
-class _Turns:
-    """What waits for its next slice, and what is left of this turn's time."""
+class _Scheduler:
+    """The queue of pending work and the remaining time budget of one event loop."""
 
-    __slots__ = ("_armed", "_left", "_waiting")
+    __slots__ = ("_armed", "_budget_s", "_waiting")
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[SlicedWork[Any], Future[Any]]] = deque()
-        self._left = TURN_S
+        self._budget_s = TURN_S
         self._armed = False
 
     def begin(self, loop: AbstractEventLoop, work: SlicedWork[T]) -> T | Future[T]:
         self._arm(loop)
-        if self._left > 0 and not self._waiting:
+        if self._budget_s > 0 and not self._waiting:
             try:
                 self._advance(work)
             except StopIteration as end:
@@ -91,13 +92,13 @@ class _Turns:
     def _arm(self, loop: AbstractEventLoop) -> None:
         if not self._armed:
             self._armed = True
-            loop.call_soon(self._turn, loop)
+            loop.call_soon(self._run_slice, loop)
 
-    def _turn(self, loop: AbstractEventLoop) -> None:
+    def _run_slice(self, loop: AbstractEventLoop) -> None:
         self._armed = False
-        self._left = TURN_S
+        self._budget_s = TURN_S
         waiting = self._waiting
-        while waiting and self._left > 0:
+        while waiting and self._budget_s > 0:
             work, future = waiting.popleft()
             if future.done():
                 work.close()
@@ -114,15 +115,17 @@ class _Turns:
             self._arm(loop)
 
     def _advance(self, work: SlicedWork[Any]) -> None:
-        """Use what is left of this turn; raises what ends the work."""
+        """Run ``work`` until the budget is spent; its ``StopIteration`` propagates."""
         now = began = time.perf_counter()
-        until = began + self._left
+        until = began + self._budget_s
         try:
             while now < until:
                 next(work)
                 now = time.perf_counter()
         finally:
-            self._left -= time.perf_counter() - began
+            self._budget_s -= time.perf_counter() - began
 
 
-_of_loop = cast("WeakKeyDictionary[AbstractEventLoop, _Turns]", WeakKeyDictionary())
+_schedulers = cast(
+    "WeakKeyDictionary[AbstractEventLoop, _Scheduler]", WeakKeyDictionary()
+)

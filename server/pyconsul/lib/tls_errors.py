@@ -1,40 +1,41 @@
-"""Why a handshake of TLS failed where this agent listens, in words that help."""
+"""Readable explanations for failed inbound TLS handshakes."""
 
 from __future__ import annotations
 
 import ssl
 
-_OURS = {
+_LOCAL_REASONS = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": (
-        "it shows no certificate, which verify_incoming asks for"
+        "it presented no certificate, but verify_incoming requires one"
     ),
-    "UNSUPPORTED_PROTOCOL": "its TLS is older than tls_min_version allows",
+    "UNSUPPORTED_PROTOCOL": "its TLS version is older than tls_min_version",
     "NO_SHARED_CIPHER": (
-        "there is no cipher for both: see tls_cipher_suites, and whether this agent "
-        "has a cert_file"
+        "no cipher suite in common: check tls_cipher_suites and that this agent has "
+        "a cert_file"
     ),
 }
-_THEIRS = {
-    "UNKNOWN_CA": "it does not know the authority of this agent's certificate",
-    "BAD_CERTIFICATE": "it does not take this agent's certificate",
-    "CERTIFICATE_EXPIRED": "this agent's certificate has ended",
-    "CERTIFICATE_UNKNOWN": "it does not take this agent's certificate",
+_CLIENT_ALERTS = {
+    "UNKNOWN_CA": "it does not trust the CA of this agent's certificate",
+    "BAD_CERTIFICATE": "it does not accept this agent's certificate",
+    "CERTIFICATE_EXPIRED": "this agent's certificate has expired",
+    "CERTIFICATE_UNKNOWN": "it does not accept this agent's certificate",
 }
 
 
 def describe_handshake_error(error: OSError) -> str:
-    """Return who refused whom, and why."""
+    """Return a message that says which side rejected a TLS handshake, and why."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            f"refused: its certificate is not trusted: {error.verify_message}: "
-            "ca_file has to have its authority"
+            f"refused: its certificate is not trusted: {error.verify_message}: add "
+            "its CA to ca_file"
         )
     reason = (error.reason or "") if isinstance(error, ssl.SSLError) else ""
-    if text := _OURS.get(reason):
+    if text := _LOCAL_REASONS.get(reason):
         return f"refused: {text}"
-    _, alert, said = reason.partition("ALERT_")
+    _, alert, alert_name = reason.partition("ALERT_")
     if alert:
-        return f"refused by the client: {_THEIRS.get(said, _plain(said))}"
+        text = _CLIENT_ALERTS.get(alert_name, _plain(alert_name))
+        return f"refused by the client: {text}"
     return _plain(reason) if reason else str(error)
 
 

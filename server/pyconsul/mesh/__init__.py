@@ -1,6 +1,6 @@
-"""The mesh: its certificate authority, who may connect to whom, where requests go.
+"""Service mesh logic: the CA, intentions, discovery chains and Envoy resources.
 
-Pure: what it is given (keys, serial numbers, the time) decides what it makes, but
-for the keys it draws. ``certificates.py`` alone needs the ``cryptography``
-package, whose import takes long: others import that file where they sign.
+This package does no I/O. Apart from key generation, its results depend only on its
+arguments (keys, serial numbers, the time). Only ``certificates.py`` needs
+``cryptography``, which is slow to import, so callers import that module lazily.
 """

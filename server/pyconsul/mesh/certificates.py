@@ -1,7 +1,7 @@
-"""X.509 of the built-in authority: roots, and what they sign.
+"""X.509 operations of the built-in CA: root, intermediate and leaf certificates.
 
-Extensions, names and the forms of ids are those of Consul 1.10.11. Times are
-nanoseconds since 1970, keys and certificates PEM.
+Extensions, names and ID formats match Consul 1.10.11. Times are nanoseconds since the
+Unix epoch. Keys and certificates are PEM strings.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
 CROSS_SIGNED = 7 * 24 * HOUR
-"""How long an old root vouches for a new one; all leaves are renewed much sooner."""
+"""The lifetime of a cross-signed root; all leaf certificates are renewed sooner."""
 BACKDATED = MINUTE
-"""Leaves count from a minute ago: not every clock is right."""
+"""How far certificates are backdated to tolerate clock skew."""
 _CURVES: dict[int, Callable[[], ec.EllipticCurve]] = {
     224: ec.SECP224R1,
     256: ec.SECP256R1,
@@ -41,12 +41,12 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class CertificateError(ValueError):
-    """A key, a certificate or a request for one cannot be used; the text says why."""
+    """A key, certificate or certificate signing request is invalid."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Issuer:
-    """A certificate that may sign others, and its private key."""
+    """A CA certificate and its private key."""
 
     certificate: str
     private_key: str
@@ -54,13 +54,13 @@ class Issuer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What is told of a certificate beside itself."""
+    """Metadata extracted from a certificate."""
 
     id: str
-    """SHA-1 of the certificate, in pairs of digits."""
+    """The certificate's SHA-1 fingerprint, as colon-separated hex."""
     serial_number: int
     serial_text: str
-    """In pairs of digits, too."""
+    """The serial number, as colon-separated hex."""
     key_id: str
     not_before: int
     not_after: int
@@ -70,7 +70,7 @@ class Facts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SigningRequest:
-    """What counts of a request (CSR); the subject does not."""
+    """The fields of a CSR that the CA uses; the subject is ignored."""
 
     public_key: PublicKey
     uris: tuple[str, ...]
@@ -82,14 +82,14 @@ class SigningRequest:
 
 
 def make_key(settings: Settings) -> str:
-    """Return a new private key; one of RSA takes up to seconds."""
+    """Generate a private key; an RSA key can take seconds."""
     if settings.key_type == "rsa":
         return key_pem(rsa.generate_private_key(65537, settings.key_bits))
     return key_pem(ec.generate_private_key(_CURVES[settings.key_bits]()))
 
 
 def key_pem(key: PrivateKey) -> str:
-    """Return a key in the form that Consul writes, not encrypted."""
+    """Return a private key as unencrypted PEM, in the format that Consul writes."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.TraditionalOpenSSL,
@@ -98,7 +98,7 @@ def key_pem(key: PrivateKey) -> str:
 
 
 def read_key(pem: str) -> PrivateKey:
-    """Return a private key; raises ``CertificateError``."""
+    """Parse a PEM private key; raises ``CertificateError``."""
     if "-----BEGIN" not in pem:
         raise CertificateError("no PEM-encoded data found")
     try:
@@ -106,7 +106,7 @@ def read_key(pem: str) -> PrivateKey:
     except TypeError:
         raise CertificateError("the private key is encrypted") from None
     except (ValueError, UnsupportedAlgorithm):
-        # The reason may quote the text, which is secret.
+        # The original error could quote the secret key.
         raise CertificateError("the private key cannot be read") from None
     if not isinstance(key, PrivateKey):
         raise CertificateError("the private key is neither EC nor RSA")
@@ -124,7 +124,7 @@ def _key_id(key: PublicKey) -> bytes:
 
 
 def read_certificate(pem: str) -> x509.Certificate:
-    """Return the first certificate of a text; raises ``CertificateError``."""
+    """Parse the first certificate in a PEM string; raises ``CertificateError``."""
     if "-----BEGIN" not in pem:
         raise CertificateError("no PEM-encoded data found")
     try:
@@ -134,7 +134,7 @@ def read_certificate(pem: str) -> x509.Certificate:
 
 
 def facts_of(pem: str) -> Facts:
-    """Return what is told of a certificate; raises ``CertificateError``."""
+    """Return the metadata of a PEM certificate; raises ``CertificateError``."""
     certificate = read_certificate(pem)
     key = _public(certificate.public_key())
     return Facts(
@@ -179,21 +179,26 @@ def _date(nanoseconds: int) -> datetime:
     return _EPOCH + timedelta(seconds=nanoseconds // SECOND)
 
 
-# -- what an authority signs
+# -- CA certificates
 
 
 def brought_along(settings: Settings) -> Issuer:
-    """Return the root of the settings; raises ``CertificateError``."""
+    """Validate and return the root certificate and key that the operator configured.
+
+    Raises ``CertificateError``.
+    """
     key = read_key(settings.private_key)
     root = read_certificate(settings.root_cert)
     if key.public_key() != root.public_key():
-        raise CertificateError("the private key is not that of the root certificate")
-    if not _signs(root):
-        raise CertificateError("the root certificate may not sign others: not a CA")
+        raise CertificateError("the private key does not match the root certificate")
+    if not _is_ca(root):
+        raise CertificateError(
+            "the root certificate cannot sign certificates: not a CA"
+        )
     return Issuer(certificate=settings.root_cert, private_key=settings.private_key)
 
 
-def _signs(certificate: x509.Certificate) -> bool:
+def _is_ca(certificate: x509.Certificate) -> bool:
     found = certificate.extensions
     try:
         return bool(found.get_extension_for_class(x509.BasicConstraints).value.ca)
@@ -208,27 +213,27 @@ def make_root(
     now: int,
     random: Random | None = None,
 ) -> Issuer:
-    """Return a new root for a trust domain, of the settings' key if they have one.
+    """Create a root CA for a trust domain, using the configured key if there is one.
 
     Raises ``CertificateError``.
     """
     pem = settings.private_key or make_key(settings)
     key = read_key(pem)
-    drawn = "".join((random or SystemRandom()).choices(_LETTERS, k=7))
-    name = _subject(f"pri-{drawn}.consul.ca.{trust_domain[:8]}.consul")
+    suffix = "".join((random or SystemRandom()).choices(_LETTERS, k=7))
+    name = _subject(f"pri-{suffix}.consul.ca.{trust_domain[:8]}.consul")
     public = key.public_key()
-    builder = _authority_of(
+    builder = _with_ca_extensions(
         _builder(name, name, public, serial_number, now, now + settings.root_ttl),
         _key_id(public),
         path_length=None,
-    ).add_extension(_alternatives([f"spiffe://{trust_domain}"]), critical=False)
+    ).add_extension(_subject_alt_names([f"spiffe://{trust_domain}"]), critical=False)
     return Issuer(certificate=_signed(builder, key), private_key=pem)
 
 
 def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
-    """Return a new root's certificate as signed by the old root.
+    """Return the new root certificate cross-signed by the old root.
 
-    Who knows the old root alone trusts by it what the new one signs.
+    It lets peers that trust only the old root verify certificates from the new root.
     """
     by, root = read_certificate(old.certificate), read_certificate(new)
     public = _public(root.public_key())
@@ -258,24 +263,24 @@ def sign_authority(
     now: int,
     ttl: int,
 ) -> str:
-    """Return the certificate by which another datacenter signs.
+    """Sign an intermediate CA certificate for a secondary datacenter.
 
-    It may sign no further authorities. Raises ``CertificateError``.
+    The intermediate cannot sign further CAs. Raises ``CertificateError``.
     """
     if request.uris != (f"spiffe://{domain}",):
         raise CertificateError(
-            f"an authority has the one URI spiffe://{domain}, not "
+            f"a CA certificate must have the single URI spiffe://{domain}, not "
             f"{', '.join(request.uris) or 'none'}"
         )
     issuer = read_certificate(by.certificate)
     name = _subject(f"sec-{_key_id(request.public_key).hex()[:7]}.consul.ca.{domain}")
     since = now - BACKDATED
     until = min(since + ttl, facts_of(by.certificate).not_after)
-    builder = _authority_of(
+    builder = _with_ca_extensions(
         _builder(name, issuer.subject, request.public_key, serial_number, since, until),
         _subject_key_id(issuer),
         path_length=0,
-    ).add_extension(_alternatives(request.uris), critical=False)
+    ).add_extension(_subject_alt_names(request.uris), critical=False)
     return _signed(builder, read_key(by.private_key))
 
 
@@ -283,7 +288,7 @@ def _subject(common_name: str) -> x509.Name:
     try:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     except ValueError:
-        # More than X.509's 64 characters; who checks certificates reads the URI.
+        # X.509 allows 64 characters. Verifiers use the URI, so truncating is safe.
         short = common_name.encode("utf-8")[:64].decode("utf-8", "ignore")
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, short)])
 
@@ -308,10 +313,10 @@ def _builder(
     )
 
 
-def _authority_of(
+def _with_ca_extensions(
     builder: x509.CertificateBuilder, issuer_key_id: bytes, *, path_length: int | None
 ) -> x509.CertificateBuilder:
-    """Let the certificate sign others."""
+    """Add the extensions that make a certificate a CA."""
     basic = x509.BasicConstraints(ca=True, path_length=path_length)
     return (
         builder.add_extension(basic, critical=True)
@@ -338,7 +343,7 @@ def _usage(*, signs: bool) -> x509.KeyUsage:
     )
 
 
-def _alternatives(
+def _subject_alt_names(
     uris: Sequence[str], dns_names: Sequence[str] = (), addresses: Sequence[str] = ()
 ) -> x509.SubjectAlternativeName:
     names: list[x509.GeneralName] = [x509.DNSName(one) for one in dns_names]
@@ -356,9 +361,9 @@ def _signed(builder: x509.CertificateBuilder, key: PrivateKey) -> str:
 
 
 def ask_for_authority(settings: Settings, trust_domain: str) -> tuple[str, str]:
-    """Return a new key, and the request for an authority's certificate of it."""
+    """Return a new private key and a CSR for an intermediate CA with that key."""
     pem = make_key(settings)
-    # Consul has Vault take the name from here, and one without is not valid.
+    # Consul's Vault provider takes the common name from the CSR and requires one.
     name = f"sec-{_key_id(read_key(pem).public_key()).hex()[:7]}.consul.ca"
     name = f"{name}.{trust_domain[:8]}.consul"
     return pem, make_request(pem, f"spiffe://{trust_domain}", common_name=name)
@@ -371,11 +376,11 @@ def make_request(
     addresses: Sequence[str] = (),
     common_name: str = "",
 ) -> str:
-    """Return a request for a certificate of a key; raises ``CertificateError``."""
+    """Create a certificate signing request (CSR); raises ``CertificateError``."""
     try:
-        names = _alternatives([uri], dns_names, addresses)
+        names = _subject_alt_names([uri], dns_names, addresses)
     except ValueError as error:
-        raise CertificateError(f"no certificate can have that name: {error}") from None
+        raise CertificateError(f"invalid subject alternative name: {error}") from None
     subject = _subject(common_name) if common_name else x509.Name([])
     builder = x509.CertificateSigningRequestBuilder(subject)
     signed = builder.add_extension(names, critical=False).sign(
@@ -385,7 +390,7 @@ def make_request(
 
 
 def read_request(pem: str) -> SigningRequest:
-    """Return what a request asks for; raises ``CertificateError``."""
+    """Parse a PEM CSR and verify its signature; raises ``CertificateError``."""
     if "-----BEGIN" not in pem:
         raise CertificateError("no PEM-encoded data found")
     try:
@@ -395,7 +400,9 @@ def read_request(pem: str) -> SigningRequest:
         problem = f"the certificate signing request cannot be read: {error}"
         raise CertificateError(problem) from None
     if not is_valid:
-        raise CertificateError("the certificate signing request has a wrong signature")
+        raise CertificateError(
+            "the certificate signing request has an invalid signature"
+        )
     names: list[x509.GeneralName] = []
     for extension in request.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
@@ -422,7 +429,7 @@ def sign_leaf(
     now: int,
     ttl: int,
 ) -> str:
-    """Return the certificate of a service or an agent."""
+    """Sign and return a leaf certificate for a service or an agent."""
     by, key = read_certificate(issuer.certificate), read_key(issuer.private_key)
     since = now - BACKDATED
     basic = x509.BasicConstraints(ca=False, path_length=None)
@@ -441,7 +448,7 @@ def sign_leaf(
         .add_extension(basic, critical=True)
         .add_extension(_issued_by(_subject_key_id(by)), critical=False)
         .add_extension(
-            _alternatives([name.uri], request.dns_names, request.addresses),
+            _subject_alt_names([name.uri], request.dns_names, request.addresses),
             critical=False,
         )
     )

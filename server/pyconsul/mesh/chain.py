@@ -1,12 +1,13 @@
-"""Discovery chains: where requests to a service go, compiled from config entries.
+"""The discovery chain compiler, which derives request routing from config entries.
 
-A chain starts at the service's router, else its splitter, else its resolver. A router
-leads to the splitters and resolvers of its destinations; splitters of splitters become
-one; resolvers follow redirects and end at targets: instances of a service, or of a
-subset of it, in one datacenter, and those to try when they fail.
+A chain starts at the service's router, or else its splitter, or else its resolver. A
+router leads to the splitters and resolvers of its destinations. Nested splitters are
+flattened. Resolvers follow redirects and end at targets and failover targets. A target
+is a service, or a service subset, in one datacenter.
 
-Pure: equal entries and an equal ``CompileRequest`` give an equal ``Chain``. Everything
-that users can make long is followed by lists of work, never by recursion.
+Compilation is pure: equal entries and an equal ``CompileRequest`` give an equal
+``Chain``. Structures of user-controlled depth are traversed without recursion.
+
 Observed: Consul 1.7.3 and 1.10.11 ``GET /v1/discovery-chain/NAME``.
 """
 
@@ -41,31 +42,35 @@ from pyconsul.types.mesh import MeshGatewayConfig
 _CONNECT_TIMEOUT = 5 * SECOND
 _PERCENT = 100
 _ALL = 100 * _PERCENT
-"""Shares are counted in hundredths of a percent."""
+"""The total weight; weights are counted in hundredths of a percent."""
 _SPLITS = _ALL
-"""More shares cannot all be more than nothing; splitters of splitters multiply."""
+"""The maximum number of splits, which nested splitters multiply. With more, some
+weights would be zero.
+"""
 _WILDCARD = "*"
 
 
 class ChainError(ConsulError):
-    """The entries do not fit together."""
+    """The config entries do not form a valid discovery chain."""
 
 
 class StrictChainError(ChainError):
-    """They do not, in a way that earlier versions have accepted: logs have such."""
+    """A chain error that earlier versions accepted, so it can occur in Raft logs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompileRequest:
-    """Which chain, seen from where; overrides that are zero override nothing.
+    """The parameters of a chain compilation; empty or zero overrides are ignored.
 
-    ``trust_domain`` is part of the names that TLS connections ask for.
+    ``trust_domain`` becomes part of each target's SNI.
     """
 
     service: str
     datacenter: str
     here: str = ""
-    """Where the connections begin, if elsewhere: gateways stand between."""
+    """The caller's datacenter, if it differs; it decides whether mesh gateways
+    apply.
+    """
     trust_domain: str = ""
     protocol: str = ""
     connect_timeout: int = 0
@@ -74,22 +79,22 @@ class CompileRequest:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """A compiled chain, with what decided it."""
+    """A compiled discovery chain and the config entries that it depends on."""
 
     compiled: CompiledDiscoveryChain
     seen: dict[tuple[str, str], Fields | None]
-    """The entries looked for: while they stay as they are, so does the chain."""
+    """Every entry that was looked up; the chain is valid until one of them changes."""
 
     @property
     def entries(self) -> list[str]:
-        """Return the entries that decided it as ``KIND/NAME``, in order of use."""
+        """Return the config entries used, as ``KIND/NAME``, in order of use."""
         return [f"{kind}/{name}" for (kind, name), found in self.seen.items() if found]
 
 
-def compile_chain(find: Find, question: CompileRequest) -> Chain:
-    """Return a service's chain; raises ``ChainError``."""
+def compile_chain(find: Find, request: CompileRequest) -> Chain:
+    """Compile a service's discovery chain; raises ``ChainError``."""
     entries = Entries(find)
-    return Chain(_Compiler(entries, question).chain(), entries.seen)
+    return Chain(_Compiler(entries, request).chain(), entries.seen)
 
 
 class _Target(NamedTuple):
@@ -104,21 +109,21 @@ class _Target(NamedTuple):
 
 
 class _Compiler:
-    def __init__(self, entries: Entries, question: CompileRequest) -> None:
+    def __init__(self, entries: Entries, request: CompileRequest) -> None:
         self._entries = entries
-        self._question = question
+        self._request = request
         self._protocol = ""
         self._nodes: dict[str, DiscoveryGraphNode] = {}
         self._targets: dict[str, DiscoveryTarget] = {}
-        self._ends: dict[_Target, tuple[_Target, Fields | None]] = {}
-        self._taken = 0
-        """Splits that were followed."""
+        self._final_targets: dict[_Target, tuple[_Target, Fields | None]] = {}
+        self._split_count = 0
+        """The number of splits visited so far."""
         self._overridden: dict[str, str | int] = {}
-        """The overrides that have changed something."""
+        """The overrides that had an effect on the chain."""
 
     def chain(self) -> CompiledDiscoveryChain:
-        question = self._question
-        name, wanted = question.service, question.protocol
+        request = self._request
+        name, wanted = request.service, request.protocol
         routes = not wanted or wanted in HTTP_FAMILY
         start = self._start(name) if routes else self._resolver(self._target(name))
         own = self._protocol
@@ -127,12 +132,14 @@ class _Compiler:
                 f'discovery chain "{name}" uses a protocol "{own}" that does not'
                 " permit advanced routing or splitting behavior"
             )
-        if wanted and (wanted != own or (not routes and self._divides(name))):
+        if wanted and (
+            wanted != own or (not routes and self._has_router_or_splitter(name))
+        ):
             self._overridden["protocol"] = wanted
         return CompiledDiscoveryChain(
             service_name=name,
             namespace=NAMESPACE,
-            datacenter=question.datacenter,
+            datacenter=request.datacenter,
             customization_hash=_customization(self._overridden),
             protocol=wanted or own,
             start_node=start,
@@ -140,20 +147,20 @@ class _Compiler:
             targets=dict(sorted(self._targets.items())),
         )
 
-    def _divides(self, name: str) -> bool:
+    def _has_router_or_splitter(self, name: str) -> bool:
         router = self._entries.find("service-router", name)
         return router is not None or bool(self._splits(name))
 
     def _target(self, service: str, subset: str = "") -> _Target:
-        return _Target(service, subset, self._question.datacenter)
+        return _Target(service, subset, self._request.datacenter)
 
-    def _speaks(self, service: str) -> None:
-        """Note that requests get to a service: all have to speak one protocol."""
+    def _check_protocol(self, service: str) -> None:
+        """Raise ``ChainError`` if a service's protocol differs from the chain's."""
         found = self._entries.protocol(service)
         self._protocol = self._protocol or found
         if found != self._protocol:
             raise ChainError(
-                f'discovery chain "{self._question.service}" uses inconsistent'
+                f'discovery chain "{self._request.service}" uses inconsistent'
                 f' protocols; service "{service}" has "{found}" which is not'
                 f' "{self._protocol}"'
             )
@@ -164,7 +171,7 @@ class _Compiler:
         router = self._entries.find("service-router", name)
         if router is None:
             return self._splitter(name)
-        self._speaks(name)
+        self._check_protocol(name)
         routes = [self._route(name, route) for route in router["Routes"] or ()]
         rest = ServiceRoute(
             match=ServiceRouteMatch(http=ServiceRouteHTTPMatch(path_prefix="/")),
@@ -195,7 +202,7 @@ class _Compiler:
     # -- splitters
 
     def _splitter(self, service: str) -> str:
-        """Return the node of a service's splitter; without one, of its resolver."""
+        """Return the node ID of a service's splitter, or else of its resolver."""
         if not self._splits(service):
             return self._resolver(self._target(service))
         name = f"{service}.{NAMESPACE}"
@@ -204,7 +211,7 @@ class _Compiler:
         node = DiscoveryGraphNode(
             type="splitter",
             name=name,
-            splits=self._shares(service),
+            splits=self._flatten_splits(service),
             load_balancer=_balancer(self._entries.find("service-resolver", service)),
         )
         return self._add(node)
@@ -213,10 +220,10 @@ class _Compiler:
         entry = self._entries.find("service-splitter", service)
         return entry["Splits"] or [] if entry else []
 
-    def _shares(self, service: str) -> list[DiscoverySplit]:
-        """Return the shares of resolvers, those of further splitters included.
+    def _flatten_splits(self, service: str) -> list[DiscoverySplit]:
+        """Return a service's splits, with nested splitters flattened.
 
-        Shares of shares are rounded from the outside in, as Consul does.
+        Nested weights are rounded from the outermost splitter inward, as in Consul.
         """
         found: list[DiscoverySplit] = []
         path = {service: _Splitting(_ALL, iter(self._splits(service)))}
@@ -226,15 +233,15 @@ class _Compiler:
             if split is None:
                 del path[current]
                 continue
-            self._taken += 1
-            if self._taken > _SPLITS:
+            self._split_count += 1
+            if self._split_count > _SPLITS:
                 raise StrictChainError(
-                    f'discovery chain "{self._question.service}" splits requests more'
+                    f'discovery chain "{self._request.service}" splits requests more'
                     f" than {_SPLITS} times"
                 )
             own = round(split["Weight"] * _PERCENT)
             share = (path[current].share * own + _ALL // 2) // _ALL
-            further = self._further(current, split)
+            further = self._nested_splitter(current, split)
             if further in path:
                 names = (f"splitter:{name}.{NAMESPACE}" for name in (*path, further))
                 raise StrictChainError(
@@ -248,8 +255,8 @@ class _Compiler:
             found.append(DiscoverySplit(weight=share / _PERCENT, next_node=node))
         return found
 
-    def _further(self, service: str, split: Fields) -> str:
-        """Return the service whose splitter divides a share further, or ``""``."""
+    def _nested_splitter(self, service: str, split: Fields) -> str:
+        """Return the service whose splitter further divides this split, or ``""``."""
         onward = split["Service"]
         if onward in ("", service) or split["ServiceSubset"]:
             return ""
@@ -258,18 +265,18 @@ class _Compiler:
     # -- resolvers
 
     def _resolver(self, target: _Target) -> str:
-        """Return the node of the resolver that a target ends at."""
-        target, resolver = self._followed(target)
+        """Return the ID of the resolver node for a target, following redirects."""
+        target, resolver = self._follow_redirects(target)
         found = f"resolver:{target.id}"
         if found in self._nodes:
             return found
-        timeout = self._reach(target, resolver)
+        timeout = self._add_target(target, resolver)
         others = self._failover(target, resolver) if resolver else []
         node = DiscoveryGraphNode(
             type="resolver",
             name=target.id,
             resolver=DiscoveryResolver(
-                default=not (resolver and _says_something(resolver)),
+                default=not (resolver and _has_settings(resolver)),
                 connect_timeout=timeout,
                 target=target.id,
                 failover=DiscoveryFailover(targets=others) if others else None,
@@ -278,39 +285,39 @@ class _Compiler:
         )
         return self._add(node)
 
-    def _followed(self, target: _Target) -> tuple[_Target, Fields | None]:
-        """Follow redirects to the end; return it with its resolver's entry."""
+    def _follow_redirects(self, target: _Target) -> tuple[_Target, Fields | None]:
+        """Follow redirects and return the final target and its resolver entry."""
         path: dict[_Target, None] = {}
         is_carried = False
-        while target not in self._ends:
+        while target not in self._final_targets:
             service = target.service
-            self._speaks(service)
+            self._check_protocol(service)
             resolver = self._entries.find("service-resolver", service)
             onward = target
             if resolver:
                 if redirect := resolver["Redirect"]:
-                    onward = _elsewhere(target, redirect)
+                    onward = _redirected(target, redirect)
                     is_carried = not redirect["ServiceSubset"]
                 if onward == target and not target.subset:
                     onward = target._replace(subset=resolver["DefaultSubset"])
             path[target] = None
             if onward == target:
-                self._check_end(target, resolver, is_carried=is_carried)
-                self._ends[target] = (target, resolver)
+                self._check_final_target(target, resolver, is_carried=is_carried)
+                self._final_targets[target] = (target, resolver)
             elif onward in path:
                 ids = " -> ".join(one.id for one in (*path, onward))
                 raise StrictChainError(f"detected circular resolver redirect: [{ids}]")
             target = onward
-        end = self._ends[target]
-        self._ends |= dict.fromkeys(path, end)
+        end = self._final_targets[target]
+        self._final_targets |= dict.fromkeys(path, end)
         return end
 
-    def _check_end(
+    def _check_final_target(
         self, target: _Target, resolver: Fields | None, *, is_carried: bool
     ) -> None:
-        """Refuse a subset that there is not; a redirect may have carried it along."""
+        """Reject an undefined subset; ``is_carried`` means a redirect inherited it."""
         if resolver:
-            self._refuse_external(target.service, resolver)
+            self._check_external(target.service, resolver)
         subsets: Fields = (resolver or {}).get("Subsets") or {}
         if target.subset and target.subset not in subsets:
             kind = StrictChainError if is_carried else ChainError
@@ -319,8 +326,8 @@ class _Compiler:
                 f' "{target.subset}"'
             )
 
-    def _refuse_external(self, service: str, resolver: Fields) -> None:
-        """What is outside of the mesh has one name, and so one set of instances."""
+    def _check_external(self, service: str, resolver: Fields) -> None:
+        """Reject redirects, subsets and failover for a service with an external SNI."""
         if not self._external_name(service):
             return
         for field, what in (
@@ -339,37 +346,37 @@ class _Compiler:
         return defaults["ExternalSNI"] if defaults else ""
 
     def _failover(self, target: _Target, resolver: Fields) -> list[str]:
-        """Return the targets to try in turn when the first one fails."""
+        """Return the IDs of a target's failover targets, in priority order."""
         plans: Fields = resolver["Failover"] or {}
         plan: Fields = plans.get(target.subset) or plans.get(_WILDCARD) or {}
         if not plan:
             return []
         found: list[str] = []
         for datacenter in plan["Datacenters"] or (target.datacenter,):
-            other = _elsewhere(target, {**plan, "Datacenter": datacenter})
+            other = _redirected(target, {**plan, "Datacenter": datacenter})
             if other != target:
-                other, its_resolver = self._followed(other)
-                self._reach(other, its_resolver)
+                other, its_resolver = self._follow_redirects(other)
+                self._add_target(other, its_resolver)
                 found.append(other.id)
         return found
 
-    def _reach(self, target: _Target, resolver: Fields | None) -> int:
-        """Note a target; return how long a connection to it may take."""
-        question = self._question
+    def _add_target(self, target: _Target, resolver: Fields | None) -> int:
+        """Add a target to the chain and return its connect timeout."""
+        request = self._request
         timeout: int = (resolver or {}).get("ConnectTimeout") or _CONNECT_TIMEOUT
-        wanted = question.connect_timeout or timeout
+        wanted = request.connect_timeout or timeout
         if wanted != timeout:
             self._overridden["timeout"] = wanted
         if target.id in self._targets:
             return wanted
         external = self._external_name(target.service)
-        name = f"{target.id}.internal.{question.trust_domain}"
+        name = f"{target.id}.internal.{request.trust_domain}"
         subsets: Fields = (resolver and resolver["Subsets"]) or {}
         mode = ""
-        here = question.here or question.datacenter
+        here = request.here or request.datacenter
         if target.datacenter != here and not external:
             own = self._entries.gateway_mode(target.service)
-            mode = question.mesh_gateway or own
+            mode = request.mesh_gateway or own
             if mode != own:
                 self._overridden["gateway"] = mode
         self._targets[target.id] = DiscoveryTarget(
@@ -388,8 +395,8 @@ class _Compiler:
         return wanted
 
 
-def _elsewhere(target: _Target, onward: Fields) -> _Target:
-    """Return where a redirect or a failover leads; a subset is its service's own."""
+def _redirected(target: _Target, onward: Fields) -> _Target:
+    """Return the target of a redirect or failover; a new service resets the subset."""
     service = onward["Service"] or target.service
     subset = target.subset if service == target.service else ""
     return _Target(
@@ -400,13 +407,13 @@ def _elsewhere(target: _Target, onward: Fields) -> _Target:
 
 
 class _Splitting(NamedTuple):
-    """A splitter on the way: its share of all requests, and the splits left to do."""
+    """A splitter being flattened: its overall weight and its remaining splits."""
 
     share: int
     left: Iterator[Fields]
 
 
-def _says_something(resolver: Fields) -> bool:
+def _has_settings(resolver: Fields) -> bool:
     return any(
         value
         for name, value in resolver.items()
@@ -415,13 +422,16 @@ def _says_something(resolver: Fields) -> bool:
 
 
 def _balancer(resolver: Fields | None) -> LoadBalancer | None:
-    """A splitter has that of its service, too: hashes are made before the choice."""
+    """Return a resolver's load balancer settings.
+
+    Splitter nodes also need them, because requests are hashed before they are split.
+    """
     balancer = resolver and resolver["LoadBalancer"]
     return from_plain(balancer, LoadBalancer) if balancer else None
 
 
 def _customization(overridden: dict[str, str | int]) -> str:
-    """Tell chains of different overrides apart, in the names of Envoy's clusters."""
+    """Return a hash of the overrides, which keeps Envoy cluster names distinct."""
     if not overridden:
         return ""
     return hashlib.sha256(repr(sorted(overridden.items())).encode()).hexdigest()[:8]

@@ -1,4 +1,4 @@
-"""Chains kept for equal questions, as long as the entries they were made of stay."""
+"""A cache of compiled discovery chains, valid while their config entries last."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from pyconsul.mesh.chain import Chain, CompileRequest, compile_chain
 from pyconsul.mesh.entries import Find
 
 _PARTS_MAX = 50_000
-"""Entries, nodes, splits and targets of all that is kept, some 12 MB. A usual chain has
-ten of them; a question more costs one compilation, some 100 µs."""
+"""The cache limit in entries, nodes, splits and targets: about 12 MB in total.
+
+A typical chain has ten such parts. A cache miss costs about 100 µs.
+"""
 
 
 class ChainCache:
-    """Answers questions about chains; the oldest answers go first."""
+    """Caches compiled discovery chains and evicts the oldest first."""
 
     __slots__ = ("_chains", "_find", "_parts")
 
@@ -21,10 +23,10 @@ class ChainCache:
         self._parts = 0
 
     def ask(self, question: CompileRequest) -> Chain:
-        """Return a chain; raises ``ChainError``."""
+        """Return the cached chain or compile it; raises ``ChainError``."""
         chain = self._chains.get(question)
         if chain is not None:
-            if self._holds(chain):
+            if self._is_current(chain):
                 return chain
             self._drop(question)
         chain = compile_chain(self._find, question)
@@ -39,8 +41,8 @@ class ChainCache:
     def _drop(self, question: CompileRequest) -> None:
         self._parts -= _parts(self._chains.pop(question))
 
-    def _holds(self, chain: Chain) -> bool:
-        # An entry that is written again has other fields, be they equal or not.
+    def _is_current(self, chain: Chain) -> bool:
+        # Every write replaces the entry's fields object, so identity is enough.
         find = self._find
         return all(find(*key) is fields for key, fields in chain.seen.items())
 

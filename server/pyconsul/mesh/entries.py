@@ -1,4 +1,4 @@
-"""Config entries as routing reads them, and which of them an answer depends on."""
+"""Config entry lookups that record which entries a result depends on."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 Fields = dict[str, Any]
 Find = Callable[[str, str], "Fields | None"]
-"""Returns the complete fields of the entry of a kind and a name."""
+"""A function that returns all fields of a config entry, given its kind and name."""
 
 NAMESPACE = "default"
 TCP = "tcp"
@@ -16,7 +16,7 @@ HTTP_FAMILY = frozenset(("http", "http2", "grpc"))
 
 
 class Entries:
-    """Finds entries and notes each one looked for, found or not."""
+    """Looks up config entries and records every lookup, including misses."""
 
     __slots__ = ("_find", "seen")
 
@@ -33,7 +33,7 @@ class Entries:
         return found
 
     def protocol(self, service: str) -> str:
-        """Return what a service speaks: its own setting, else that of all proxies."""
+        """Return a service's protocol from service-defaults or else proxy-defaults."""
         own = self.find("service-defaults", service)
         if own and own["Protocol"]:
             return own["Protocol"]
@@ -42,7 +42,7 @@ class Entries:
         return protocol if isinstance(protocol, str) and protocol else TCP
 
     def gateway_mode(self, service: str) -> str:
-        """Return how a service in another datacenter is reached, ``""`` for unset."""
+        """Return the mesh gateway mode for a service, or ``""`` if it is not set."""
         for kind, name in (("service-defaults", service), ("proxy-defaults", "global")):
             found = self.find(kind, name)
             if found and found["MeshGateway"]["Mode"]:

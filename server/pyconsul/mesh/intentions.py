@@ -1,16 +1,16 @@
-"""Who may connect to a service, decided by its intentions.
+"""Authorization of mesh connections by intentions.
 
-For whoever guards a service. ``Intention.Match`` by destination gives the
-intentions; keep them fresh by its blocking query.
+Callers get the intentions from ``Intention.Match`` by destination and keep them current
+with a blocking query. There are two ways to enforce them:
 
-- A proxy that judges each connection calls ``authorize`` with the URI of the
-  client's certificate, whose chain it has checked itself.
-- One that gets all rules at once (Envoy, by xDS) is made of ``exceptions``: the
-  sources that are not treated as the default says.
+- A proxy that authorizes each connection verifies the client's certificate chain and
+  then calls ``authorize`` with the certificate's URI.
+- A proxy that receives all rules up front (Envoy, over xDS) is configured from
+  ``exceptions``, the sources whose action differs from the default.
 
-The first intention whose source fits decides alone, so their order matters
-(``types.intentions.place``). Permissions for single requests allow no
-connection as such: only who sees the requests can judge by them.
+The first intention that matches the source decides, so precedence order matters. An
+intention with L7 permissions does not allow a connection as a whole, because only a
+proxy that sees the requests can evaluate it.
 """
 
 from __future__ import annotations
@@ -52,44 +52,45 @@ Decision = deciding.Decision[Intention]
 
 
 def authorize(intentions: Iterable[Intention], uri: str, default: Default) -> Decision:
-    """Decide about the owner of a certificate; raises ``NotAServiceError``.
+    """Authorize a connection from the service that a certificate URI identifies.
 
-    Trust domain and datacenter are not looked at: the chain has vouched for them.
+    The trust domain and datacenter are ignored, because chain verification covers them.
+    Raises ``NotAServiceError``.
     """
     return decide(intentions, caller(uri).service, default)
 
 
-# -- all rules at once
+# -- rule sets for Envoy
 
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """Requests like ``like``, but none that an earlier permission was about."""
+    """The HTTP requests that match ``like`` but no earlier permission."""
 
     like: IntentionHTTPPermission
     unless: tuple[IntentionHTTPPermission, ...] = ()
-    """The earlier ones, the nearest first."""
+    """The earlier permissions, in reverse order."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exceptional:
-    """A source that is denied where the default allows, or the other way round."""
+    """A source whose intention action is the opposite of the default action."""
 
     source: str
-    """A service's name, or ``*`` for every service ..."""
+    """A service name, or ``*`` for all services."""
     but_not: tuple[str, ...] = ()
-    """... except for these, which intentions before it decide about."""
+    """Services excluded from ``*`` because higher-precedence intentions cover them."""
     requests: tuple[Requests, ...] = ()
-    """Only these requests are meant; empty: the whole connection."""
+    """The requests that the exception applies to; empty means the whole connection."""
 
 
 def exceptions(
     intentions: Iterable[Intention], *, default_allows: bool, http: bool
 ) -> list[Exceptional]:
-    """Return who is not treated as the default says, the most precise first.
+    """Return the exceptions to the default action, in precedence order.
 
-    With a default that allows, all of them are to be denied, else to be allowed.
-    ``http``: the guard sees requests; otherwise permissions mean a denial.
+    They must be denied if ``default_allows`` is true, and allowed otherwise. ``http``
+    says whether the proxy sees requests; if not, L7 permissions count as a denial.
     """
     found: list[Exceptional] = []
     above: dict[str, Intention] = {}
@@ -110,21 +111,24 @@ def exceptions(
 
 
 def _is_overruled(
-    one: Intention, everyone: Intention | None, *, default_allows: bool
+    one: Intention, wildcard: Intention | None, *, default_allows: bool
 ) -> bool:
-    """Tell whether an intention for every source stands before and decides.
+    """Return whether a higher-precedence wildcard intention overrides ``one``.
 
-    One that allows the rest overrules all. A denial below another denial, or below
-    permissions, stays: Consul's proxies deny these sources, too.
+    A wildcard that allows overrides everything. With a default that allows, a denial
+    below a wildcard denial or wildcard permissions stays, because Consul's proxies also
+    deny that source.
     """
-    if everyone is None:
+    if wildcard is None:
         return False
     is_denial = not one.permissions and not allows(one)
-    return not (default_allows and is_denial) or allows(everyone)
+    return not (default_allows and is_denial) or allows(wildcard)
 
 
-def _is_plain(http: IntentionHTTPPermission) -> bool:
-    """Tell whether a proxy understands a permission: else it takes no rules at all."""
+def _is_valid(http: IntentionHTTPPermission) -> bool:
+    """Return whether Envoy accepts a permission; one bad one makes it reject all
+    rules.
+    """
     headers = http.header or ()
     patterns = [http.path_regex, *(header.regex for header in headers)]
     return not any(map(pattern_problem, patterns)) and not any(
@@ -139,7 +143,7 @@ def _requests(
     earlier: list[IntentionHTTPPermission] = []
     for one in permissions:
         like = one.http or IntentionHTTPPermission()
-        if not _is_plain(like):  # who is in doubt does not get in
+        if not _is_valid(like):  # fail closed
             if one.action == ALLOW:
                 continue
             like = IntentionHTTPPermission()

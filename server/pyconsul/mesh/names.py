@@ -1,4 +1,4 @@
-"""Who a certificate is for; the client library reads these names, too."""
+"""SPIFFE IDs of services and agents, re-exported from the client library."""
 
 from pyconsul_client.mesh.names import (
     AgentName,

@@ -1,8 +1,8 @@
-"""What a chain speaks, found without making it: for who asks about thousands.
+"""A fast way to find the protocols of many discovery chains without compiling them.
 
-A chain is judged by its services one after the other, and what was found of one serves
-for all chains that lead there. Only what holds together beyond doubt gets an answer; of
-anything else ``compile_chain`` has to say what is wrong with it, or that nothing is.
+Results per service are memoized and shared by all chains that reach that service. Only
+chains that are certainly valid get a result. For any other chain, the caller must use
+``compile_chain``.
 """
 
 from __future__ import annotations
@@ -11,35 +11,48 @@ from pyconsul.mesh.entries import HTTP_FAMILY, Entries, Fields, Find
 
 _UNSURE = ""
 _SPLITS_MAX = 1000
-"""Shares of shares multiply; a chain with more is left to who makes it."""
+"""Chains with more splits, which nested splitters multiply, are left to the
+compiler.
+"""
 _DEPTH_MAX = 20
-"""Of redirects and splitters that lead to each other; likewise."""
-_End = tuple[str, str]
+"""Chains with more nested redirects or splitters are left to the compiler."""
+_Target = tuple[str, str]
 """A service and one of its subsets."""
 
 
 class Protocols:
-    """Answers while the entries that ``find`` returns stay as they are."""
+    """Finds chain protocols; it is valid only while the config entries are
+    unchanged.
+    """
 
-    __slots__ = ("_ends", "_find", "_followed", "_shared", "_splitters", "_spoken")
+    __slots__ = (
+        "_default_protocol",
+        "_find",
+        "_redirects",
+        "_service_protocols",
+        "_splitters",
+        "_target_protocols",
+    )
 
     def __init__(self, find: Find) -> None:
         self._find = find
-        self._shared = Entries(find).protocol("")
-        """What services speak that say nothing of it."""
-        self._spoken: dict[str, str] = {}
-        self._followed: dict[_End, tuple[str, _End]] = {}
-        self._ends: dict[_End, str] = {}
+        self._default_protocol = Entries(find).protocol("")
+        """The protocol of services that do not set their own."""
+        self._service_protocols: dict[str, str] = {}
+        self._redirects: dict[_Target, tuple[str, _Target]] = {}
+        self._target_protocols: dict[_Target, str] = {}
         self._splitters: dict[str, tuple[str, int]] = {}
 
     def of(self, service: str) -> str:
-        """Return what a chain speaks, ``""`` if that takes a closer look."""
+        """Return the protocol of a service's chain, or ``""`` if it must be
+        compiled.
+        """
         find = self._find
         router = find("service-router", service)
         if (
             find("service-splitter", service) is None
             and find("service-resolver", service) is None
-        ):  # nearly all: it may have routes, and is where the other requests go
+        ):  # the common case: no splitter and no resolver
             found, splits = self._protocol(service), 0
         else:
             found, splits = self._splitter(service)
@@ -52,7 +65,7 @@ class Protocols:
             onward = destination.get("Service") or service
             subset = destination.get("ServiceSubset") or ""
             if subset:
-                spoken = self._end(onward, subset)
+                spoken = self._target_protocol(onward, subset)
             else:
                 known = self._splitters.get(onward) or self._splitter(onward)
                 spoken = known[0]
@@ -61,15 +74,15 @@ class Protocols:
         return found
 
     def _protocol(self, service: str) -> str:
-        found = self._spoken.get(service)
+        found = self._service_protocols.get(service)
         if found is None:
             own = self._find("service-defaults", service)
-            found = str(own["Protocol"] if own else "") or self._shared
-            self._spoken[service] = found
+            found = str(own["Protocol"] if own else "") or self._default_protocol
+            self._service_protocols[service] = found
         return found
 
     def _splitter(self, service: str, depth: int = 0) -> tuple[str, int]:
-        """Return what all shares of a splitter speak, and how many there are."""
+        """Return the common protocol of a splitter's splits and their number."""
         found = self._splitters.get(service)
         if found is not None:
             return found
@@ -77,47 +90,49 @@ class Protocols:
             return _UNSURE, 1
         entry = self._find("service-splitter", service)
         splits = entry["Splits"] or () if entry else ()
-        self._splitters[service] = (_UNSURE, 0)  # for who comes back here
+        self._splitters[service] = (_UNSURE, 0)  # guards against cycles
         spoken: set[str] = set()
         count = 0
         for split in splits:
             onward, subset = split["Service"] or service, split["ServiceSubset"]
             if onward == service or subset:
-                spoken.add(self._end(onward, subset))
+                spoken.add(self._target_protocol(onward, subset))
                 further = 0
             else:
                 protocol, further = self._splitter(onward, depth + 1)
                 spoken.add(protocol)
             count += further or 1
         if not splits:
-            spoken.add(self._end(service, ""))
+            spoken.add(self._target_protocol(service, ""))
         only = spoken.pop() if len(spoken) == 1 and count <= _SPLITS_MAX else _UNSURE
         found = self._splitters[service] = (only, count)
         return found
 
-    def _end(self, service: str, subset: str) -> str:
-        """Return what a resolver's target and those to try after it speak."""
+    def _target_protocol(self, service: str, subset: str) -> str:
+        """Return the common protocol of a resolver's target and its failover target."""
         key = (service, subset)
-        if key in self._ends:
-            return self._ends[key]
+        if key in self._target_protocols:
+            return self._target_protocols[key]
         found, end = self._follow(key)
         if found:
             resolver = self._find("service-resolver", end[0]) or {}
             plans: Fields = resolver.get("Failover") or {}
             plan: Fields = plans.get(end[1]) or plans.get("*") or {}
-            if plan and self._follow(_elsewhere(end, plan))[0] != found:
+            if plan and self._follow(_redirected(end, plan))[0] != found:
                 found = _UNSURE
-        self._ends[key] = found
+        self._target_protocols[key] = found
         return found
 
-    def _follow(self, key: _End, depth: int = 0) -> tuple[str, _End]:
-        """Follow redirects; return what all on the way speak, and the end."""
-        if key in self._followed:
-            return self._followed[key]
+    def _follow(self, key: _Target, depth: int = 0) -> tuple[str, _Target]:
+        """Follow redirects; return the common protocol on the path and the final
+        target.
+        """
+        if key in self._redirects:
+            return self._redirects[key]
         if depth > _DEPTH_MAX:
             return _UNSURE, key
         service, subset = key
-        self._followed[key] = (_UNSURE, key)  # for who comes back here
+        self._redirects[key] = (_UNSURE, key)  # guards against cycles
         found, end = self._protocol(service), key
         resolver = self._find("service-resolver", service)
         defaults = self._find("service-defaults", service)
@@ -125,7 +140,7 @@ class Protocols:
         if defaults and defaults["ExternalSNI"] and resolver:
             found = _UNSURE
         elif redirect:
-            onward = _elsewhere(key, redirect)
+            onward = _redirected(key, redirect)
             spoken, end = self._follow(onward, depth + 1)
             found = found if spoken == found else _UNSURE
         else:
@@ -133,11 +148,11 @@ class Protocols:
             subsets: Fields = (resolver and resolver["Subsets"]) or {}
             end = (service, subset)
             found = found if not subset or subset in subsets else _UNSURE
-        self._followed[key] = (found, end)
+        self._redirects[key] = (found, end)
         return found, end
 
 
-def _elsewhere(end: _End, onward: Fields) -> _End:
-    """Return where a redirect or a failover leads; a subset stays that of a service."""
+def _redirected(end: _Target, onward: Fields) -> _Target:
+    """Return the target of a redirect or failover; a new service resets the subset."""
     service = onward["Service"] or end[0]
     return service, onward["ServiceSubset"] or (end[1] if service == end[0] else "")

@@ -1,8 +1,7 @@
-"""A proxy with what config entries say of it put under its own registration.
+"""Merging of central configuration from config entries into a proxy registration.
 
-The entries' part is ``ConfigEntry.ResolveServiceConfig``; the nearer a setting is to
-the proxy, the more it counts. Settings in ``Config`` are put together by their names
-only: what stands under a name is of one source.
+The central part comes from ``ConfigEntry.ResolveServiceConfig``. The proxy's own
+settings take precedence. ``Config`` maps are merged by top-level key only.
 """
 
 from __future__ import annotations
@@ -24,11 +23,13 @@ from pyconsul.types.service_validation import GATEWAY_KINDS
 
 Plain = dict[str, Any]
 _GATEWAY = "mesh_gateway"
-"""The one setting of an upstream that stands beside its ``Config``."""
+"""The only central upstream setting that does not belong in the upstream's
+``Config``.
+"""
 
 
 def question(service: NodeService) -> ServiceConfigRequest | None:
-    """Return what to ask the servers for a proxy; ``None`` for other services."""
+    """Return the central config request for a proxy or gateway, otherwise ``None``."""
     proxy: Plain = dict(service.proxy or {})
     if service.kind in GATEWAY_KINDS:
         return ServiceConfigRequest(name=service.service)
@@ -48,7 +49,7 @@ def question(service: NodeService) -> ServiceConfigRequest | None:
 
 
 def configured(service: NodeService, config: ServiceConfig) -> NodeService:
-    """Return a proxy as it is to work."""
+    """Return a proxy service with the central configuration merged in."""
     proxy: Plain = dict(service.proxy or {})
     proxy["Config"] = {**(config.proxy_config or {}), **(proxy.get("Config") or {})}
     proxy["Mode"] = proxy.get("Mode") or config.mode
@@ -68,7 +69,7 @@ def configured(service: NodeService, config: ServiceConfig) -> NodeService:
     proxy["Upstreams"] = upstreams
     proxy = reduce_block(PROXY, proxy, "Proxy")
     for upstream in proxy.get("Upstreams") or ():
-        upstream.setdefault("MeshGateway", {})  # as the agent has it from definitions
+        upstream.setdefault("MeshGateway", {})  # as in local service definitions
     return replace(service, proxy=proxy)
 
 
@@ -91,7 +92,7 @@ def _with_settings(upstream: Plain, central: Plain) -> Plain:
 
 
 def _implied(upstreams: list[Plain], settings: dict[str, Plain]) -> list[Plain]:
-    """Return settings of services that a transparent proxy may reach unasked."""
+    """Return the centrally configured upstreams that a transparent proxy omits."""
     named = {one["DestinationName"] for one in upstreams if _is_service(one)}
     return [
         _with_settings(

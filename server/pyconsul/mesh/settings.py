@@ -1,8 +1,8 @@
-"""Settings of the built-in authority, as ``Config`` of its configuration has them.
+"""Parsing and validation of the built-in CA provider's ``Config`` map.
 
-The map is kept as it was given; this is how it is read. Names may be in Go's form
-(``LeafCertTTL``) or in that of files (``leaf_cert_ttl``); what is not known counts
-for nothing. Limits and the words of errors are those of Consul 1.10.11.
+The map is stored as given. Keys can be in API form (``LeafCertTTL``) or file form
+(``leaf_cert_ttl``), and unknown keys are ignored. Limits and error messages match
+Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from pyconsul.types.durations import HOUR, DurationError, format_duration
 from pyconsul.types.durations import parse_duration as parse
 
 BUILT_IN = "consul"
-"""The provider that signs with keys in the cluster's own state."""
+"""The name of the CA provider that stores its keys in the cluster state."""
 HIDDEN = "<hidden>"
-"""Stands for private keys and tokens in answers."""
+"""The placeholder for private keys and tokens in API responses."""
 LEAF_TTL = 72 * HOUR
 LEAF_TTL_MIN = HOUR
 YEAR = 365 * 24 * HOUR
@@ -42,7 +42,7 @@ _NAMES = (
 _BY_PLAIN_NAME = {name.lower(): name for name in _NAMES}
 _OTHER_NAMES = (
     "ClusterID",
-    # Those of Vault.
+    # Settings of the Vault provider.
     "Address",
     "CAFile",
     "CAPath",
@@ -62,24 +62,24 @@ _DEFAULTS = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
 
 
 class SettingsError(ValueError):
-    """A value is not allowed; the text says which."""
+    """A CA setting has an invalid value."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """What the authority makes; times in nanoseconds."""
+    """Validated settings of the built-in CA; durations are in nanoseconds."""
 
     leaf_ttl: int = LEAF_TTL
     intermediate_ttl: int = YEAR
     root_ttl: int = 10 * YEAR
     key_type: str = "ec"
     key_bits: int = 256
-    """Of roots; leaves have keys of their own choice."""
+    """The size of root keys; requesters choose their own leaf keys."""
     private_key: str = ""
     root_cert: str = ""
-    """PEM of a root that was brought along; empty: one is made."""
+    """An operator-supplied root certificate in PEM; if empty, one is generated."""
     csr_per_second: float = CSR_PER_SECOND
-    """How many certificates are signed in a second; 0: any number."""
+    """The rate limit for signing certificates, per second; 0 means unlimited."""
 
 
 def _plain(name: str) -> str:
@@ -87,24 +87,25 @@ def _plain(name: str) -> str:
 
 
 def from_file(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return ``connect.ca_config`` as a new cluster keeps it, with defaults."""
+    """Convert ``connect.ca_config`` to a new cluster's stored form, with defaults."""
     named = {_BY_PLAIN_NAME.get(_plain(name), name): given[name] for name in given}
     return dict(sorted((_DEFAULTS | named).items()))
 
 
 def unknown(config: Mapping[str, Any] | None) -> list[str]:
-    """Return a warning for each name that counts for nothing, as the misspelt do.
+    """Return a warning for each unknown key in a CA configuration.
 
-    Consul takes them without a word, and its clients may send more than we know.
+    Unknown keys are not errors, because Consul accepts them silently and its clients
+    can send settings that pyconsul does not support.
     """
     found: list[str] = []
     for name in config or {}:
         if _plain(name) in _KNOWN:
             continue
-        text = f"the authority has no setting {name!r}, so it counts for nothing"
+        text = f"unknown CA setting {name!r} is ignored"
         for near in get_close_matches(_plain(name), _KNOWN, 1):
             known = _KNOWN[near]
-            if name.islower():  # as in files
+            if name.islower():  # the form used in configuration files
                 known = _WORD_ENDS.sub("_", known).lower()
             text += f"; did you mean {known}?"
         found.append(text)
@@ -112,12 +113,12 @@ def unknown(config: Mapping[str, Any] | None) -> list[str]:
 
 
 def plain_names(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a map whose names are in one form, whichever was given."""
+    """Return the map with its keys lower-cased and without underscores."""
     return {_plain(name): value for name, value in config.items()}
 
 
 def without_key(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a provider's map as it may be shown."""
+    """Return a provider configuration with private keys and tokens redacted."""
     return {
         name: HIDDEN if _plain(name) in _SECRETS and config[name] else config[name]
         for name in config
@@ -127,7 +128,7 @@ def without_key(config: Mapping[str, Any]) -> dict[str, Any]:
 def with_key(
     config: Mapping[str, Any], known: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Return a map with its key, where it was taken from ``without_key``."""
+    """Restore the secrets that ``without_key`` redacted, taking them from ``known``."""
     secrets = plain_names(known or {})
     return {
         name: secrets.get(_plain(name), "") if value == HIDDEN else value
@@ -136,9 +137,9 @@ def with_key(
 
 
 def read_settings(config: Mapping[str, Any] | None) -> Settings:
-    """Return what a provider's map says; raises ``SettingsError``."""
+    """Parse and validate a provider configuration; raises ``SettingsError``."""
     given = {_BY_PLAIN_NAME.get(_plain(k), k): v for k, v in (config or {}).items()}
-    made = Settings(
+    settings = Settings(
         leaf_ttl=_duration(given, "LeafCertTTL", LEAF_TTL),
         intermediate_ttl=_duration(given, "IntermediateCertTTL", YEAR),
         root_ttl=_duration(given, "RootCertTTL", 10 * YEAR),
@@ -148,37 +149,37 @@ def read_settings(config: Mapping[str, Any] | None) -> Settings:
         root_cert=_text(given, "RootCert"),
         csr_per_second=_number(given, "CSRMaxPerSecond", CSR_PER_SECOND),
     )
-    _check(made)
-    return made
+    _check(settings)
+    return settings
 
 
-def _check(made: Settings) -> None:
-    if made.root_cert and not made.private_key:
+def _check(settings: Settings) -> None:
+    if settings.root_cert and not settings.private_key:
         raise SettingsError("must provide a private key when providing a root cert")
-    if made.leaf_ttl < LEAF_TTL_MIN:
+    if settings.leaf_ttl < LEAF_TTL_MIN:
         least = format_duration(LEAF_TTL_MIN)
         raise SettingsError(f"leaf cert TTL must be greater or equal than {least}")
-    if made.leaf_ttl > YEAR:
+    if settings.leaf_ttl > YEAR:
         raise SettingsError(f"leaf cert TTL must be less than {format_duration(YEAR)}")
-    least = 3 * made.leaf_ttl
-    if made.intermediate_ttl < least:
+    least = 3 * settings.leaf_ttl
+    if settings.intermediate_ttl < least:
         raise SettingsError(
             "Intermediate Cert TTL must be greater or equal than 3 * LeafCertTTL "
             f"(>={format_duration(least)})."
         )
-    if made.key_type == "ec":
-        if made.key_bits not in EC_BITS:
+    if settings.key_type == "ec":
+        if settings.key_bits not in EC_BITS:
             raise SettingsError(f"EC key length must be one of {EC_BITS} bits")
-    elif made.key_type != "rsa":
+    elif settings.key_type != "rsa":
         raise SettingsError("private key type must be either 'ec' or 'rsa'")
-    elif made.key_bits not in RSA_BITS:
+    elif settings.key_bits not in RSA_BITS:
         raise SettingsError("RSA key length must be 2048 or 4096 bits")
 
 
 def _text(given: Mapping[str, Any], name: str) -> str:
     value = given.get(name) or ""
     if not isinstance(value, str):
-        raise SettingsError(f"{name} must be text")
+        raise SettingsError(f"{name} must be a string")
     return value
 
 

@@ -1,5 +1,5 @@
-"""The built-in proxy of the mesh: mutual TLS before services that know nothing of it.
+"""The built-in mesh proxy, which adds mTLS to services that do not support it.
 
-``plan`` says what it is to do, ``listeners`` take connections, a ``tunnel`` moves the
-bytes of one, and ``running`` holds all together.
+``config`` parses the settings, ``listeners`` accepts connections, ``tunnel`` relays the
+bytes of one connection, and ``runner`` ties them together.
 """

@@ -1,4 +1,4 @@
-"""What a proxy is to do: told by its registration, or by flags."""
+"""The built-in proxy's configuration, from a service registration or from flags."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ _LOCAL = "local_service_address"
 
 
 class PlanError(ValueError):
-    """The settings make no sense; the text names the one."""
+    """A proxy setting is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Public:
-    """Where others connect to, and where the service itself is."""
+    """The public listener's address and the address of the local service behind it."""
 
     host: str
-    """Empty: the address that the agent tells others."""
+    """The bind address; empty means the agent's advertise address."""
     port: int
     service_host: str
     service_port: int
@@ -32,7 +32,7 @@ class Public:
 
 @dataclass(frozen=True, slots=True)
 class UpstreamListener:
-    """A port of this machine that leads to another service."""
+    """The settings of a local port that forwards connections to an upstream."""
 
     host: str
     port: int
@@ -40,24 +40,24 @@ class UpstreamListener:
     datacenter: str = ""
     is_query: bool = False
     connect_s: float = 0.0
-    """0: as long as the service's resolver says."""
+    """The connect timeout; 0 means the timeout of the service's resolver."""
     gateways: str = ""
-    """How other datacenters are reached: ``none``, ``local`` or ``remote``."""
+    """The mesh gateway mode: ``none``, ``local`` or ``remote``."""
 
     @property
     def target(self) -> str:
-        """Return what is behind it, for people."""
+        """The upstream's name as it appears in logs."""
         return f"{'query' if self.is_query else 'service'}:default/{self.service}"
 
     @property
     def place(self) -> str:
-        """Return where it is."""
+        """The listen address as ``host:port``."""
         return join_host_port(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Whose proxy it is, and what it listens for."""
+    """A proxy's configuration: the service that it represents and its listeners."""
 
     service: str
     public: Public | None = None
@@ -65,7 +65,9 @@ class Plan:
 
 
 def of_registration(service: Mapping[str, Any]) -> Plan:
-    """Return what ``/v1/agent/service/ID`` says; raises ``PlanError``."""
+    """Build a ``Plan`` from a ``/v1/agent/service/ID`` response; raises
+    ``PlanError``.
+    """
     if service.get("Kind") != "connect-proxy":
         raise PlanError(f"service {service.get('ID')} is not a sidecar proxy")
     proxy = cast("dict[str, Any]", service.get("Proxy") or {})
@@ -84,17 +86,19 @@ def of_registration(service: Mapping[str, Any]) -> Plan:
             handshake_s=_seconds(config, "handshake_timeout_ms", 10.0),
         )
     upstreams = cast("list[dict[str, Any]]", proxy.get("Upstreams") or [])
-    mode = _gateways(proxy)
+    mode = _gateway_mode(proxy)
     return Plan(
         service=proxy.get("DestinationServiceName", ""),
         public=public,
         entrances=tuple(
-            _entrance(one, mode) for one in upstreams if one.get("LocalBindPort")
+            _upstream_listener(one, mode)
+            for one in upstreams
+            if one.get("LocalBindPort")
         ),
     )
 
 
-def _entrance(upstream: Mapping[str, Any], gateways: str) -> UpstreamListener:
+def _upstream_listener(upstream: Mapping[str, Any], gateways: str) -> UpstreamListener:
     config = cast("dict[str, Any]", upstream.get("Config") or {})
     return UpstreamListener(
         host=upstream.get("LocalBindAddress") or LOOPBACK,
@@ -103,11 +107,11 @@ def _entrance(upstream: Mapping[str, Any], gateways: str) -> UpstreamListener:
         datacenter=upstream.get("Datacenter") or "",
         is_query=upstream.get("DestinationType") == QUERY,
         connect_s=_seconds(config, "connect_timeout_ms", 0.0),
-        gateways=_gateways(upstream) or gateways,
+        gateways=_gateway_mode(upstream) or gateways,
     )
 
 
-def _gateways(of: Mapping[str, Any]) -> str:
+def _gateway_mode(of: Mapping[str, Any]) -> str:
     given = cast("dict[str, Any]", of.get("MeshGateway") or {})
     return str(given.get("Mode") or "")
 

@@ -1,4 +1,4 @@
-"""The ports of a proxy: one for other proxies, and one for each upstream."""
+"""The built-in proxy's public listener and upstream listeners."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from pyconsul_client.mesh.upstream import Place, Upstream
 
 _log = logging.getLogger("proxy")
 BACKLOG = 1024
-_TURN = 64
-"""Connections taken before others have their turn."""
+_ACCEPT_BATCH = 64
+"""The maximum number of connections to accept before yielding to the event loop."""
 _PAUSE_S = 0.5
-"""How long a process without a free file waits before it takes the next."""
+"""How long to stop accepting after running out of file descriptors or memory."""
 _NO_FILES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Port:
-    """Takes connections; ``close`` leaves those alone that are open."""
+    """A TCP listener that serves each connection in its own task."""
 
     def __init__(self, host: str, port: int) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -44,13 +44,15 @@ class Port:
         self._listen()
 
     def close(self) -> None:
-        """Take no more connections."""
+        """Stop accepting connections; open connections continue."""
         self._is_open = False
         self._loop.remove_reader(self._sock)
         self._sock.close()
 
     async def serve(self, sock: socket.socket) -> None:
-        """Serve a connection; whoever raises ``OSError`` leaves it to be closed."""
+        """Serve a connection; if this raises an exception, the caller closes the
+        socket.
+        """
         raise NotImplementedError
 
     def _listen(self) -> None:
@@ -58,14 +60,14 @@ class Port:
             self._loop.add_reader(self._sock, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(_TURN):
+        for _ in range(_ACCEPT_BATCH):
             try:
                 sock, _ = self._sock.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
                 if error.errno in _NO_FILES:
-                    _log.error("cannot take connections: %s", os_reason(error))
+                    _log.error("cannot accept connections: %s", os_reason(error))
                     self._loop.remove_reader(self._sock)
                     self._loop.call_later(_PAUSE_S, self._listen)
                 return
@@ -87,36 +89,38 @@ class Port:
 
 
 class PublicPort(Port):
-    """Takes connections of other services' proxies, and asks the guard for each."""
+    """Accepts mTLS connections from the mesh and authorizes them by intentions."""
 
     def __init__(
         self,
         host: str,
         plan: Public,
         identity: Identity,
-        guard: IntentionAuthorizer,
+        authorizer: IntentionAuthorizer,
         counts: Counts,
     ) -> None:
         super().__init__(host, plan.port)
         self.plan = plan
         self._identity = identity
-        self._guard = guard
+        self._authorizer = authorizer
         self._counts = counts
         self._open: dict[Tunnel, str] = {}
-        guard.on_change.append(self._judge_again)
+        authorizer.on_change.append(self._reauthorize)
 
     def close(self) -> None:
-        """Take no more connections; those that are open are judged on."""
+        """Stop accepting connections; intentions still apply to the open
+        connections.
+        """
         super().close()
         self._retire()
 
     def _retire(self) -> None:
         if not (self._is_open or self._open):
             with suppress(ValueError):
-                self._guard.on_change.remove(self._judge_again)
+                self._authorizer.on_change.remove(self._reauthorize)
 
     async def serve(self, sock: socket.socket) -> None:
-        """Let who is allowed through to the service."""
+        """Authorize a connection and relay it to the local service."""
         plan, service = self.plan, self._identity.service
         try:
             async with asyncio.timeout(plan.handshake_s):
@@ -125,7 +129,7 @@ class PublicPort(Port):
             _log.debug("handshake failed: service=%s error=%r", service, error)
             raise
         uri = peer_uri(secured.tls)
-        decision = self._guard.decide(uri)
+        decision = self._authorizer.decide(uri)
         pair = (_source(uri), service)
         if not decision.allowed:
             self._counts.denied[pair] += 1
@@ -149,7 +153,7 @@ class PublicPort(Port):
                 'failed to dial the service: address=%s error="%s"', where, reason
             )
             raise
-        if not self._guard.decide(uri).allowed:  # it has changed meanwhile
+        if not self._authorizer.decide(uri).allowed:  # intentions changed while dialing
             plain.close()
             raise ConnectionAbortedError("denied")
         tunnel = begin(plain, secured, self._counts, pair, self._forget)
@@ -160,12 +164,12 @@ class PublicPort(Port):
         self._open.pop(tunnel, None)
         self._retire()
 
-    def _judge_again(self) -> None:
-        """End the connections that are not allowed any more."""
+    def _reauthorize(self) -> None:
+        """Close the open connections that intentions no longer allow."""
         service = self._identity.service
         reasons: dict[str, str] = {}
         for uri in set(self._open.values()):
-            decision = self._guard.decide(uri)
+            decision = self._authorizer.decide(uri)
             if not decision.allowed:
                 reasons[uri] = decision.reason
         if not reasons:
@@ -187,7 +191,7 @@ class PublicPort(Port):
 
 
 class UpstreamPort(Port):
-    """Takes connections of the service to another one."""
+    """Accepts the local service's connections and relays them to an upstream."""
 
     def __init__(
         self,
@@ -203,7 +207,7 @@ class UpstreamPort(Port):
         self._counts = counts
 
     async def serve(self, sock: socket.socket) -> None:
-        """Connect to an instance, the next one if nobody is there."""
+        """Relay a connection to the first upstream instance that can be reached."""
         upstream = self.upstream
         pair = (self._identity.service, upstream.service)
         problem: object = "no healthy instances found"
@@ -251,7 +255,9 @@ def begin(
     pair: tuple[str, str],
     on_end: Callable[[Tunnel], None],
 ) -> Tunnel | None:
-    """Let the bytes flow, and count; ``None`` if it has ended at once."""
+    """Start a tunnel and record its metrics; return ``None`` if it closed
+    immediately.
+    """
     counts.opened[pair] += 1
     counts.open[pair] += 1
     has_ended = False
@@ -269,13 +275,13 @@ def begin(
 
 
 async def dial(host: str, port: int) -> socket.socket:
-    """Return a connected socket that does not block; raises ``OSError``."""
+    """Return a connected non-blocking socket; raises ``OSError``."""
     loop = asyncio.get_running_loop()
     found = [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
     if not _is_address(host):
         infos = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         found = [(info[0], info[4]) for info in infos]
-    problem: OSError = OSError(f"no address of {host}")
+    problem: OSError = OSError(f"no address found for {host}")
     for family, address in found:
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -302,16 +308,16 @@ def _is_address(host: str) -> bool:
 
 
 def _reason(error: Exception) -> str:
-    """Return what went wrong, in words for people."""
+    """Return a readable description of a connection error."""
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "timed out"
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError):
         return os_reason(error)
     return str(error) or type(error).__name__
 
 
 def _source(uri: str) -> str:
-    """Return the name of a service, for logs and metrics."""
+    """Return the service name in a SPIFFE ID, for logs and metrics."""
     try:
         return caller(uri).service
     except NotAServiceError:

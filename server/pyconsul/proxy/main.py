@@ -1,4 +1,4 @@
-"""The proxy as a process: its log, its signals, its metrics."""
+"""The built-in proxy's entry point: logging, signals and the metrics endpoint."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _LEVELS = {"TRACE": 5, "ERR": logging.ERROR, "WARN": logging.WARNING}
 
 
 def run(flags: Flags, plan: Plan | str, level: str) -> None:
-    """Be a proxy until SIGINT or SIGTERM; raises ``ClientError``."""
+    """Run the proxy until SIGINT or SIGTERM; raises ``ClientError``."""
     handler = StandardStream(1)
     handler.setFormatter(
         JsonFormatter() if flags.switch("log-json") else LineFormatter()
@@ -35,14 +35,16 @@ def run(flags: Flags, plan: Plan | str, level: str) -> None:
     log.addHandler(handler)
     log.propagate = False
     log.setLevel(_LEVELS.get(level, level))
-    _allow_files()
+    _raise_file_limit()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_run(flags, plan))
     handler.flush()
 
 
-def _allow_files() -> None:
-    """Take all the files that the system allows: a connection needs two."""
+def _raise_file_limit() -> None:
+    """Raise the open file limit to its maximum; each connection needs two
+    descriptors.
+    """
     try:
         import resource
     except ImportError:  # Windows has no such limit.

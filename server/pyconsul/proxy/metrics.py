@@ -1,4 +1,4 @@
-"""What a proxy has done, for Prometheus."""
+"""Prometheus metrics of the built-in proxy."""
 
 from __future__ import annotations
 
@@ -11,32 +11,42 @@ _PREFIX = "pyconsul_proxy_"
 
 
 class Counts:
-    """Counted by who connects to whom."""
+    """Connection and byte counters, keyed by source and destination service."""
 
     def __init__(self) -> None:
         self.opened: Counter[tuple[str, str]] = Counter()
         self.open: Counter[tuple[str, str]] = Counter()
         self.denied: Counter[tuple[str, str]] = Counter()
         self.cut: Counter[tuple[str, str]] = Counter()
-        """Denied when they were open already."""
+        """Open connections that were closed because an intention changed."""
         self.failed: Counter[tuple[str, str]] = Counter()
         self.sent: Counter[tuple[str, str]] = Counter()
         self.received: Counter[tuple[str, str]] = Counter()
         self.renewals = 0
 
     def metrics(self) -> Iterator[Metric]:
-        """Return all of them."""
+        """Yield all counters as Prometheus metrics."""
         for name, kind, text, counter in (
             ("connections", "gauge", "Connections that are open.", self.open),
-            ("connections_total", "counter", "Connections begun.", self.opened),
+            ("connections_total", "counter", "Connections opened.", self.opened),
             ("denied_total", "counter", "Connections that were denied.", self.denied),
-            ("cut_total", "counter", "Open ones that an intention ended.", self.cut),
-            ("failed_total", "counter", "Connections to nobody.", self.failed),
+            (
+                "cut_total",
+                "counter",
+                "Connections closed by an intention change.",
+                self.cut,
+            ),
+            (
+                "failed_total",
+                "counter",
+                "Connections that could not be established.",
+                self.failed,
+            ),
             ("to_plain_bytes_total", "counter", "Bytes decrypted.", self.sent),
             ("from_plain_bytes_total", "counter", "Bytes encrypted.", self.received),
         ):
             for (source, destination), value in sorted(counter.items()):
                 labels = (("source", source), ("destination", destination))
                 yield Metric(_PREFIX + name, kind, text, value, labels)
-        text = "Times that another certificate or root came."
+        text = "Leaf certificate or CA root changes."
         yield Metric(f"{_PREFIX}renewals_total", "counter", text, self.renewals)

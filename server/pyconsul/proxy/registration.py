@@ -1,4 +1,4 @@
-"""A proxy that registers itself, for ``-register``, and says that it lives."""
+"""Self-registration and heartbeats of a proxy that runs with ``-register``."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _BEAT_S = 10.0
 
 
 class Registration:
-    """The proxy as a service of the agent; ``run`` until cancelled."""
+    """Registers the proxy as a service on the local agent while ``run`` is active."""
 
     def __init__(self, client: Client, plan: Plan, suffix: str = "") -> None:
-        assert plan.public is not None, "who takes no connections is no service"
+        assert plan.public is not None, "registration requires a public listener"
         self._client = client
         name = f"{plan.service}-proxy"
         self._id = f"{name}-{suffix}" if suffix else name
@@ -41,7 +41,10 @@ class Registration:
         }
 
     async def run(self) -> None:
-        """Register, also after the agent has forgotten; deregister at the end."""
+        """Register and send heartbeats until cancelled, then deregister.
+
+        The proxy registers again if the agent has lost the registration.
+        """
         agent, is_known = self._client.agent, False
         try:
             while True:

@@ -1,4 +1,4 @@
-"""A proxy at work: its plan, which may change, and the ports that follow from it."""
+"""The running proxy, which opens and closes listeners as its configuration changes."""
 
 from __future__ import annotations
 
@@ -35,56 +35,60 @@ P = TypeVar("P", bound=Port)
 
 
 class Proxy:
-    """Does what the newest plan says; connections outlive changes of it."""
+    """Applies the latest ``Plan``; open connections survive configuration changes."""
 
     def __init__(self, client: Client) -> None:
         self.counts = Counts()
         self._client = client
-        self._followed = SharedQueries(client, self._failed)
+        self._queries = SharedQueries(client, self._failed)
         self._plans: asyncio.Queue[Plan] = asyncio.Queue()
         self._plan: Plan | None = None
         self._identity: Identity | None = None
-        self._guard: IntentionAuthorizer | None = None
+        self._authorizer: IntentionAuthorizer | None = None
         self._public: dict[str, PublicPort] = {}
         self._upstreams: dict[str, UpstreamPort] = {}
         self._query: Query | None = None
 
     async def run(self, plan: Plan | str) -> None:
-        """Work until cancelled: by a plan, or as the agent knows a service id."""
-        await self._followed.start()
+        """Run until cancelled, with a fixed plan or by watching the given service
+        ID.
+        """
+        await self._queries.start()
         try:
             if isinstance(plan, str):
                 self._query = Query(f"/v1/agent/service/{plan}")
-                self._followed.follow(self._query, self._registered)
+                self._queries.follow(self._query, self._registered)
             else:
                 self._plans.put_nowait(plan)
             while True:
-                await self._keep(await self._plans.get())
+                await self._apply_with_retry(await self._plans.get())
         finally:
             for port in (*self._public.values(), *self._upstreams.values()):
                 port.close()
-            await self._followed.stop()
+            await self._queries.stop()
 
     def _registered(self) -> None:
         assert self._query is not None
-        found = cast("Mapping[str, Any]", self._followed.data(self._query))
+        found = cast("Mapping[str, Any]", self._queries.data(self._query))
         try:
             self._plans.put_nowait(of_registration(found))
         except PlanError as error:
-            _log.error('new config refused, the old one stays: error="%s"', error)
+            _log.error(
+                'new config rejected, keeping the previous one: error="%s"', error
+            )
 
     def _failed(self, path: str, error: ClientError, again_s: float) -> None:
         _log.error(
             'Watch errored: path=%s error="%s" retry=%.1fs', path, error, again_s
         )
 
-    async def _keep(self, plan: Plan) -> None:
-        """Follow a plan, and try again what has failed until another one comes."""
+    async def _apply_with_retry(self, plan: Plan) -> None:
+        """Apply a plan, retrying failures until they succeed or a new plan arrives."""
         _log.debug("got new config")
         is_first = self._plan is None
         while self._plans.empty():
             try:
-                is_done = await self._follow(plan)
+                is_done = await self._apply(plan)
             except ClientError as error:
                 _log.error('not ready: error="%s" retry=%.0fs', error, _RETRY_S)
                 is_done = False
@@ -95,27 +99,29 @@ class Proxy:
                 return
             await asyncio.wait([asyncio.ensure_future(asyncio.sleep(_RETRY_S))])
 
-    async def _follow(self, plan: Plan) -> bool:
-        """Have the ports that a plan wants; tell whether all could be opened."""
-        identity, guard = await self._who(plan.service)
-        is_done = await self._listen(plan.public, identity, guard)
-        wanted = {entrance.place for entrance in plan.entrances}
+    async def _apply(self, plan: Plan) -> bool:
+        """Open and close listeners to match a plan; return whether all could be
+        opened.
+        """
+        identity, authorizer = await self._load_identity(plan.service)
+        is_done = await self._listen(plan.public, identity, authorizer)
+        wanted = {upstream_plan.place for upstream_plan in plan.entrances}
         for place in set(self._upstreams) - wanted:
             _log.info("Closing listener: listener=%s", place)
             port = self._upstreams.pop(place)
             port.close()
             port.upstream.stop()
-        for entrance in plan.entrances:
-            is_done &= await self._enter(entrance, identity)
+        for upstream_plan in plan.entrances:
+            is_done &= await self._listen_upstream(upstream_plan, identity)
         return is_done
 
     async def _listen(
-        self, plan: Public | None, identity: Identity, guard: IntentionAuthorizer
+        self, plan: Public | None, identity: Identity, authorizer: IntentionAuthorizer
     ) -> bool:
-        """Have the ports for others; those that are open stay so."""
+        """Update the public listeners; return whether all of them are open."""
         places: dict[str, str] = {}
         if plan is not None:
-            # The agent's check of a sidecar without an address looks for it here.
+            # The agent checks a sidecar that has no address on the loopback address.
             hosts = (plan.host,) if plan.host else (await self._own_address(), LOOPBACK)
             places = {join_host_port(host, plan.port): host for host in hosts}
         for place in self._public.keys() - places.keys():
@@ -125,21 +131,23 @@ class Proxy:
             if place in self._public:
                 self._public[place].plan = plan
                 continue
-            make = partial(PublicPort, host, plan, identity, guard, self.counts)
-            opened = self._opened("public listener", place, make)
+            make = partial(PublicPort, host, plan, identity, authorizer, self.counts)
+            opened = self._try_open("public listener", place, make)
             if opened is not None:
                 self._public[place] = opened
         return self._public.keys() == places.keys()
 
-    async def _enter(self, plan: UpstreamListener, identity: Identity) -> bool:
-        """Have a port that leads to an upstream; one that is open stays so."""
+    async def _listen_upstream(
+        self, plan: UpstreamListener, identity: Identity
+    ) -> bool:
+        """Open or update an upstream listener; return whether it is open."""
         known = self._upstreams.get(plan.place)
         if known is not None and known.plan == plan:
             return True
         name = read_name(identity.uri)
         assert isinstance(name, ServiceName)
         upstream = Upstream(
-            self._followed,
+            self._queries,
             plan.service,
             name.datacenter,
             plan.datacenter,
@@ -151,7 +159,7 @@ class Proxy:
             known.upstream.stop()
             known.plan, known.upstream = plan, upstream
             return True
-        opened = self._opened(
+        opened = self._try_open(
             f"{plan.place}->{plan.target}",
             plan.place,
             lambda: UpstreamPort(plan, identity, upstream, self.counts),
@@ -162,7 +170,7 @@ class Proxy:
         await upstream.start()
         return True
 
-    def _opened(self, name: str, place: str, open_it: Callable[[], P]) -> P | None:
+    def _try_open(self, name: str, place: str, open_it: Callable[[], P]) -> P | None:
         _log.info('Starting listener: listener="%s" bind_addr=%s', name, place)
         try:
             return open_it()
@@ -171,26 +179,31 @@ class Proxy:
             _log.error('listener stopped with error: "%s" error="%s"', name, reason)
             return None
 
-    async def _who(self, service: str) -> tuple[Identity, IntentionAuthorizer]:
+    async def _load_identity(
+        self, service: str
+    ) -> tuple[Identity, IntentionAuthorizer]:
         if self._identity is None or self._identity.service != service:
-            identity = Identity(self._followed, service)
+            identity = Identity(self._queries, service)
             await identity.start()
-            guard = IntentionAuthorizer(self._client, self._followed, service)
-            await guard.start()
-            self._identity, self._guard = identity, guard
+            authorizer = IntentionAuthorizer(self._client, self._queries, service)
+            await authorizer.start()
+            self._identity, self._authorizer = identity, authorizer
             identity.on_change.append(self._renewed)
             _log.info("Parsed TLS identity: uri=%s", identity.uri)
-        assert self._guard is not None
-        return self._identity, self._guard
+        assert self._authorizer is not None
+        return self._identity, self._authorizer
 
     def _renewed(self) -> None:
         self.counts.renewals += 1
-        _log.info("another certificate or root: new connections use it")
+        _log.info(
+            "leaf certificate or CA roots changed; new connections use the new ones"
+        )
 
     async def _own_address(self) -> str:
-        """Return where others look for a service without an address: at its agent.
+        """Return the agent's advertise address, the default for a service without one.
 
-        The token of a service may see checks and members, but not ``/agent/self``.
+        Checks and members are tried first, because a service token might not be allowed
+        to read ``/agent/self``.
         """
         agent = self._client.agent
         try:
@@ -201,8 +214,8 @@ class Proxy:
             found = await agent.self()
         except ClientError as error:
             _log.warning(
-                "only this machine can connect: the agent does not tell its address; "
-                'register one with the proxy. error="%s"',
+                "listening on loopback only: cannot read the address of the agent; "
+                'set an address in the proxy registration. error="%s"',
                 error,
             )
             return LOOPBACK

@@ -1,7 +1,8 @@
-"""One connection through the proxy: plain bytes here, records of TLS there.
+"""Relaying of one connection between a plaintext socket and a TLS socket.
 
-asyncio's transports hand every record on by itself. Here all that has come is decrypted
-at once and sent by one call, which moves several times as much on one core.
+asyncio's transports deliver each TLS record separately. This module decrypts all
+received data together and sends it in one call, which gives several times the
+throughput on one core.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from contextlib import suppress
 from typing import cast
 
 READ = 1 << 18
-"""Bytes that are taken at once; then others have their turn."""
+"""The maximum number of bytes to read before yielding to the event loop."""
 RECORD = 1 << 14
-# One event loop, and nothing stays in here from one call to the next.
+# Sharing is safe: there is one event loop, and no data stays here between calls.
 _received = memoryview(bytearray(READ))
-# A part of a record may be left from before.
+# This is larger because a partial record can remain from the previous read.
 _decrypted = memoryview(bytearray(READ + 2 * RECORD))
 
 
 class TlsSocket:
-    """A socket with TLS over it; make it by ``await handshake(...)``."""
+    """A socket with its TLS state; create it with ``handshake``."""
 
     __slots__ = ("incoming", "outgoing", "sock", "tls")
 
@@ -48,34 +49,34 @@ class TlsSocket:
 async def handshake(
     sock: socket.socket, context: ssl.SSLContext, *, is_server: bool, sni: str = ""
 ) -> TlsSocket:
-    """Return a socket that does not block with TLS; raises ``OSError``."""
+    """Perform a TLS handshake on a non-blocking socket; raises ``OSError``."""
     loop = asyncio.get_running_loop()
-    made = TlsSocket(sock, context, is_server=is_server, sni=sni)
+    secured_socket = TlsSocket(sock, context, is_server=is_server, sni=sni)
     while True:
         try:
-            made.tls.do_handshake()
+            secured_socket.tls.do_handshake()
         except ssl.SSLWantReadError:
-            if made.outgoing.pending:
-                await loop.sock_sendall(sock, made.outgoing.read())
+            if secured_socket.outgoing.pending:
+                await loop.sock_sendall(sock, secured_socket.outgoing.read())
             data = await loop.sock_recv(sock, RECORD)
             if not data:
                 raise ConnectionResetError("EOF in the handshake") from None
-            made.incoming.write(data)
+            secured_socket.incoming.write(data)
         except ssl.SSLError:
-            if made.outgoing.pending:  # the alert, which says why
+            if secured_socket.outgoing.pending:  # send the alert that gives the reason
                 with suppress(OSError):
-                    sock.send(made.outgoing.read())
+                    sock.send(secured_socket.outgoing.read())
             raise
         else:
-            if made.outgoing.pending:
-                await loop.sock_sendall(sock, made.outgoing.read())
-            return made
+            if secured_socket.outgoing.pending:
+                await loop.sock_sendall(sock, secured_socket.outgoing.read())
+            return secured_socket
 
 
 class Tunnel:
-    """Moves bytes both ways until both sides have ended, or ``abort``.
+    """Relays bytes in both directions until both sides close or ``abort`` is called.
 
-    ``sent`` counts what went to the plain side, ``received`` what came from there.
+    ``sent`` and ``received`` count the bytes to and from the plaintext side.
     """
 
     __slots__ = (
@@ -104,11 +105,11 @@ class Tunnel:
         self.sent = self.received = 0
         self._loop.add_reader(plain, self._from_plain)
         self._loop.add_reader(secured.sock, self._from_secured)
-        # It may have come together with the end of the handshake.
+        # Data might have arrived together with the end of the handshake.
         self._decrypt()
 
     def abort(self) -> None:
-        """End it now, on both sides."""
+        """Close both sockets immediately."""
         if self._ended:
             return
         self._ended = True
@@ -135,7 +136,7 @@ class Tunnel:
         self._decrypt()
 
     def _decrypt(self) -> None:
-        # With a buffer it returns a number, which its annotation does not know.
+        # With a buffer, read() returns a count, which its type stub does not reflect.
         read = cast("Callable[[int, memoryview], int]", self._secured.tls.read)
         at, is_end = 0, False
         try:
@@ -149,7 +150,7 @@ class Tunnel:
         except ssl.SSLError:
             self.abort()
             return
-        if self._secured.outgoing.pending:  # an answer of TLS itself
+        if self._secured.outgoing.pending:  # a TLS protocol message
             self._send_secured(self._secured.outgoing.read())
         if at and not self._ended:
             self.sent += at
@@ -158,7 +159,7 @@ class Tunnel:
             self._end_of_secured()
 
     def _send_plain(self, data: memoryview | bytes) -> None:
-        """Send all, or read no more until that is done."""
+        """Send to the plaintext side; pause reading from TLS until all data is sent."""
         if self._to_plain:
             self._to_plain += data
             return
@@ -172,9 +173,9 @@ class Tunnel:
         if sent < len(data):
             self._to_plain = bytes(data[sent:])
             self._loop.remove_reader(self._secured.sock)
-            self._loop.add_writer(self._plain, self._plain_takes)
+            self._loop.add_writer(self._plain, self._on_plain_writable)
 
-    def _plain_takes(self) -> None:
+    def _on_plain_writable(self) -> None:
         data, self._to_plain = self._to_plain, b""
         self._loop.remove_writer(self._plain)
         self._send_plain(data)
@@ -235,9 +236,9 @@ class Tunnel:
         if sent < len(data):
             self._to_secured = data[sent:]
             self._loop.remove_reader(self._plain)
-            self._loop.add_writer(self._secured.sock, self._secured_takes)
+            self._loop.add_writer(self._secured.sock, self._on_secured_writable)
 
-    def _secured_takes(self) -> None:
+    def _on_secured_writable(self) -> None:
         data, self._to_secured = self._to_secured, b""
         self._loop.remove_writer(self._secured.sock)
         self._send_secured(data)
@@ -249,10 +250,12 @@ class Tunnel:
             self._loop.add_reader(self._plain, self._from_plain)
 
     def _end_of_plain(self) -> None:
-        """Tell the other side by TLS; it may go on sending."""
+        """Send a TLS close_notify after plaintext EOF; the peer can continue
+        sending.
+        """
         self._is_plain_done = True
         self._loop.remove_reader(self._plain)
-        with suppress(ssl.SSLError):  # its own farewell is not waited for
+        with suppress(ssl.SSLError):  # do not wait for the peer's close_notify
             self._secured.tls.unwrap()
         if self._secured.outgoing.pending:
             self._send_secured(self._secured.outgoing.read())

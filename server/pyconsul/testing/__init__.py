@@ -1,8 +1,8 @@
-"""Real agents for tests: one, or a cluster, in this process or in a child.
+"""Real agents and clusters for tests, in this process or in a child process.
 
-``with run_agent() as agent`` and ``with run_cluster() as cluster``; fixtures of
-the same are in ``pyconsul.testing.plugin``. ``prepare()`` begins what the first
-child needs. Guide: ``docs/how-to/use/testing.md``.
+Use ``with run_agent() as agent`` or ``with run_cluster() as cluster``, or the pytest
+fixtures in ``pyconsul.testing.plugin``. ``prepare()`` makes the first child process
+start sooner. Guide: ``docs/how-to/use/testing.md``.
 """
 
 from pyconsul.testing.children import prepare

@@ -1,6 +1,6 @@
-"""A child process with agents: orders on a socket, outcomes in return.
+"""The main loop of a child process that runs agents on commands from a socket.
 
-``run`` is called in a process just forked (``pyconsul.testing.forkserver``).
+``pyconsul.testing.forkserver`` calls ``run`` right after forking.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from pyconsul.testing.hosts import LoopAgents
 from pyconsul.testing.settings import Spec
 
 MAX_LINE = 64 * 1024 * 1024
-"""Bytes of an order; a specification has settings of a test's own making."""
+"""The maximum size of a command in bytes; it can contain arbitrary test settings."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A line to the child: what to do with an agent, or where it is at home."""
+    """A command to the child: an action on an agent, or the environment to adopt."""
 
     action: str
     name: str = ""
@@ -32,14 +32,14 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """A line from the child: the answer to the order; ``error`` if it failed."""
+    """The child's response to a command; ``error`` is set if the command failed."""
 
     text: str = ""
     error: str = ""
 
 
 def run(orders: socket.socket) -> None:
-    """Obey orders until they end, then end all agents."""
+    """Execute commands until the socket closes, then stop all agents."""
     tune_interpreter()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_main(orders))
@@ -49,9 +49,9 @@ async def _main(orders: socket.socket) -> None:
     agents = LoopAgents()
     reader, writer = await asyncio.open_unix_connection(sock=orders, limit=MAX_LINE)
     try:
-        # The parent's end closes the socket, however it ends.
+        # The socket closes when the parent exits, even if it crashes.
         while line := await reader.readline():
-            outcome = await _obey(agents, msgspec.json.decode(line, type=Order))
+            outcome = await _execute(agents, msgspec.json.decode(line, type=Order))
             writer.write(msgspec.json.encode(outcome) + b"\n")
             await writer.drain()
     except ConnectionError:
@@ -61,11 +61,11 @@ async def _main(orders: socket.socket) -> None:
         writer.close()
 
 
-async def _obey(agents: LoopAgents, order: Order) -> Outcome:
+async def _execute(agents: LoopAgents, order: Order) -> Outcome:
     try:
         match order:
             case Order(action="settle"):
-                _settle(order)
+                _adopt_environment(order)
             case Order(action="start", spec=spec) if spec is not None:
                 await agents.start(spec)
             case Order(action="problem", name=name):
@@ -73,14 +73,14 @@ async def _obey(agents: LoopAgents, order: Order) -> Outcome:
             case Order(action="kill", name=name):
                 await agents.kill(name)
             case _:
-                return Outcome(error=f"unknown order: {order.action}")
+                return Outcome(error=f"unknown command: {order.action}")
     except Exception as error:
         return Outcome(error=str(error) or type(error).__name__)
     return Outcome()
 
 
-def _settle(order: Order) -> None:
-    """Take the environment and the folder that the tests have now."""
+def _adopt_environment(order: Order) -> None:
+    """Adopt the test process's current environment and working directory."""
     os.environb.clear()
     os.environb.update(order.environ)
     time.tzset()

@@ -1,4 +1,4 @@
-"""``ChildHost``: agents in a child process, which ends with this one."""
+"""A host that runs agents in a child process, which exits with this process."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from pyconsul.testing.settings import Spec
 
 
 def prepare() -> None:
-    """Begin to start the process that children are forked from; do not wait.
+    """Start the fork server in the background.
 
-    For tests whose first ``process=True`` shall not wait for the start of Python.
+    Call this early so that the first ``process=True`` does not wait for Python to
+    start.
     """
     forks.prepare()
 
 
 class ChildHost:
-    """Agents in a child process, forked from one that has imported all."""
+    """Runs agents in a child process that is forked from the fork server."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -40,7 +41,7 @@ class ChildHost:
 
     @property
     def pid(self) -> int:
-        """Number of the child process."""
+        """The process ID of the child."""
         return self._child.pid
 
     def _order(self, order: Order) -> str:
@@ -58,18 +59,18 @@ class ChildHost:
         return outcome.text
 
     def start(self, spec: Spec) -> None:
-        """Begin to start an agent."""
+        """Start an agent without waiting for it to be ready."""
         self._order(Order(action="start", name=spec.name, spec=spec))
 
     def problem(self, name: str) -> str:
-        """Return why an agent has ended, empty while it runs."""
+        """Return why an agent has stopped, or ``""`` if it is running."""
         return self._order(Order(action="problem", name=name))
 
     def kill(self, name: str) -> None:
-        """End an agent; nothing if it has ended."""
+        """Stop an agent abruptly, if it is running."""
         self._order(Order(action="kill", name=name))
 
     def close(self) -> None:
-        """End all agents and the child."""
+        """Stop all agents and the child process."""
         self._outcomes.close()
         self._child.end()

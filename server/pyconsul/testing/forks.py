@@ -1,4 +1,4 @@
-"""The tests' side of the fork server: it is started once, and asked for children."""
+"""The client of the fork server, which starts it once and requests child processes."""
 
 from __future__ import annotations
 
@@ -16,61 +16,67 @@ from dataclasses import dataclass, field
 
 NUMBER_SIZE = 8
 END_S = 10.0
-"""How long a process may take to end by itself."""
+"""Seconds to wait for a process to exit before killing it."""
 
 
 @dataclass(slots=True)
 class Forked:
-    """A child: ``orders`` is a socket to it, ``_told`` what the server tells."""
+    """A forked child process.
+
+    ``orders`` is its command socket. The fork server writes the child's PID and exit
+    status to ``_status_fd``.
+    """
 
     orders: socket.socket
-    _told: int
+    _status_fd: int
     _numbers: list[int] = field(default_factory=list[int])
 
     @property
     def pid(self) -> int:
-        """Its process id; raises ``RuntimeError`` when it could not be forked."""
+        """The child's process ID; raises ``RuntimeError`` if the fork failed."""
         self._read(1, None)
         if not self._numbers:
             raise RuntimeError("the child process could not be started")
         return self._numbers[0]
 
     def wait(self, seconds: float | None = None) -> int | None:
-        """Return its status, negative for a signal, once it has ended.
+        """Wait for the child to exit and return its status, negative for a signal.
 
-        ``None``: it has not within ``seconds``, or nobody is left to tell.
+        Return ``None`` on timeout or if the fork server has exited.
         """
         self._read(2, seconds)
         return self._numbers[1] if len(self._numbers) == 2 else None
 
     def end(self) -> None:
-        """End it and wait for that; its orders end first."""
+        """Close the command socket and wait for the child to exit, killing it if
+        needed.
+        """
         with contextlib.suppress(OSError):
-            # Also if a process that tests have forked has the socket open.
+            # shutdown() works even if a forked test process also has the socket open.
             self.orders.shutdown(socket.SHUT_WR)
         if self.wait(END_S) is None and self._numbers:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._numbers[0], signal.SIGKILL)
             self.wait(END_S)
         self.orders.close()
-        os.close(self._told)
+        os.close(self._status_fd)
 
     def _read(self, count: int, seconds: float | None) -> None:
-        """Read until ``count`` numbers are known, or there are no more."""
+        """Read from the status pipe until ``count`` numbers arrive, EOF or timeout."""
         while len(self._numbers) < count:
-            if not select.select([self._told], [], [], seconds)[0]:
+            if not select.select([self._status_fd], [], [], seconds)[0]:
                 return
-            data = os.read(self._told, NUMBER_SIZE)
+            data = os.read(self._status_fd, NUMBER_SIZE)
             if not data:
                 return
             self._numbers.append(int.from_bytes(data, sys.byteorder, signed=True))
 
 
 class Forks:
-    """The fork server of this process, started when first needed.
+    """Manages this process's fork server, which is started on first use.
 
-    A process forked from this one has its own. ``program`` is what Python runs as
-    the server, with the number of a socket after it.
+    A process forked from this one gets its own server. ``program`` holds the Python
+    arguments that run the server; a socket descriptor is appended to them.
     """
 
     def __init__(
@@ -85,64 +91,66 @@ class Forks:
 
     @property
     def pid(self) -> int | None:
-        """Process id of the fork server, ``None`` while there is none."""
+        """The process ID of the fork server, or ``None`` if it is not running."""
         return self._server.pid if self._server is not None else None
 
     def prepare(self) -> None:
-        """Begin to start the fork server, if it does not run; does not wait."""
+        """Start the fork server in the background if it is not running."""
         with self._lock:
-            self._running()
+            self._ensure_server()
 
     def fork(self) -> Forked:
-        """Return a new child; raises ``OSError``. Its start goes on meanwhile."""
+        """Request a child process without waiting for it to start; raises
+        ``OSError``.
+        """
         with self._lock:
             try:
-                return self._ask(self._running())
+                return self._request_child(self._ensure_server())
             except (BrokenPipeError, ConnectionResetError):
-                # Somebody has ended the server.
+                # The fork server has exited, so start a new one.
                 self._close()
-                return self._ask(self._running())
+                return self._request_child(self._ensure_server())
 
     def close(self) -> None:
-        """End the fork server, and the children there may be."""
+        """Stop the fork server and all of its children."""
         with self._lock:
             self._close()
 
-    def _running(self) -> socket.socket:
+    def _ensure_server(self) -> socket.socket:
         if self._control is not None:
             return self._control
         ours, theirs = socket.socketpair()
         with theirs:
             number = theirs.fileno()
             self._server = subprocess.Popen(
-                # What the current folder has is none of an agent's modules.
+                # -P keeps the working directory from shadowing the agent's modules.
                 [sys.executable, "-P", *self._program, f"{number}"],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=[number],
-                # An interrupt from the keyboard is for the tests.
+                # Ctrl-C must reach only the test process.
                 start_new_session=True,
             )
         self._control = ours
         return ours
 
-    def _ask(self, control: socket.socket) -> Forked:
-        told, tells = os.pipe()
+    def _request_child(self, control: socket.socket) -> Forked:
+        status_read, status_write = os.pipe()
         ours, theirs = socket.socketpair()
         with theirs, open(os.devnull, "wb") as nowhere:
             outputs = [
                 number if _is_open(number) else nowhere.fileno() for number in (1, 2)
             ]
             try:
-                given = [theirs.fileno(), tells, *outputs]
+                given = [theirs.fileno(), status_write, *outputs]
                 socket.send_fds(control, [b"f"], given)
             except OSError:
-                os.close(told)
+                os.close(status_read)
                 ours.close()
                 raise
             finally:
-                os.close(tells)
-        return Forked(ours, told)
+                os.close(status_write)
+        return Forked(ours, status_read)
 
     def _close(self) -> None:
         if self._control is not None:
@@ -162,7 +170,7 @@ class Forks:
             self._control.close()
             self._control = None
         if self._server is not None:
-            # It is another's child; nobody here is to wait for it.
+            # The server is the parent's child, so this process must not wait for it.
             self._server.returncode = 0
             self._server = None
 
@@ -176,4 +184,4 @@ def _is_open(descriptor: int) -> bool:
 
 
 forks = Forks()
-"""The one of this process."""
+"""The fork server client of this process."""

@@ -1,12 +1,13 @@
-"""The process that child processes of tests are forked from.
+"""A fork server that creates the child processes of tests.
 
-It has imported all that an agent needs, so that a child begins with it and not
-with the start of Python. ``python -m pyconsul.testing.forkserver FD`` reads
-requests from the socket ``FD``: one byte each, with four descriptors: the
-child's orders, where to tell of it, and its stdout and stderr. Told are its
-process id and, when it has ended, its status (negative: the signal). It has one
-thread and no event loop, and so may fork; it ends when the socket does, and its
-children with it.
+It imports the agent's modules once, so children skip Python's startup time. ``python -m
+pyconsul.testing.forkserver FD`` reads requests from the socket ``FD``. Each request is
+one byte with four descriptors: the child's command socket, a status pipe, stdout and
+stderr. The server writes the child's PID to the status pipe, and later its exit status
+(negative for a signal).
+
+Forking is safe because the server has one thread and no event loop. It exits when the
+socket closes, and its children exit with it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from pyconsul.agent.main import loop_factory
 from pyconsul.testing import child
 
 NUMBER = struct.Struct("=q")
-"""What the server tells of a child: its process id, then its status."""
+"""The format of the PID and the exit status on a child's status pipe."""
 DESCRIPTORS = 4
 LATE = (
     "encodings.idna",
@@ -39,14 +40,14 @@ LATE = (
     "pyconsul.http.routes.agent.info",
     "pyconsul.http.routes.agent.services",
 )
-"""What an agent imports no sooner than it starts."""
+"""Modules that an agent imports lazily at startup, which the server preloads."""
 _PR_SET_PDEATHSIG = 1
 
 
 class ForkServer:
-    """Forks a child for each request on ``control``; ``run`` is the child's life.
+    """Forks a child for each request on ``control`` and calls ``run`` in the child.
 
-    ``modules`` are imported before the first.
+    ``modules`` are imported before the first fork.
     """
 
     def __init__(
@@ -59,13 +60,13 @@ class ForkServer:
         self._run = run
         self._modules = modules
         self._pid = os.getpid()
-        self._told: dict[int, int] = {}
+        self._status_fds: dict[int, int] = {}
         self._wakes, self._woken = socket.socketpair()
         self._wakes.setblocking(False)
         self._woken.setblocking(False)
 
     def serve(self) -> None:
-        """Fork until ``control`` ends."""
+        """Serve fork requests until ``control`` closes."""
         signal.signal(signal.SIGCHLD, _wake)
         signal.set_wakeup_fd(self._woken.fileno(), warn_on_full_buffer=False)
         loop_factory()
@@ -81,30 +82,31 @@ class ForkServer:
                 for key, _ in ready.select():
                     if key.fileobj is self._wakes:
                         self._reap()
-                    elif not self._answer():
-                        # Children end while the interpreter closes the descriptor.
+                    elif not self._handle_request():
+                        # Children can exit while the interpreter closes this
+                        # descriptor.
                         signal.set_wakeup_fd(-1)
                         return
 
-    def _answer(self) -> bool:
-        """Answer a request; false at the end of them."""
+    def _handle_request(self) -> bool:
+        """Handle one fork request; return ``False`` if the control socket is closed."""
         data, descriptors, _, _ = socket.recv_fds(self._control, 1, DESCRIPTORS)
         if data and len(descriptors) == DESCRIPTORS:
             self._fork(*descriptors)
         return bool(data)
 
-    def _fork(self, orders: int, told: int, stdout: int, stderr: int) -> None:
+    def _fork(self, orders: int, status_fd: int, stdout: int, stderr: int) -> None:
         try:
             pid = os.fork()
         except OSError:
             # The requester sees that both ends are closed.
             traceback.print_exc()
-            os.close(told)
+            os.close(status_fd)
         else:
             if pid == 0:
-                self._child(orders, told, (stdout, stderr))
-            self._told[pid] = told
-            _tell(told, pid)
+                self._child(orders, status_fd, (stdout, stderr))
+            self._status_fds[pid] = status_fd
+            _write_status(status_fd, pid)
         for descriptor in (orders, stdout, stderr):
             os.close(descriptor)
 
@@ -112,15 +114,15 @@ class ForkServer:
         with contextlib.suppress(BlockingIOError):
             while self._wakes.recv(4096):
                 pass
-        for pid in list(self._told):
+        for pid in list(self._status_fds):
             ended, status = os.waitpid(pid, os.WNOHANG)
             if ended:
-                told = self._told.pop(pid)
-                _tell(told, os.waitstatus_to_exitcode(status))
-                os.close(told)
+                status_fd = self._status_fds.pop(pid)
+                _write_status(status_fd, os.waitstatus_to_exitcode(status))
+                os.close(status_fd)
 
-    def _child(self, orders: int, told: int, outputs: Sequence[int]) -> None:
-        """Be a child; does not return."""
+    def _child(self, orders: int, status_fd: int, outputs: Sequence[int]) -> None:
+        """Run the child process; this method does not return."""
         status = 1
         try:
             signal.set_wakeup_fd(-1)
@@ -128,7 +130,7 @@ class ForkServer:
             _die_with(self._pid)
             for held in (self._control, self._wakes, self._woken):
                 held.close()
-            for descriptor in (told, *self._told.values()):
+            for descriptor in (status_fd, *self._status_fds.values()):
                 os.close(descriptor)
             for place, descriptor in enumerate(outputs, 1):
                 os.dup2(descriptor, place)
@@ -138,23 +140,23 @@ class ForkServer:
         except BaseException:
             traceback.print_exc()
         finally:
-            # Neither the server's loop nor its exit handlers are the child's.
+            # The child must not run the server's loop or exit handlers.
             os._exit(status)
 
 
 def _wake(_signal: int, _frame: FrameType | None) -> None:
-    """Let the signal reach the wakeup descriptor, as an ignored one does not."""
+    """Do nothing; a signal needs a handler to reach the wakeup descriptor."""
 
 
-def _tell(told: int, number: int) -> None:
+def _write_status(status_fd: int, number: int) -> None:
     with contextlib.suppress(BrokenPipeError):
-        os.write(told, NUMBER.pack(number))
+        os.write(status_fd, NUMBER.pack(number))
 
 
 def _die_with(server: int) -> None:
-    """Have the kernel kill this process when the fork server ends.
+    """Have the kernel kill this process when the fork server exits.
 
-    Elsewhere than on Linux the end of the orders has to do.
+    This works only on Linux. Elsewhere the child exits when its command socket closes.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)

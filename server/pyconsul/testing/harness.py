@@ -1,4 +1,4 @@
-"""``run_agent`` and ``run_cluster``, and what they give a test."""
+"""``run_agent``, ``run_cluster`` and the handles that they give to a test."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pyconsul_client.client import Client
 
 START_S = 20.0
-"""How long an agent may take until it serves; far more than it needs."""
+"""The startup timeout of an agent in seconds, far more than it normally needs."""
 ELECTION_S = 0.15
 _POLL_S = 0.005
 _PORT_TRIES = 3
@@ -37,7 +37,7 @@ _LOG_SHOWN = 3000
 
 
 class Agent:
-    """A running agent of a test, on ports of its own.
+    """A handle to a running test agent that has its own ports.
 
     ``ports`` has ``http``, ``dns``, ``serf_lan``, ``serf_wan`` and ``server``.
     """
@@ -50,84 +50,84 @@ class Agent:
         self.server = server
         """Whether it is a server, not a client agent."""
         self.token = token
-        """The token that may do everything; empty where access control is off."""
+        """The management token, or ``""`` if ACLs are disabled."""
 
     def __repr__(self) -> str:
         return f"<Agent {self.name} at {self.url}>"
 
     @property
     def name(self) -> str:
-        """Name of its node."""
+        """The agent's node name."""
         return self._spec.name
 
     @property
     def ports(self) -> Mapping[str, int]:
-        """Its ports by what they are for."""
+        """The agent's port numbers by name."""
         return self._spec.ports
 
     @property
     def address(self) -> str:
-        """``HOST:PORT`` of its HTTP API, what ``CONSUL_HTTP_ADDR`` takes."""
+        """The ``HOST:PORT`` of the HTTP API, suitable for ``CONSUL_HTTP_ADDR``."""
         return f"{HOST}:{self.ports['http']}"
 
     @property
     def url(self) -> str:
-        """Base URL of its HTTP API."""
+        """The base URL of the HTTP API."""
         return f"http://{self.address}"
 
     @property
     def dns_address(self) -> tuple[str, int]:
-        """Where it answers DNS, over UDP and TCP."""
+        """The host and port of the DNS interface, for both UDP and TCP."""
         return HOST, self.ports["dns"]
 
     @property
     def environ(self) -> dict[str, str]:
-        """What a process needs in its environment to speak to this agent."""
+        """The environment variables that point a process at this agent."""
         token = {"CONSUL_HTTP_TOKEN": self.token} if self.token else {}
         return {"CONSUL_HTTP_ADDR": self.address} | token
 
     @property
     def client(self) -> Client:
-        """A new client of this agent; close it, or use it with ``async with``."""
-        # Here, since a child process has no use for it.
+        """A new API client for this agent; close it, or use it with ``async with``."""
+        # Imported lazily because a child process does not need it.
         from pyconsul_client.client import Client
 
         return Client(self.address, self.token, environ={})
 
     @property
     def log(self) -> str:
-        """What it has logged so far."""
+        """The agent's log output so far."""
         path = Path(self._spec.log)
         return path.read_text(encoding="utf-8") if path.exists() else ""
 
     def request(
         self, method: str, path: str, body: Any = None, *, token: str | None = None
     ) -> Any:
-        """Return the answer to a request, for tests that are not async.
+        """Send a synchronous HTTP request and return the response body.
 
-        JSON is decoded, anything else is text. ``body`` is sent as it is if it
-        is bytes, else as JSON. ``token`` goes in place of the agent's, "" for none.
-        Raises ``ApiError`` for an answer that is no success, ``TransportError``
-        when none came.
+        A JSON response is decoded, and any other is returned as a string. ``body`` is
+        sent unchanged if it is bytes, and as JSON otherwise. ``token`` overrides the
+        agent's token; use ``""`` to send none. Raises ``ApiError`` for a status other
+        than 2xx, and ``TransportError`` if no response arrives.
         """
         data = body if isinstance(body, bytes) else b""
         if body is not None and not isinstance(body, bytes):
             data = json.dumps(body).encode()
         token = self.token if token is None else token
         options = resolve({}, address=self.address, token=token)
-        status, headers, answer = request(method, path, data, options=options)
+        status, headers, response = request(method, path, data, options=options)
         if not 200 <= status < 300:
-            raise ApiError(status, answer.decode(errors="replace"))
+            raise ApiError(status, response.decode(errors="replace"))
         if "json" in headers.get("content-type", ""):
-            return json.loads(answer)
-        return answer.decode(errors="replace")
+            return json.loads(response)
+        return response.decode(errors="replace")
 
     def wait_for(
         self, path: str, right: Callable[[Any], Any] = bool, seconds: float = 10.0
     ) -> Any:
-        """Repeat a GET until its answer is right; return that answer.
+        """Poll a GET endpoint until ``right`` accepts the response, and return it.
 
-        Raises ``TimeoutError`` with the last answer.
+        Raises ``TimeoutError`` with the last response.
         """
         deadline = time.monotonic() + seconds
         last: Any = None
@@ -147,39 +147,41 @@ class Agent:
         return self.log[-_LOG_SHOWN:]
 
     def join_datacenter(self, other: Agent) -> None:
-        """Join the datacenter of another server; both then answer for each other."""
+        """Federate with another server's datacenter and wait until both see each
+        other.
+        """
         self.request("PUT", f"/v1/agent/join/{HOST}:{other.ports['serf_wan']}?wan=1")
         for one in (self, other):
             one.wait_for("/v1/catalog/datacenters", lambda names: len(names) > 1)
 
     def kill(self) -> None:
-        """End it as a crash does: it does not leave the cluster first."""
+        """Stop the agent as a crash would, without leaving the cluster."""
         self._host.kill(self.name)
 
     def start(self) -> None:
-        """Start it again after ``kill``; a cluster's has its data again."""
+        """Restart the agent after ``kill``; a cluster member keeps its data."""
         self.launch()
         self.ready()
 
     def launch(self) -> None:
-        """Begin to start it."""
+        """Start the agent without waiting for it to be ready."""
         self._host.start(self._spec)
 
     def ready(self) -> None:
-        """Wait until it serves: there is a leader, and it is in the catalog."""
+        """Wait until the cluster has a leader and this node is in the catalog."""
         self.wait_for("/v1/status/leader", seconds=START_S)
         self.wait_for(f"/v1/health/node/{self.name}", seconds=START_S)
 
 
 class Cluster:
-    """Servers ``server-1``..., client agents ``client-1``...: all in one process."""
+    """A test cluster in one process, with nodes named ``server-N`` and ``client-N``."""
 
     def __init__(self, agents: Sequence[Agent]) -> None:
         self.agents = list(agents)
 
     @property
     def servers(self) -> list[Agent]:
-        """All servers, also those that were killed."""
+        """All servers, including killed servers."""
         return [agent for agent in self.agents if agent.server]
 
     @property
@@ -189,7 +191,7 @@ class Cluster:
 
     @property
     def leader(self) -> Agent:
-        """The server that leads; waits while there is none."""
+        """The current leader; this waits for an election if there is none."""
         deadline = time.monotonic() + START_S
         while time.monotonic() < deadline:
             for agent in self.servers:
@@ -198,11 +200,11 @@ class Cluster:
                     if stats["consul"]["leader"] == "true":
                         return agent
             time.sleep(_POLL_S)
-        raise TimeoutError("no server leads")
+        raise TimeoutError("the cluster has no leader")
 
     @property
     def followers(self) -> list[Agent]:
-        """The servers that do not lead."""
+        """The servers other than the leader."""
         leader = self.leader
         return [agent for agent in self.servers if agent is not leader]
 
@@ -213,12 +215,12 @@ class Cluster:
 
     @property
     def environ(self) -> dict[str, str]:
-        """What a process needs to speak to the first agent."""
+        """The environment variables that point a process at the first agent."""
         return self.agents[0].environ
 
     @property
     def client(self) -> Client:
-        """A new client of the first agent."""
+        """A new API client for the first agent."""
         return self.agents[0].client
 
 
@@ -230,14 +232,13 @@ def run_agent(
     token: str = "",
     process: bool = False,
 ) -> Generator[Agent]:
-    """Run an agent ``-dev``, in a thread, or in a child ``process``.
+    """Run a ``-dev`` agent in a thread, or in a child process if ``process`` is true.
 
-    ``flags`` are those of ``pyconsul agent``, ``settings`` the keys of a
-    configuration file. With a ``token``, access control is on: that token may do
-    everything, requests without one nothing. Raises ``ConfigError`` or
-    ``RuntimeError`` when it does not start.
+    ``flags`` are ``pyconsul agent`` flags, and ``settings`` are configuration file
+    keys. A ``token`` enables ACLs with a default deny policy and becomes the management
+    token. Raises ``ConfigError`` or ``RuntimeError`` if the agent does not start.
     """
-    with _host(process) as (host, folder):
+    with _host(process) as (host, directory):
         given = (
             "-dev",
             settings_flag({"performance": QUICK["performance"]}),
@@ -247,7 +248,7 @@ def run_agent(
         )
 
         def make() -> list[Agent]:
-            return [_agent(host, folder, name, True, given, token=token)]
+            return [_agent(host, directory, name, True, given, token=token)]
 
         [agent] = _started(host, make)
         yield agent
@@ -263,21 +264,22 @@ def run_cluster(
     process: bool = False,
     election_timeout: float = ELECTION_S,
 ) -> Generator[Cluster]:
-    """Run servers and client agents, in a thread, or in one child ``process``.
+    """Run a cluster in a thread, or in one child process if ``process`` is true.
 
-    ``flags``, ``settings`` and ``token`` are for all of them, as those of
-    ``run_agent``. ``election_timeout`` in
-    seconds is Raft's; more of it suits a machine that has no time. Raises
-    ``ValueError`` without servers.
+    ``flags``, ``settings`` and ``token`` apply to every agent, as in ``run_agent``.
+    ``election_timeout`` is the Raft election timeout in seconds; raise it on a busy
+    machine. Raises ``ValueError`` if ``servers`` is less than 1.
     """
     if servers < 1 or clients < 0:
-        raise ValueError(f"a cluster of {servers} servers and {clients} clients")
-    with _host(process) as (host, folder):
+        raise ValueError(
+            f"cannot run a cluster of {servers} servers and {clients} clients"
+        )
+    with _host(process) as (host, directory):
 
         def make() -> list[Agent]:
             return _members(
                 host,
-                folder,
+                directory,
                 servers,
                 clients,
                 (settings_flag(locked(token)), settings_flag(settings or {}), *flags),
@@ -290,16 +292,16 @@ def run_cluster(
 
 @contextlib.contextmanager
 def _host(process: bool) -> Generator[tuple[Host, Path]]:
-    with tempfile.TemporaryDirectory(prefix="pyconsul-") as folder:
+    with tempfile.TemporaryDirectory(prefix="pyconsul-") as directory:
         host = ChildHost() if process else ThreadHost()
         try:
-            yield host, Path(folder)
+            yield host, Path(directory)
         finally:
             host.close()
 
 
 def _started(host: Host, make: Callable[[], list[Agent]]) -> list[Agent]:
-    """Start agents; anew when somebody took a port between choice and use."""
+    """Start agents, retrying with new ports if another process took one first."""
     for attempt in range(1, _PORT_TRIES + 1):
         agents = make()
         for agent in agents:
@@ -319,7 +321,7 @@ def _started(host: Host, make: Callable[[], list[Agent]]) -> list[Agent]:
 
 def _agent(
     host: Host,
-    folder: Path,
+    directory: Path,
     name: str,
     server: bool,
     flags: Sequence[str],
@@ -332,7 +334,7 @@ def _agent(
         name=name,
         flags=tuple(flags),
         ports=dict(chosen),
-        log=str(folder / f"{name}.log"),
+        log=str(directory / f"{name}.log"),
         election_s=election_s,
     )
     return Agent(host, spec, server=server, token=token)
@@ -340,7 +342,7 @@ def _agent(
 
 def _members(
     host: Host,
-    folder: Path,
+    directory: Path,
     servers: int,
     clients: int,
     flags: Sequence[str],
@@ -360,9 +362,9 @@ def _members(
         server = number < servers
         own = joins[:number] + joins[number + 1 :] if server else joins
         kind = ["-server", f"-bootstrap-expect={servers}"] if server else []
-        data = f"-data-dir={folder / name}"
+        data = f"-data-dir={directory / name}"
         given = [settings_flag(QUICK), data, *kind, *own, *flags]
         agents.append(
-            _agent(host, folder, name, server, given, ports[name], election_s, token)
+            _agent(host, directory, name, server, given, ports[name], election_s, token)
         )
     return agents

@@ -1,8 +1,7 @@
-"""Where the agents of a test run: the event loop of a thread, or of a child.
+"""Hosts that run test agents on an event loop in a thread or a child process.
 
-Either has one loop for all agents it holds, since agents mostly wait; what an
-agent logs is told from the context it was started in. ``children`` has the host
-that is a child process.
+All agents of a host share one loop, because agents are mostly idle. A context variable
+attributes each log record to its agent. The child process host is in ``children``.
 """
 
 from __future__ import annotations
@@ -27,43 +26,43 @@ _agent: ContextVar[str] = ContextVar("pyconsul.testing.agent", default="")
 
 
 class Host(Protocol):
-    """Holds agents; ``close`` ends them all."""
+    """Runs a set of test agents; ``close`` stops them all."""
 
     def start(self, spec: Spec) -> None:
-        """Begin to start an agent."""
+        """Start an agent without waiting for it to be ready."""
         ...
 
     def problem(self, name: str) -> str:
-        """Return why an agent has ended, empty while it runs."""
+        """Return why an agent has stopped, or ``""`` if it is running."""
         ...
 
     def kill(self, name: str) -> None:
-        """End an agent without its leaving the cluster; nothing if it has ended."""
+        """Stop an agent, if it is running, without leaving the cluster."""
         ...
 
     def close(self) -> None:
-        """End all agents and give back what they used."""
+        """Stop all agents and release their resources."""
         ...
 
 
 @dataclass
-class _Held:
+class _RunningAgent:
     task: asyncio.Task[int]
     output: LogOutput
     file: IO[str]
 
 
 class LoopAgents:
-    """The agents of one event loop, on whose thread all is called."""
+    """The agents of one event loop; all methods must be called on that loop."""
 
     def __init__(self) -> None:
-        self._held: dict[str, _Held] = {}
+        self._running: dict[str, _RunningAgent] = {}
         self._level = logging.getLogger().level
 
     async def start(self, spec: Spec) -> None:
-        """Begin to start an agent; raises ``ConfigError``."""
+        """Start an agent without waiting for it to be ready; raises ``ConfigError``."""
         config = configuration(spec)
-        gc.collect()  # a server freezes what there is: not what others have left
+        gc.collect()  # a server calls gc.freeze(), which must not pin garbage
         file = open(spec.log, "a", buffering=1, encoding="utf-8")  # noqa: ASYNC230, SIM115
         output = LogOutput(
             config.log_level,
@@ -72,43 +71,46 @@ class LoopAgents:
             accept=lambda record: _agent.get() == spec.name,
         )
         life = Lifecycle(
-            config, output, lambda told: configuration(spec, told), signals=False
+            config,
+            output,
+            lambda auto_config: configuration(spec, auto_config),
+            signals=False,
         )
         context = copy_context()
         context.run(_agent.set, spec.name)
         task = asyncio.get_running_loop().create_task(life.run(), context=context)
-        self._held[spec.name] = _Held(task, output, file)
+        self._running[spec.name] = _RunningAgent(task, output, file)
 
     async def problem(self, name: str) -> str:
-        """Return why an agent has ended, empty while it runs."""
-        held = self._held.get(name)
-        if held is None:
+        """Return why an agent has stopped, or ``""`` if it is running."""
+        running = self._running.get(name)
+        if running is None:
             return "it was stopped"
-        if not held.task.done():
+        if not running.task.done():
             return ""
-        if held.task.cancelled() or held.task.exception() is None:
+        if running.task.cancelled() or running.task.exception() is None:
             return "it has ended"
-        return str(held.task.exception())
+        return str(running.task.exception())
 
     async def kill(self, name: str) -> None:
-        """End an agent; nothing if it has ended."""
-        held = self._held.pop(name, None)
-        if held is None:
+        """Stop an agent abruptly, if it is running."""
+        running = self._running.pop(name, None)
+        if running is None:
             return
-        held.task.cancel()
+        running.task.cancel()
         with contextlib.suppress(asyncio.CancelledError, Exception):
-            await held.task
-        held.output.close()
-        held.file.close()
+            await running.task
+        running.output.close()
+        running.file.close()
 
     async def close(self) -> None:
-        """End all agents."""
-        await asyncio.gather(*(self.kill(name) for name in list(self._held)))
+        """Stop all agents."""
+        await asyncio.gather(*(self.kill(name) for name in list(self._running)))
         logging.getLogger().setLevel(self._level)
 
 
 class ThreadHost:
-    """Agents in a thread of this process."""
+    """Runs agents in a thread of this process."""
 
     def __init__(self) -> None:
         self._loop = loop_factory()()
@@ -122,34 +124,34 @@ class ThreadHost:
         asyncio.set_event_loop(self._loop)
         self._loop.run_forever()
 
-    def _ask(self, work: Coroutine[Any, Any, T]) -> T:
+    def _call(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def start(self, spec: Spec) -> None:
-        """Begin to start an agent."""
-        self._ask(self._agents.start(spec))
+        """Start an agent without waiting for it to be ready."""
+        self._call(self._agents.start(spec))
 
     def problem(self, name: str) -> str:
-        """Return why an agent has ended, empty while it runs."""
-        return self._ask(self._agents.problem(name))
+        """Return why an agent has stopped, or ``""`` if it is running."""
+        return self._call(self._agents.problem(name))
 
     def kill(self, name: str) -> None:
-        """End an agent; nothing if it has ended."""
-        self._ask(self._agents.kill(name))
+        """Stop an agent abruptly, if it is running."""
+        self._call(self._agents.kill(name))
 
     def close(self) -> None:
-        """End all agents, the loop and the thread."""
-        self._ask(self._agents.close())
-        self._ask(_finish())
+        """Stop all agents, the event loop and the thread."""
+        self._call(self._agents.close())
+        self._call(_finish())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        # Agents take what lives on out of the collector's care: that is over.
+        # Undo the agents' gc.freeze() so that their objects can be collected.
         gc.unfreeze()
 
 
 async def _finish() -> None:
-    """End what a loop has besides tasks, as ``asyncio.Runner`` does."""
+    """Shut down async generators and the executor, as ``asyncio.Runner`` does."""
     loop = asyncio.get_running_loop()
     await loop.shutdown_asyncgens()
     await loop.shutdown_default_executor()

@@ -1,9 +1,8 @@
-"""Fixtures of pytest: ``pytest_plugins = ["pyconsul.testing.plugin"]``.
+"""Pytest fixtures, enabled with ``pytest_plugins = ["pyconsul.testing.plugin"]``.
 
-``consul_agent`` and ``consul_cluster`` are new for each test, as are
-``consul_child_agent`` and ``consul_child_cluster``, which run in a child process;
-``consul_session_agent`` is one for all tests, which keep apart by the names they
-use.
+``consul_agent`` and ``consul_cluster`` are created for each test. So are
+``consul_child_agent`` and ``consul_child_cluster``, which run in a child process.
+``consul_session_agent`` is shared by all tests, so they must use distinct names.
 """
 
 from __future__ import annotations
@@ -19,7 +18,9 @@ _CHILDREN = frozenset(("consul_child_agent", "consul_child_cluster"))
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Begin to start what children are forked from, where tests want some."""
+    """Start the fork server early if any collected test uses a child process
+    fixture.
+    """
     for item in session.items:
         if isinstance(item, pytest.Function) and _CHILDREN & {*item.fixturenames}:
             if not session.config.option.collectonly:

@@ -1,4 +1,4 @@
-"""What an agent of a test is started with: its flags, ports and quick timers."""
+"""The flags, ports and short timers of test agents."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pyconsul.config.model import AgentConfig
 
 HOST = "127.0.0.1"
 PORTS = ("http", "dns", "serf_lan", "serf_wan", "server")
-"""The ports that every agent of a test has, each a free one."""
+"""The names of the ports that each test agent is given."""
 _TRIES = 200
 
 _GOSSIP: Mapping[str, Any] = {
@@ -35,7 +35,7 @@ QUICK: Mapping[str, Any] = {
     "leave_on_terminate": False,
     "retry_interval": "50ms",
 }
-"""Settings of files that make a cluster of one machine quick."""
+"""Configuration that makes a single-machine cluster converge quickly."""
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,14 +45,14 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     flags: tuple[str, ...]
     ports: dict[str, int]
     log: str
-    """Path of the file for its log."""
+    """The path of the agent's log file."""
     election_s: float
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports of ``HOST`` nobody uses, neither with TCP nor with UDP.
+    """Return ports on ``HOST`` that are free for both TCP and UDP.
 
-    All are held until the last is found, so that they differ.
+    The ports stay bound until all are found, so they are distinct.
     """
     found: list[int] = []
     with contextlib.ExitStack() as held:
@@ -77,28 +77,30 @@ def settings_flag(settings: Mapping[str, Any]) -> str:
 
 
 def locked(token: str) -> Mapping[str, Any]:
-    """Return the settings that give all rights to one token, if there is one."""
+    """Return settings that enable ACLs with ``token`` as the management token, if
+    set.
+    """
     if not token:
         return {}
-    # The agent registers its node with it, and the services of ``settings``.
+    # The agent also uses the token to register its node and configured services.
     names = ("initial_management", "agent", "config_file_service_registration")
     tokens = dict.fromkeys(names, token)
     return {"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}}
 
 
 def configuration(spec: Spec, told: Mapping[str, Any] | None = None) -> AgentConfig:
-    """Return what the agent runs with; raises ``ConfigError``."""
+    """Build a test agent's configuration; raises ``ConfigError``."""
     ports = dict.fromkeys(("https", "grpc"), -1) | spec.ports
     argv = [
         f"-node={spec.name}",
         f"-bind={HOST}",
         f"-client={HOST}",
         "-log-level=INFO",
-        # With -dev it would be on, and cost each agent the making of a root.
+        # -dev would enable the mesh, and each agent would generate a CA root.
         settings_flag({"ports": ports, "connect": {"enabled": False}}),
         *spec.flags,
     ]
     config = build(parse_flags(argv, AGENT_FLAGS), host_facts(), told)
-    # A second is the least that files may ask for; one machine needs less.
+    # Configuration files allow no timeout below a second, which is slow for tests.
     quick = replace(config.performance, raft_multiplier=spec.election_s)
     return replace(config, node_id=node_id(config), performance=quick)

@@ -72,7 +72,7 @@ def test_both_sides_have_to_want_tls(agents: tuple[Agent, Agent]) -> None:
     first, second = agents
     here, there = create(first, "dc2", tls=False), create(second, "dc1", tls=True)
     refused = join(first, here, second)
-    assert refused["Error"] == 'The area with datacenter "dc1" takes only TLS'
+    assert refused["Error"] == 'The area with datacenter "dc1" accepts only TLS'
     with pytest.raises(Exception, match="UseTLS must be set"):
         first.request("PUT", here, {"RetryJoin": []})
     first.request("PUT", here, {"UseTLS": True})

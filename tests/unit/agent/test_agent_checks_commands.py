@@ -223,7 +223,7 @@ def test_systemctl_is_asked_for_one_unit(tmp_path: Path) -> None:
     status, output = asyncio.run(OsServiceProbe("other", 20, path).run())
     assert (status, output) == (
         "critical",
-        'Could not ask systemd for service "other": ',
+        'Cannot query systemd for service "other": ',
     )
     status, output = asyncio.run(OsServiceProbe("web", 20, "no-systemctl").run())
     assert status == "critical"

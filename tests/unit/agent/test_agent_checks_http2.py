@@ -164,16 +164,16 @@ NOT_FOUND = (("grpc-status", "5"), ("grpc-message", "unknown%20service"))
         ),
         (
             says(b"\x01" + SERVING[1:]),
-            "Internal desc = want one message without compression",
+            "Internal desc = expected exactly one uncompressed message",
         ),
-        (says(), "Internal desc = want one message without compression"),
+        (says(), "Internal desc = expected exactly one uncompressed message"),
         (resets, "Unavailable desc = the server ended the call"),
         (goes, "Unavailable desc = the server ended the call"),
         (lambda *_: bytes(9), "Unavailable desc = HTTP/2: "),
         (
             # Frames of an unknown kind, which are to be ignored.
             lambda *_: b"\x00\x40\x00\xee\x00\x00\x00\x00\x00".ljust(9 + 0x4000) * 65,
-            "Unavailable desc = HTTP/2: the answer is too long",
+            "Unavailable desc = HTTP/2: the response is too long",
         ),
     ],
 )
@@ -213,7 +213,7 @@ def test_a_server_without_http2() -> None:
         async with answering(lambda *_: None, OldServer) as address:
             return await once(PingProbe(address, 20, None, ""))
 
-    text = "HTTP2 ping failed: HTTP/2: the server answers by HTTP/1"
+    text = "HTTP2 ping failed: HTTP/2: the server responded with HTTP/1"
     assert asyncio.run(run()) == ("critical", text)
 
 

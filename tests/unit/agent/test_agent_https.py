@@ -69,7 +69,7 @@ def test_new_certificates_end_no_connection(tmp_path: Path) -> None:
         before = serial(port, context)
         shutil.copy(second.cert_file, first.cert_file)
         refuses_the_pair(agent)
-        waits_for(lambda: "the agent goes on with those it has" in agent.log)
+        waits_for(lambda: "keeping the current ones" in agent.log)
         assert serial(port, context) == before
         shutil.copy(second.key_file, first.key_file)
         waits_for(lambda: serial(port, context) != before)
@@ -98,10 +98,10 @@ def test_who_may_come_in(tmp_path: Path) -> None:
         context = trusting(files)
         with pytest.raises(OSError, match=r"(?i)certificate.required|reset|closed"):
             serial(port, context)
-        waits_for(lambda: "refused: it shows no certificate" in agent.log)
+        waits_for(lambda: "refused: it presented no certificate" in agent.log)
         with pytest.raises(OSError, match=r"unable to get local issuer|self.signed"):
             serial(port, ssl.create_default_context())
-        waits_for(lambda: "refused by the client: it does not know the" in agent.log)
+        waits_for(lambda: "refused by the client: it does not trust the" in agent.log)
         context.load_cert_chain(files.cert_file, files.key_file)
         assert serial(port, context)
         plain = http.client.HTTPConnection("127.0.0.1", port, timeout=10)

@@ -47,7 +47,7 @@ def test_unknown_providers_are_named() -> None:
     assert refused("provider=nope") == "discover: unknown provider nope"
     assert refused("provider=azure tag_name=x") == (
         "discover: provider azure is not supported "
-        "(there are: aws, dns-srv, exec, file, srv)"
+        "(available: aws, dns-srv, exec, file, srv)"
     )
     assert refused("provider= x=1") == "discover: no provider"
 

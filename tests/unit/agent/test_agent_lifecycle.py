@@ -25,7 +25,7 @@ class Started:
     """Parts that run until they are told to end."""
 
     def __init__(self, life: Any) -> None:
-        self.end, self.left = life._end, False
+        self.end, self.left = life._shutdown, False
 
     async def run(self) -> None:
         await asyncio.wait_for(self.end.event.wait(), 5)
@@ -81,4 +81,4 @@ def test_gauges_can_be_asked_as_soon_as_telemetry_starts(
 
     asyncio.run(main())
     assert ticks == [1]
-    assert "a gauge failed" not in caplog.text
+    assert "a metrics collector failed" not in caplog.text

@@ -217,7 +217,7 @@ def test_a_failing_gauge_spoils_no_others(caplog: pytest.LogCaptureFixture) -> N
     measured.collectors.insert(0, fail)
     measured.collectors.append(lambda metrics: metrics.gauge("x", 1))
     assert "consul.x" in shown(measured.view(), "Gauges")
-    assert "a gauge failed" in caplog.text
+    assert "a metrics collector failed" in caplog.text
 
 
 def test_prometheus_counts_from_the_start_and_forgets_after_the_retention() -> None:

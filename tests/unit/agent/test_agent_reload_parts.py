@@ -121,8 +121,8 @@ def test_a_socket_gets_mode_and_owner(tmp_path: Path) -> None:
     own_socket(str(path), {"mode": "0640", "user": str(os.getuid())})
     assert path.stat().st_mode & 0o777 == 0o640
     for key, bad, why in (
-        ("mode", "x", '"x" is no octal number such as "0770"'),
-        ("mode", "0o7", '"0o7" is no octal number such as "0770"'),
+        ("mode", "x", '"x" is not an octal number such as "0770"'),
+        ("mode", "0o7", '"0o7" is not an octal number such as "0770"'),
         ("user", "no-such-user-here", "unknown user no-such-user-here"),
         ("group", "no-such-group", "unknown group no-such-group"),
     ):

@@ -78,7 +78,7 @@ def test_a_damaged_file_is_no_other_token(
     with pytest.raises(StartError, match="checksum"):
         tokens(tmp_path)
     file.write_text('{"agent": null}')
-    with pytest.raises(StartError, match='"agent" has to be a text'):
+    with pytest.raises(StartError, match='"agent" must be a string'):
         tokens(tmp_path)
     # As Consul and earlier versions write it.
     file.write_text('{"agent": "secret"}')

@@ -141,7 +141,7 @@ def test_others_than_terminals_get_what_there_is(
         ("maint", "Neither the node nor a service of it is in maintenance."),
         ("members -status=dead", "No members match."),
         ("services deregister web", "Arguments are files. Without one, "),
-        ("agent -bind=127.0.0.1", "'pyconsul agent -dev' keeps everything in memory"),
+        ("agent -bind=127.0.0.1", "Use 'pyconsul agent -dev' to try it in memory"),
         ("watch -type=servce a", "The types are key, keyprefix, "),
     ],
 )

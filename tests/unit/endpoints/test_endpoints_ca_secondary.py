@@ -105,7 +105,9 @@ def test_only_an_authority_of_this_domain_is_signed() -> None:
         key = make_key(Settings())
         for uri in (WEB, "spiffe://other.consul"):
             args = CASignRequest(csr=make_request(key, uri))
-            with pytest.raises(ConsulError, match="an authority has the one URI"):
+            with pytest.raises(
+                ConsulError, match="a CA certificate must have the single URI"
+            ):
                 await first.ask("ConnectCA.SignIntermediate", args)
         await roots(second)
         with pytest.raises(ConsulError, match="only the primary datacenter"):

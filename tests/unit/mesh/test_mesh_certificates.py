@@ -111,8 +111,8 @@ def test_a_root_that_is_brought_along_is_checked() -> None:
     for private_key, certificate, problem in [
         ("x", "y", "no PEM-encoded data found"),
         (root.private_key, "y", "no PEM-encoded data found"),
-        (root.private_key, other.certificate, "not that of the root certificate"),
-        (key, leaf, "may not sign others"),
+        (root.private_key, other.certificate, "does not match the root certificate"),
+        (key, leaf, "cannot sign certificates"),
     ]:
         with pytest.raises(CertificateError, match=problem):
             brought(private_key, certificate)

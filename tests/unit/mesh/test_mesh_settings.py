@@ -75,7 +75,7 @@ def test_a_misspelt_name_is_told_with_the_nearest_one_in_the_same_form() -> None
             " 'CSRMaxPerSecond' as float: strconv.ParseFloat: parsing \"x\":"
             " invalid syntax",
         ),
-        ({"PrivateKey": ["a"]}, "PrivateKey must be text"),
+        ({"PrivateKey": ["a"]}, "PrivateKey must be a string"),
         (
             {"RootCert": "a"},
             "must provide a private key when providing a root cert",

@@ -155,7 +155,7 @@ def test_a_child_has_the_environment_and_the_folder_of_its_order(
 
 def test_an_order_that_is_none_is_refused(forks: Forks) -> None:
     child = forks.fork()
-    assert asked(child, Order(action="dance")).error == "unknown order: dance"
+    assert asked(child, Order(action="dance")).error == "unknown command: dance"
     child.end()
 
 

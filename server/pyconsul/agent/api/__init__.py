@@ -1,1 +1,1 @@
-"""What HTTP asks of the agent."""
+"""The agent operations behind the ``/v1/agent`` and ``/v1/event`` HTTP endpoints."""

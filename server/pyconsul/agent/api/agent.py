@@ -1,7 +1,7 @@
-"""The agent: what its files and events do to its services and checks.
+"""Loading of configured services and checks, and handling of user events.
 
-``Agent`` with ``registrations.py`` is the changing half of
-``AgentApi``; ``info.py`` the telling half.
+``Agent`` and ``registrations.py`` implement the registration part of ``AgentApi``.
+``info.py`` adds status information and control operations.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ log = logging.getLogger("agent")
 
 
 class Agent(Registrations):
-    """Local state with its runners; ``run`` needs a running loop."""
+    """Extends ``Registrations`` with configuration files, reloading and user events."""
 
     def __init__(
         self,
@@ -59,9 +59,9 @@ class Agent(Registrations):
     # -- files --------------------------------------------------------------
 
     def load(self, config: AgentConfig) -> None:
-        """Add what the files define, then what was registered before.
+        """Register the configured services and checks, and restore the persisted ones.
 
-        Raises ``StartError`` with the step and the reason.
+        Raises ``StartError`` with the failed step and the reason.
         """
         self._load_services(config)
         self._restore_services(set(self._file_services))
@@ -69,7 +69,7 @@ class Agent(Registrations):
         self._restore_checks(set(self._file_checks))
 
     def _load_services(self, config: AgentConfig) -> None:
-        """Take the services of files; those that are the same stay as they are."""
+        """Apply the services in the configuration, skipping unchanged services."""
         fresh = {one.id or one.name: with_token(one, config) for one in config.services}
         for service_id in self._file_services.keys() - fresh.keys():
             self._remove_service(service_id)
@@ -84,7 +84,9 @@ class Agent(Registrations):
             self._store.drop_service(service_id)
 
     def _load_checks(self, config: AgentConfig) -> None:
-        """Take the checks of files, likewise; what a changed one found is kept."""
+        """Apply the checks in the configuration; a changed check keeps its last
+        result.
+        """
         fresh = {one.key or one.name: with_token(one, config) for one in config.checks}
         for check_id in self._file_checks.keys() - fresh.keys():
             self._remove_check(check_id)
@@ -128,12 +130,12 @@ class Agent(Registrations):
                 check = replace(check, status=state.status, output=state.output)
                 remaining = state.expires - time.time()
             self.local.add_check(check, now, stored.token)
-            self._run(check.check_id, definition, remaining)
+            self._start_runner(check.check_id, definition, remaining)
 
-    # -- life ---------------------------------------------------------------
+    # -- lifecycle ----------------------------------------------------------
 
     async def run(self) -> None:
-        """Synchronise and reap until cancelled."""
+        """Run anti-entropy and the critical service reaper until cancelled."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.sync.run(), name="anti-entropy")
@@ -143,10 +145,10 @@ class Agent(Registrations):
             self.stop_checks()
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Take services, checks and metadata of new files; states are kept.
+        """Apply reloaded services, checks and node metadata, keeping check results.
 
-        What was registered by the API is left alone. Raises ``StartError``
-        with everything as it was.
+        Registrations made through the API are not affected. On ``StartError``, the
+        previous configuration stays in effect.
         """
         before = self.config
         refuse_definitions(config)
@@ -174,7 +176,7 @@ class Agent(Registrations):
     def fire_event(
         self, event: UserEvent, datacenter: str, token: str
     ) -> asyncio.Future[UserEvent]:
-        """Have a server send a user event to the pool; it comes back by gossip."""
+        """Fire a user event through a server; this agent then receives it by gossip."""
         validate_event(event)
         fired = replace(event, id=str(uuid.uuid4()))
         args = EventFireRequest(
@@ -191,7 +193,7 @@ class Agent(Registrations):
         return self._task(fire())
 
     def receive_event(self, event: UserEvent) -> None:
-        """Take an event of the pool, if it is meant for this agent."""
+        """Handle a gossiped user event if its filters match this agent."""
         services = self.local.services().values()
         if is_for(event, self.config.node_name, services):
             if event.name == REMOTE_EXEC:
@@ -211,5 +213,7 @@ class Agent(Registrations):
         return self.event_log.listed(name)
 
     def on_event(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call back at every event; returns how to end that."""
+        """Register a callback for new events; return a function that unsubscribes
+        it.
+        """
         return subscribe(self.event_log.on_change, callback)

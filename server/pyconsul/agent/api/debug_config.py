@@ -1,7 +1,7 @@
-"""``DebugConfig`` of ``/v1/agent/self``: the settings in force, secrets hidden.
+"""The ``DebugConfig`` of ``/v1/agent/self``: effective settings, secrets redacted.
 
-Names and forms are those of Consul's runtime configuration: durations as text,
-listeners as ``tcp://host:port``, secrets as ``hidden``.
+Names and formats match Consul's runtime configuration. Durations are strings, listeners
+are ``tcp://host:port``, and secrets are ``hidden``.
 """
 
 from __future__ import annotations
@@ -86,10 +86,10 @@ def _network(config: AgentConfig) -> dict[str, Any]:
     ports, bind = config.ports, config.bind_addr
     sockets: Mapping[str, Any] = config.raw.get("unix_sockets") or {}
     lan, wan = config.serf_lan or bind, config.serf_wan or bind
-    advertise, away = config.advertise_addr, config.advertise_addr_wan
+    advertise, advertise_wan = config.advertise_addr, config.advertise_addr_wan
     return {
         "AdvertiseAddrLAN": advertise,
-        "AdvertiseAddrWAN": away,
+        "AdvertiseAddrWAN": advertise_wan,
         "BindAddr": bind,
         "ClientAddrs": list(config.client_addrs),
         "ExposeMaxPort": ports.expose_max_port,
@@ -104,7 +104,7 @@ def _network(config: AgentConfig) -> dict[str, Any]:
         "RPCAdvertiseAddr": _tcp(advertise, ports.server),
         "RPCBindAddr": _tcp(bind, ports.server),
         "SerfAdvertiseAddrLAN": _tcp(advertise, ports.serf_lan),
-        "SerfAdvertiseAddrWAN": _tcp(away, ports.serf_wan),
+        "SerfAdvertiseAddrWAN": _tcp(advertise_wan, ports.serf_wan),
         "SerfAllowedCIDRsLAN": list(config.serf_lan_allowed_cidrs),
         "SerfAllowedCIDRsWAN": list(config.serf_wan_allowed_cidrs),
         "SerfBindAddrLAN": _tcp(lan, ports.serf_lan),
@@ -286,7 +286,7 @@ def _agent(config: AgentConfig) -> dict[str, Any]:
         "CheckOutputMaxSize": config.check_output_max_size,
         "CheckUpdateInterval": _time(config.check_update_interval),
         "Checks": [_definition(one) for one in config.checks],
-        # Nomad reads it, and places jobs with proxies elsewhere if it is off.
+        # Nomad reads this and does not place mesh jobs here if it is false.
         "ConnectEnabled": config.connect_enabled,
         "DisableAnonymousSignature": bool(raw.get("disable_anonymous_signature")),
         "DisableCoordinates": config.disable_coordinates,
@@ -329,7 +329,7 @@ def _gossip(prefix: str, given: Gossip, default: Gossip) -> dict[str, Any]:
     }
 
 
-# -- forms -----------------------------------------------------------------------------
+# -- formatting
 
 
 def _time(nanoseconds: int) -> str:

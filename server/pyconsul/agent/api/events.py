@@ -1,7 +1,7 @@
-"""User events: who gets one, and the ring of those received.
+"""Validation, filtering and buffering of user events.
 
-Pure. ``EventLog`` has the last 256 events that were meant for this agent; their
-Lamport times are the pool's.
+``EventLog`` holds the last 256 events that matched this agent, with the Lamport times
+that the gossip pool assigned.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ RING = 256
 
 
 def validate_event(event: UserEvent) -> None:
-    """Raise ``ConsulError`` with the API's text; the servers judge the size."""
+    """Raise ``ConsulError`` if an event's filters are invalid; servers check the
+    size.
+    """
     if event.tag_filter and not event.service_filter:
         raise ConsulError("Cannot provide tag filter without service filter")
     for name, pattern in (
@@ -32,7 +34,7 @@ def validate_event(event: UserEvent) -> None:
 
 
 def is_for(event: UserEvent, node: str, services: Iterable[NodeService]) -> bool:
-    """Say whether an event's filters match this node and its services."""
+    """Return whether an event's filters match this node and its services."""
     if event.node_filter and not compile_regex(event.node_filter).search(node):
         return False
     if not event.service_filter:
@@ -50,18 +52,18 @@ def is_for(event: UserEvent, node: str, services: Iterable[NodeService]) -> bool
 
 
 class EventLog:
-    """The events of this agent, oldest first."""
+    """A ring buffer of the user events that this agent has received."""
 
     def __init__(self) -> None:
         self._ring: deque[UserEvent] = deque(maxlen=RING)
         self.on_change: list[Callable[[], None]] = []
 
     def add(self, event: UserEvent) -> None:
-        """Store a received event and wake those who wait."""
+        """Store a received event and notify the subscribers."""
         self._ring.append(event)
         for callback in list(self.on_change):
             callback()
 
     def listed(self, name: str = "") -> list[UserEvent]:
-        """Return events, oldest first, of one name or of all."""
+        """Return the events, oldest first, optionally filtered by name."""
         return [event for event in self._ring if not name or event.name == name]

@@ -1,7 +1,8 @@
-"""HTTP and gRPC checks that ask through a proxy (``expose.checks``).
+"""Routing of HTTP and gRPC checks through a proxy (``expose.checks``).
 
-An agent may not reach a service that listens for its own proxy alone. The proxy lets
-the agent through, at a port for each path; where it does not, a check asks as usual.
+The agent cannot reach a service that listens only for its proxy, so the proxy exposes
+each check path on a separate port. If that port is not available, the check connects to
+the service directly.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from pyconsul_client.formats.host_port import split_host_port
 
 log = logging.getLogger("agent")
 _Path = tuple[str, int, str]
-"""What a check asks for: a path, the port of the service, what is spoken there."""
+"""A check's target: the path, the service's port and the protocol."""
 
 
-def _asked(check: CheckDefinition) -> tuple[str, _Path] | None:
-    """Return whom and what a check asks; raises ``ValueError`` for a wrong port.
+def _check_target(check: CheckDefinition) -> tuple[str, _Path] | None:
+    """Return a check's host and target; raises ``ValueError`` for an invalid port.
 
-    ``None``: it cannot go through the proxy, which would speak without TLS.
+    Return ``None`` if the check is not plaintext HTTP or gRPC, which the proxy
+    requires.
     """
     if check.http.startswith("http:"):
         url = urlsplit(check.http)
@@ -37,7 +39,7 @@ def _asked(check: CheckDefinition) -> tuple[str, _Path] | None:
 
 
 class ExposedChecks:
-    """Which checks ask at which ports of proxies."""
+    """Assigns proxy ports to exposed checks."""
 
     def __init__(
         self,
@@ -47,31 +49,32 @@ class ExposedChecks:
         last: int,
         synchronise: Callable[[], None],
     ) -> None:
-        """``first`` and ``last``: the ports there are."""
+        """Allocate ports from ``first`` to ``last``, inclusive."""
         self.places: dict[str, tuple[str, int]] = {}
-        """Where checks ask, by their ids."""
+        """The proxy host and port of each exposed check, by check ID."""
         self._local = local
         self._definitions = definitions
         self._all = range(first, last + 1)
         self._synchronise = synchronise
         self._ports: dict[str, dict[_Path, int]] = {}
-        """Those in use, by services."""
+        """The allocated ports, by service ID and target."""
 
     def expose(self, service_id: str, host: str) -> tuple[Exposed, ...]:
-        """Have the checks of a service ask its proxy, which listens at ``host``.
+        """Route a service's checks through its proxy and return the exposed paths.
 
-        With no ``host`` the proxy is where the service is.
+        ``host`` is the proxy's address; if it is empty, each check keeps its own host.
         """
         old = self._ports.get(service_id, {})
         used = {port for paths in self._ports.values() for port in paths.values()}
         now: dict[_Path, int] = {}
         for check in self._local.checks_of(service_id):
             definition = self._definitions.get(check.check_id)
-            with contextlib.suppress(ValueError):  # of the port: the check says it
-                asked = _asked(definition) if definition else None
-                if asked is None:
+            # the check itself reports an invalid port
+            with contextlib.suppress(ValueError):
+                target = _check_target(definition) if definition else None
+                if target is None:
                     continue
-                own_host, path = asked
+                own_host, path = target
                 port = now.get(path) or old.get(path)
                 port = port or next((one for one in self._all if one not in used), 0)
                 if not port:
@@ -80,21 +83,21 @@ class ExposedChecks:
                 used.add(port)
                 now[path] = port
                 self.places[check.check_id] = host or own_host, port
-                self._show(check.check_id, port)
+                self._set_exposed_port(check.check_id, port)
         self._ports[service_id] = now
         return tuple(Exposed(port, *path) for path, port in now.items())
 
     def hide(self, service_id: str) -> None:
-        """Have the checks of a service ask it themselves again."""
+        """Stop routing a service's checks through its proxy."""
         if self._ports.pop(service_id, None) is not None:
             for check in self._local.checks_of(service_id):
                 self.forget(check.check_id)
 
     def forget(self, check_id: str) -> None:
-        """Have a check ask the service: it is another one, or no more."""
+        """Stop routing a check through the proxy, because it was changed or removed."""
         if self.places.pop(check_id, None) is not None:
-            self._show(check_id, 0)
+            self._set_exposed_port(check_id, 0)
 
-    def _show(self, check_id: str, port: int) -> None:
+    def _set_exposed_port(self, check_id: str, port: int) -> None:
         if self._local.expose_check(check_id, port):
             self._synchronise()

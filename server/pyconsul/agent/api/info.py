@@ -1,4 +1,4 @@
-"""The telling half of the agent: self, members, statistics, host, orders."""
+"""Agent status and control: self, members, stats, metrics, join, leave and reload."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""Go's names, which ``consul info`` has."""
+"""Go's architecture names, which ``consul info`` prints."""
 
 
 @dataclass(slots=True)
 class Process:
-    """What only the running process can do or say (``components.py``)."""
+    """The process-level components and operations that the agent API needs."""
 
     side: AgentDelegate
     reload: Callable[[], None]
@@ -56,15 +56,15 @@ class FullAgent(Agent):
         super().__init__(config, caller)
         self._process = process
         self.more_stats: dict[str, Callable[[], dict[str, str]]] = {}
-        """Further groups of ``info``, where they have anything to say."""
+        """Providers of additional ``info`` sections; empty sections are omitted."""
         self.for_envoys: dict[str, Any] = {}
-        """What ``self`` says for them, where they are served."""
+        """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
         self.leaves = LeafCertCache(caller)
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
         self.authorization = Authorization(config, caller)
         process.side.use_known(self.tokens.known)
-        self.tokens.on_change.append(self._copy)
-        self._copy()
+        self.tokens.on_change.append(self._set_replication_token)
+        self._set_replication_token()
         self.telemetry = Telemetry(
             telemetry_settings(config.raw, config.prometheus_retention)
         )
@@ -74,19 +74,19 @@ class FullAgent(Agent):
             host = HostGauges(config.data_dir or "/", memory_sizes)
             self.telemetry.collectors.append(host)
 
-    def _copy(self) -> None:
+    def _set_replication_token(self) -> None:
         self._process.side.copy_with(self.tokens.replication)
 
-    # -- who we are -------------------------------------------------------
+    # -- status
 
     def rights(self, token: str) -> Authorizer | asyncio.Future[Authorizer]:
-        """Return what a token may do here; raises ``PermissionDeniedError``."""
+        """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         if not self.config.acl_enabled:
             return ALLOW_ALL
         return self._process.side.rights(token)
 
     def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
-        """Return the members of a pool; clients are in no WAN pool."""
+        """Return the LAN or WAN members; on a client agent, the WAN list is empty."""
         pools = self._process.pools
         if wan:
             members = pools.wan.members() if pools.wan else []
@@ -95,7 +95,7 @@ class FullAgent(Agent):
         return [_member_view(one) for one in members]
 
     def self_view(self, token: str) -> dict[str, Any]:
-        """Return the answer of ``agent/self``."""
+        """Return the response body of ``/v1/agent/self``."""
         config = self.config
         lan = self._process.pools.lan
         coordinate = lan.coordinate()
@@ -123,7 +123,7 @@ class FullAgent(Agent):
         }
 
     def stats(self) -> dict[str, dict[str, str]]:
-        """Return the groups that ``info`` prints; all values are text."""
+        """Return the sections that ``pyconsul info`` prints; all values are strings."""
         config = self.config
         groups = {
             "agent": {name: str(count) for name, count in self.counts().items()},
@@ -150,37 +150,47 @@ class FullAgent(Agent):
         for name, pool in self._process.pools.named().items():
             groups[f"serf_{name}"] = pool.stats()
         groups |= {
-            name: said for name, say in self.more_stats.items() if (said := say())
+            name: section
+            for name, provider in self.more_stats.items()
+            if (section := provider())
         }
         return groups
 
     async def leaf(
         self, service: str, datacenter: str, token: str, min_index: int, wait: int
     ) -> IssuedCert:
-        """Return the certificate of a service, a later one than ``min_index``."""
+        """Return a service's leaf certificate, waiting for an index above
+        ``min_index``.
+        """
         key = LeafKey(service, datacenter or self.config.datacenter, token)
         return await self.leaves.get(key, min_index, wait)
 
     def configured(
         self, service: NodeService
     ) -> NodeService | asyncio.Future[NodeService]:
-        """Return a local service as it is to work, with what config entries say."""
+        """Return a local service with its central configuration merged in."""
         if not self.config.central_service_config:
             return service
         return self.proxy_settings.configured(service, self.reads_as(service))
 
     def configured_now(self, service: NodeService) -> NodeService:
-        """Return the same by what is known here already."""
+        """Return a local service merged with the central configuration cached so
+        far.
+        """
         if not self.config.central_service_config:
             return service
         return self.proxy_settings.now(service, self.reads_as(service))
 
     def reads_as(self, service: NodeService) -> str:
-        """Return the token with which a service's settings are read."""
+        """Return the ACL token that is used to read a service's central
+        configuration.
+        """
         return self.local.service_token(service.id) or self.tokens.default
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call back at every change of what ``configured_now`` returns."""
+        """Subscribe to local and central config changes; return the unsubscribe
+        function.
+        """
         ends = (
             self.on_local_change(callback),
             subscribe(self.proxy_settings.on_change, callback),
@@ -194,14 +204,16 @@ class FullAgent(Agent):
 
     @property
     def has_mesh(self) -> bool:
-        """Whether the mesh is on; a client leaves that to the servers."""
+        """Whether the service mesh is enabled; a client agent defers to the servers."""
         return self.config.connect_enabled or not self.config.server
 
     async def authorize(self, target: str, uri: str, token: str) -> Decision:
-        """Decide whether the owner of a certificate may connect to a service."""
+        """Decide whether the service with certificate URI ``uri`` may call
+        ``target``.
+        """
         return await self.authorization.decide(target, uri, token)
 
-    # -- what we measure ----------------------------------------------------
+    # -- telemetry
 
     def _measure(self, metrics: Metrics) -> None:
         for name, count in self.counts().items():
@@ -211,32 +223,32 @@ class FullAgent(Agent):
         limit(metrics, "check_commands", gate.running_commands, gate.command_limit)
 
     def start_telemetry(self) -> None:
-        """Measure from now on; needs a running loop."""
+        """Start collecting metrics; requires a running event loop."""
         self.telemetry.start()
 
     def stop_telemetry(self) -> None:
-        """Measure no more."""
+        """Stop collecting metrics."""
         self.telemetry.stop()
         self._process_gauges.close()
 
     def metrics_view(self) -> dict[str, Any]:
-        """Return the last complete interval."""
+        """Return the metrics of the last complete interval."""
         return self.telemetry.view()
 
     def metrics_stream(self) -> Callable[[Sink], None]:
-        """Return what streams every interval."""
+        """Return a function that streams each interval's metrics to a sink."""
         return self.telemetry.stream()
 
     def prometheus(self) -> str | None:
-        """Return the text exposition, ``None`` while it is not enabled."""
+        """Return the metrics in Prometheus format, or ``None`` if that is disabled."""
         return self.telemetry.prometheus()
 
     def host_view(self) -> dict[str, Any]:
-        """Return facts about the machine, read now."""
+        """Return current information about the host, for ``/v1/agent/host``."""
         return machine_view(self.config.data_dir or "/")
 
     def version_view(self) -> dict[str, Any]:
-        """Return the answer of ``agent/version``."""
+        """Return the response body of ``/v1/agent/version``."""
         return {
             "SHA": "",
             "BuildDate": "0001-01-01T00:00:00Z",
@@ -245,25 +257,25 @@ class FullAgent(Agent):
         }
 
     def monitor(self, level: str, as_json: bool) -> Callable[[Sink], None]:
-        """Return what streams the log."""
+        """Return a function that streams the agent's log to a sink."""
         return self._process.log.monitor(level, as_json)
 
-    # -- orders ----------------------------------------------------------------
+    # -- control
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
         """Set one of the agent's own tokens."""
         self.tokens.set(kind, secret)
 
     def join(self, address: str, wan: bool, token: str) -> Done:
-        """Join the pool of another agent."""
+        """Join the LAN or WAN gossip pool through the agent at ``address``."""
         return self._done_by(self._process.pools.join([address], wan=wan))
 
     def leave(self, token: str) -> Done:
-        """Leave the pools; the process ends after the answer is out."""
+        """Leave the cluster; the process exits after the response is sent."""
         return self._done_by(self._process.leave())
 
     def force_leave(self, node: str, prune: bool, wan: bool, token: str) -> Done:
-        """Have a failed member counted as left."""
+        """Force a failed member into the left state."""
         own, others = self._process.pools, self._process.side.area_pools()
         here = own.all() if not wan else [own.wan] if own.wan else []
         pools = [*here, *others]
@@ -275,7 +287,7 @@ class FullAgent(Agent):
         return _done()
 
     def reload(self, token: str) -> Done:
-        """Read the configuration again; raises what is wrong with it."""
+        """Reload the configuration; raises an error if it is invalid."""
         self._process.reload()
         return _done()
 

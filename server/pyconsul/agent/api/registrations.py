@@ -1,7 +1,7 @@
-"""Services and checks of an agent: local state, runners, persistence, syncing.
+"""Registration of an agent's services and checks, with persistence and syncing.
 
-``Registrations`` is what the API changes of an agent; ``agent.py`` adds files
-and events. Everything runs on the event loop.
+``Registrations`` handles changes made through the API. ``agent.py`` adds configuration
+files and events. Everything runs on the event loop.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ Done = asyncio.Future[None]
 
 
 class Registrations:
-    """Local state with its runners."""
+    """Manages the agent's local services and checks, and the runners of the checks."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Registrations:
         self._random = random or Random()
         self._clock = clock
         self.tokens = AgentTokens(config)
-        self.tokens.on_change.append(self._take_tokens)
+        self.tokens.on_change.append(self._apply_tokens)
         self.local = LocalState(
             LocalOptions(
                 node=config.node_name,
@@ -124,19 +124,19 @@ class Registrations:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def renew_tls(self, made: MadeCertificate | None) -> None:
-        """Have checks show and trust what the agent's files have now."""
+        """Make checks use the agent's current TLS certificate and CA files."""
         self._factory.tls.take(check_tls(self.config, made))
 
-    def _take_tokens(self) -> None:
+    def _apply_tokens(self) -> None:
         options = self.local.options
         options.default_token = self.tokens.default
         options.agent_token = self.tokens.agent
         self.sync.leads()
 
-    # -- life -----------------------------------------------------------
+    # -- lifecycle
 
     def stop_checks(self) -> None:
-        """Stop every runner."""
+        """Stop all check runners."""
         for runner in self._runners.values():
             runner.stop()
         self._runners.clear()
@@ -180,7 +180,7 @@ class Registrations:
 
     @property
     def acl_enabled(self) -> bool:
-        """Whether tokens mean anything here."""
+        """Whether ACLs are enabled on this agent."""
         return self.config.acl_enabled
 
     def services(self) -> dict[str, NodeService]:
@@ -196,15 +196,15 @@ class Registrations:
         return self.local.checks_of(service_id)
 
     def service(self, service_id: str) -> NodeService | None:
-        """Return one of the local services."""
+        """Return the local service with this ID, or ``None``."""
         return self.local.service(service_id)
 
     def check(self, check_id: str) -> HealthCheck | None:
-        """Return one of the local checks."""
+        """Return the local check with this ID, or ``None``."""
         return self.local.check(check_id)
 
     def on_local_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call back at every change; returns how to end that."""
+        """Subscribe to local state changes; return the unsubscribe function."""
         return subscribe(self.local.on_change, callback)
 
     def counts(self) -> dict[str, int]:
@@ -278,7 +278,7 @@ class Registrations:
         self._add_check(plan.check, definition, definition.token or token, stored)
 
     def deregister_service(self, service_id: str, token: str) -> Done:
-        """Remove a service, its checks and its sidecar; unknown ones are fine."""
+        """Remove a service, its checks and its sidecar; an unknown ID is ignored."""
         self._remove_service(service_id)
         return self._synced()
 
@@ -316,7 +316,7 @@ class Registrations:
     ) -> None:
         old = self.local.check(check.check_id)
         if old is not None:
-            # What is known of a check outlives its definition.
+            # A redefined check keeps its last result.
             check = replace(
                 check,
                 status=old.status,
@@ -324,14 +324,14 @@ class Registrations:
                 exposed_port=old.exposed_port,
             )
         self.local.add_check(check, self._clock(), token)
-        self._run(check.check_id, definition)
+        self._start_runner(check.check_id, definition)
         if stored:
             self._store.save_check(check, definition, token)
 
-    def _run(
+    def _start_runner(
         self, check_id: str, definition: CheckDefinition, remaining: float | None = None
     ) -> None:
-        """(Re)start what drives a check."""
+        """Start or restart the runner of a check."""
         old = self._runners.pop(check_id, None)
         if old is not None:
             old.stop()
@@ -353,7 +353,7 @@ class Registrations:
             runner.start()
 
     def deregister_check(self, check_id: str, token: str) -> Done:
-        """Remove a check; an unknown one is fine."""
+        """Remove a check; an unknown ID is ignored."""
         self._remove_check(check_id)
         return self._synced()
 
@@ -369,7 +369,9 @@ class Registrations:
     def update_ttl(
         self, check_id: str, status: str, output: str, token: str
     ) -> Done | None:
-        """Take a report to a TTL check; done once a restart would know it."""
+        """Update a TTL check; the returned future, if any, is done once it is
+        persisted.
+        """
         runner = self._runners.get(check_id)
         if not isinstance(runner, TtlRunner):
             raise ConsulError(f'CheckID "{check_id}" does not have associated TTL')
@@ -391,7 +393,7 @@ class Registrations:
     def service_maintenance(
         self, service_id: str, enable: bool, reason: str, token: str
     ) -> Done:
-        """Begin or end a service's maintenance."""
+        """Enable or disable maintenance mode for a service."""
         service = self.local.service(service_id)
         if service is None:
             raise NotFoundError(f'No service registered with ID "{service_id}"')
@@ -405,7 +407,7 @@ class Registrations:
         return self._synced()
 
     def node_maintenance(self, enable: bool, reason: str, token: str) -> Done:
-        """Begin or end the node's maintenance."""
+        """Enable or disable maintenance mode for the node."""
         if enable:
             self._begin_maintenance(
                 NODE_MAINTENANCE, "Node Maintenance Mode", reason, "node", None, token
@@ -441,9 +443,9 @@ class Registrations:
     # -- syncing ---------------------------------------------------------------
 
     def _synced(self) -> Done:
-        """Return a future that is done after one attempt to tell the servers.
+        """Return a future that is done after one sync attempt and all file writes.
 
-        By then the files are written; it fails with ``OSError`` if one is not.
+        The future fails with ``OSError`` if a file cannot be written.
         """
         done: Done = asyncio.get_running_loop().create_future()
         written = self._store.flush()
@@ -470,7 +472,7 @@ class Registrations:
         return done
 
     def _task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run ``work`` to its end, whether or not somebody listens."""
+        """Run ``work`` in a task and keep a reference to the task until it finishes."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -488,7 +490,7 @@ class Registrations:
 def subscribe(
     callbacks: list[Callable[[], None]], callback: Callable[[], None]
 ) -> Callable[[], None]:
-    """Add a callback; return what takes it away again."""
+    """Add a callback to a list and return a function that removes it."""
     callbacks.append(callback)
 
     def end() -> None:

@@ -1,11 +1,12 @@
-"""Remote execution on an agent: the event ``_rexec`` names a job in the KV store.
+"""Remote execution on an agent: the ``_rexec`` event names a job in the KV store.
 
-The job is at ``<prefix>/<session>/job``; this node answers below
-``<prefix>/<session>/<node>/``: ``ack``, then ``out/00000`` and on (five hex
-digits), at last ``exit``. Every write acquires its key for the job's session, so
-that nothing is left behind once the session is gone: who fired the event has
-stopped listening then, and the command is ended. Off unless the configuration
-sets ``disable_remote_exec = false``. Observed: Consul 1.10.11.
+The job is at ``<prefix>/<session>/job``. This node writes its results under
+``<prefix>/<session>/<node>/``: first ``ack``, then ``out/00000`` and so on (five hex
+digits), and finally ``exit``. Every write acquires its key with the job's session, so
+nothing is left behind when the session ends. At that point the sender has stopped
+listening, and the command is terminated.
+
+Remote execution requires ``disable_remote_exec = false``. Observed: Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -30,18 +31,19 @@ from pyconsul_client.process import Child, StartError
 
 EVENT = "_rexec"
 CHUNK = 4096
-"""Bytes of output in one key."""
+"""The maximum number of output bytes in one key."""
 QUIET_S = 0.5
-"""Output that waits this long is written though it fills no chunk."""
+"""Seconds of silence after which a partial chunk of output is written."""
 MIN_WAIT_S = 0.1
 GRACE_S = 5.0
-"""Seconds between SIGTERM and SIGKILL for a job that nobody waits for."""
+"""Seconds between SIGTERM and SIGKILL for an abandoned job."""
 WRITES = 5
 RETRY_S = 1.0
-"""How often a write is tried, and seconds between: leaders change."""
+"""Seconds between the ``WRITES`` attempts of a write, to survive leader changes."""
 MAX_JOBS = Limit(64, "remote_exec_jobs")
-"""Jobs of `pyconsul exec` at a time; further ones are refused, and their senders see no
-answer of this node."""
+"""Concurrent `pyconsul exec` jobs. Additional jobs are ignored, and their senders get
+no response from this node.
+"""
 NOT_STARTED = 255
 KILLED = -1
 
@@ -49,16 +51,16 @@ log = logging.getLogger("agent")
 
 
 class RemoteExecEvent(msgspec.Struct, frozen=True, rename="pascal"):
-    """Payload of the event: where the job is."""
+    """The payload of a remote exec event, which locates the job in the KV store."""
 
     prefix: str
     session: str
 
 
 class Job(msgspec.Struct, frozen=True, rename="pascal"):
-    """What to run: a script, or arguments, or a command for the shell.
+    """A remote exec job: a script, an argument list or a shell command.
 
-    ``wait`` in nanoseconds is how long the sender stands silence.
+    ``wait`` is how long the sender tolerates silence, in nanoseconds.
     """
 
     command: str = ""
@@ -67,8 +69,8 @@ class Job(msgspec.Struct, frozen=True, rename="pascal"):
     wait: int = 0
 
 
-class _UnwantedError(Exception):
-    """Nobody listens any more, or the answers cannot be written."""
+class _AbandonedError(Exception):
+    """The job's session has ended or its results cannot be written."""
 
 
 class RemoteExec:
@@ -82,23 +84,23 @@ class RemoteExec:
 
     @property
     def running(self) -> int:
-        """How many jobs are under way."""
+        """The number of running jobs."""
         return len(self._tasks)
 
     def receive(self, event: UserEvent) -> None:
-        """Begin the job of an event; what is wrong with it is only logged."""
+        """Start the job that an event announces; errors are only logged."""
         try:
-            summons = msgspec.json.decode(event.payload, type=RemoteExecEvent)
+            announcement = msgspec.json.decode(event.payload, type=RemoteExecEvent)
         except msgspec.MsgspecError as error:
             log.error("failed to decode remote exec event: error=%s", error)
             return
         if MAX_JOBS.is_full(len(self._tasks)):
             log.error("too many remote exec jobs, ignoring one: limit=%d", MAX_JOBS)
             return
-        self._start(self._handle(summons))
+        self._start(self._handle(announcement))
 
     def stop(self) -> None:
-        """End every job at once; their commands are killed."""
+        """Cancel all jobs and kill their commands."""
         for task in list(self._tasks):
             task.cancel()
 
@@ -113,29 +115,32 @@ class RemoteExec:
 
         task.add_done_callback(ended)
 
-    async def _handle(self, summons: RemoteExecEvent) -> None:
-        below = f"{summons.prefix}/{summons.session}".removeprefix("/")
+    async def _handle(self, announcement: RemoteExecEvent) -> None:
+        base = f"{announcement.prefix}/{announcement.session}".removeprefix("/")
         try:
-            job = await self._read(f"{below}/job")
-            if job is None or await self._began(f"{below}/{self._node}/ack"):
+            job = await self._read(f"{base}/job")
+            if job is None or await self._was_started(f"{base}/{self._node}/ack"):
                 return
-            answers = _Answers(
-                self._caller, f"{below}/{self._node}/", summons.session, self._token()
+            results = _ResultWriter(
+                self._caller,
+                f"{base}/{self._node}/",
+                announcement.session,
+                self._token(),
             )
-            await answers.write("ack", b"")
-            log.info("remote exec: session=%s", summons.session)
-            await answers.write("exit", str(await _execute(job, answers)).encode())
+            await results.write("ack", b"")
+            log.info("remote exec: session=%s", announcement.session)
+            await results.write("exit", str(await _execute(job, results)).encode())
         except ConsulError as error:
             log.error("failed to get remote exec job: error=%s", error)
         except msgspec.MsgspecError as error:
             log.error("failed to decode remote exec spec: error=%s", error)
-        except _UnwantedError as error:
+        except _AbandonedError as error:
             log.error("remote exec stopped: %s", error)
 
     async def _read(self, key: str) -> Job | None:
-        """Return the job, ``None`` when there is none.
+        """Read a job from the KV store; return ``None`` if it does not exist.
 
-        The server nearest may not have it yet: then the leader is asked.
+        A stale read is tried first, then a consistent read in case the server lags.
         """
         for stale in (True, False):
             row = await self._get(key, stale=stale)
@@ -144,14 +149,14 @@ class RemoteExec:
         log.debug("remote exec job is gone: key=%s", key)
         return None
 
-    async def _began(self, ack: str) -> bool:
-        """Say whether this node took the job before.
+    async def _was_started(self, ack: str) -> bool:
+        """Return whether this node has already acknowledged the job.
 
-        Who joins a pool hears its last events once more.
+        An agent that joins a gossip pool receives the recent events again.
         """
         if await self._get(ack, stale=False) is None:
             return False
-        log.info("remote exec job was begun before, ignoring: key=%s", ack)
+        log.info("remote exec job was already started, ignoring: key=%s", ack)
         return True
 
     async def _get(self, key: str, *, stale: bool) -> Any:
@@ -164,43 +169,43 @@ class RemoteExec:
         return (await await_call(self._caller, "KVS.Get", request)).value
 
 
-class _Answers:
-    """The keys one node writes for one job."""
+class _ResultWriter:
+    """Writes this node's results for one job to the KV store."""
 
-    def __init__(self, caller: Caller, below: str, session: str, token: str) -> None:
+    def __init__(self, caller: Caller, base: str, session: str, token: str) -> None:
         self._caller = caller
-        self._below = below
+        self._prefix = base
         self._session = session
         self._token = token
         self._chunks = 0
 
     async def write(self, name: str, value: bytes) -> None:
-        """Write a key under the session; raises ``_UnwantedError``."""
-        key = self._below + name
+        """Write a key under the session; raises ``_AbandonedError``."""
+        key = self._prefix + name
         entry = DirEntry(key=key, value=value, session=self._session)
         request = KVSRequest(op="lock", dir_ent=entry, token=self._token)
-        # Acquiring again what the session has already does no harm.
+        # Retrying is safe, because a session can reacquire its own lock.
         for left in reversed(range(WRITES)):
             try:
                 written = (await await_call(self._caller, "KVS.Apply", request)).value
             except ConsulError as error:
                 gone = "invalid session" in str(error)
                 if gone or not left or isinstance(error, PermissionDeniedError):
-                    raise _UnwantedError(f"failed to write {key}: {error}") from error
+                    raise _AbandonedError(f"failed to write {key}: {error}") from error
                 await asyncio.sleep(RETRY_S)
                 continue
             if not written:
-                raise _UnwantedError(f"failed to acquire {key}")
+                raise _AbandonedError(f"failed to acquire {key}")
             return
 
     async def output(self, data: bytes) -> None:
-        """Write the next chunk; an empty one is a sign of life."""
+        """Write the next chunk of output; an empty chunk is a heartbeat."""
         number, self._chunks = self._chunks, self._chunks + 1
         await self.write(f"out/{number:05x}", data)
 
 
-async def _execute(job: Job, answers: _Answers) -> int:
-    """Run a job, writing its output; its exit status as it is reported."""
+async def _execute(job: Job, results: _ResultWriter) -> int:
+    """Run a job, write its output and return the exit status to report."""
     shell = os.environ.get("SHELL") or "/bin/sh"
     script = ""
     try:
@@ -211,7 +216,7 @@ async def _execute(job: Job, answers: _Answers) -> int:
             argv = job.args
         else:
             argv = [shell, "-c", job.command]
-        return await _run(argv, max(job.wait / 1e9, MIN_WAIT_S), answers)
+        return await _run(argv, max(job.wait / 1e9, MIN_WAIT_S), results)
     except (OSError, StartError) as error:
         log.error("failed to start remote exec: error=%s", error)
         return NOT_STARTED
@@ -229,34 +234,34 @@ def _save(script: bytes) -> str:
     return path
 
 
-async def _run(argv: list[str], wait: float, answers: _Answers) -> int:
+async def _run(argv: list[str], wait: float, results: _ResultWriter) -> int:
     child = Child(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     async with child:
         try:
-            await _stream(child, wait, answers)
+            await _stream(child, wait, results)
             code = await child.wait()
-        except _UnwantedError:
+        except _AbandonedError:
             await child.stop(grace=GRACE_S)
             raise
     return KILLED if code < 0 else code
 
 
-async def _stream(child: Child, wait: float, answers: _Answers) -> None:
-    """Write the output until it ends, or the process has and is silent."""
+async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
+    """Write the command's output until EOF, or until it has exited and is silent."""
     exited = asyncio.ensure_future(child.wait())
-    kept = b""
+    buffered = b""
     try:
         while True:
-            within = QUIET_S if kept else wait
-            data = await _read(child, exited, CHUNK - len(kept), within)
-            if data is None and exited.done() and not kept:
-                # Something it started holds the pipe; nobody waits for that.
+            within = QUIET_S if buffered else wait
+            data = await _read(child, exited, CHUNK - len(buffered), within)
+            if data is None and exited.done() and not buffered:
+                # A descendant process holds the pipe open; do not wait for it.
                 return
-            kept += data or b""
-            # Without any output an empty chunk is the sign of life.
-            if data is None or len(kept) >= CHUNK or (not data and kept):
-                await answers.output(kept)
-                kept = b""
+            buffered += data or b""
+            # If there is no output, the empty chunk serves as a heartbeat.
+            if data is None or len(buffered) >= CHUNK or (not data and buffered):
+                await results.output(buffered)
+                buffered = b""
             if data == b"":
                 return
     finally:
@@ -266,7 +271,7 @@ async def _stream(child: Child, wait: float, answers: _Answers) -> None:
 async def _read(
     child: Child, exited: asyncio.Future[int], size: int, within: float
 ) -> bytes | None:
-    """Return new output, ``None`` after a silence; a short one once it has ended."""
+    """Return new output, or ``None`` on timeout, which is shorter after the exit."""
     reading = asyncio.ensure_future(child.read(size))
     try:
         if not exited.done():

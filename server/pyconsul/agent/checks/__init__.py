@@ -1,1 +1,4 @@
-"""Check runners: a file a kind; ``runner.py`` says when, ``status.py`` what counts."""
+"""Health check runners, with one module per check type.
+
+``runner.py`` schedules checks, and ``status.py`` applies the status thresholds.
+"""

@@ -1,4 +1,4 @@
-"""Alias checks: as healthy as another service, or as a whole node."""
+"""Alias checks, which mirror the health of another service or node."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from pyconsul.types.messages import Caller, NodeSpecificRequest, Row
 from pyconsul.types.records import HealthCheck
 
 REFRESH_S = 60.0
-"""Seconds after which a local alias looks even without a change."""
+"""Seconds after which a local alias is reevaluated even without a change."""
 WAIT_NS = 60_000_000_000
 STALE_NS = 15_000_000_000
 RETRY_MAX_S = 60.0
 FREE_RETRIES = 3
-"""Failures after which a remote alias waits longer and longer."""
+"""The number of failures before a remote alias starts exponential backoff."""
 
 
 def judge(
     checks: Iterable[HealthCheck], service_id: str, own_id: str
 ) -> tuple[str, str]:
-    """Return status and output for the target's checks.
+    """Return an alias's status and output, given the checks on the target node.
 
-    Node checks speak for every service; the alias itself does not count.
+    Node checks apply to every service. The alias check itself is ignored.
     """
     worst: HealthCheck | None = None
     found = False
@@ -50,7 +50,7 @@ def judge(
 
 
 class LocalAlias:
-    """Follows a service (or all node checks) of this agent, event by event."""
+    """An alias check that mirrors a service or the node checks of this agent."""
 
     def __init__(
         self, own_id: str, service_id: str, local: LocalState, notify: Notify
@@ -64,13 +64,13 @@ class LocalAlias:
         self._callback: Callable[[], None] | None = None
 
     def start(self) -> None:
-        """Look once, then at every change."""
+        """Evaluate the alias now and after every local state change."""
         self._callback = self._changed
         self._local.on_change.append(self._callback)
-        self._look()
+        self._evaluate()
 
     def stop(self) -> None:
-        """Follow no longer."""
+        """Stop watching the local state."""
         if self._callback is not None:
             self._local.on_change.remove(self._callback)
             self._callback = None
@@ -80,14 +80,14 @@ class LocalAlias:
 
     def _changed(self) -> None:
         if self._pending is None:
-            self._pending = asyncio.get_running_loop().call_soon(self._look)
+            self._pending = asyncio.get_running_loop().call_soon(self._evaluate)
 
-    def _look(self) -> None:
+    def _evaluate(self) -> None:
         self._pending = None
         if self._refresh is not None:
             self._refresh.cancel()
         loop = asyncio.get_running_loop()
-        self._refresh = loop.call_later(REFRESH_S, self._look)
+        self._refresh = loop.call_later(REFRESH_S, self._evaluate)
         target = self._service_id
         if target and self._local.service(target) is None:
             node = self._local.options.node
@@ -98,9 +98,9 @@ class LocalAlias:
 
 
 class RemoteAlias:
-    """Follows another node's checks by a blocking query.
+    """An alias check that watches another node's checks with a blocking query.
 
-    It sees what ``token`` may read: the one that the check was registered with.
+    It reads with ``token``, the ACL token that the check was registered with.
     """
 
     def __init__(
@@ -121,11 +121,11 @@ class RemoteAlias:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin the watch."""
+        """Start watching the remote node."""
         self._task = asyncio.get_running_loop().create_task(self._watch())
 
     def stop(self) -> None:
-        """End the watch."""
+        """Stop watching the remote node."""
         if self._task is not None:
             self._task.cancel()
 
@@ -160,7 +160,9 @@ class RemoteAlias:
                 self._notify(*judge(records, self._service_id, self._own_id))
 
     async def _missing(self, checks: list[HealthCheck]) -> str:
-        """Return what is not there at all; checks show that it is."""
+        """Return an error message if the node or service does not exist, else
+        ``""``.
+        """
         wanted = self._service_id
         if any(not wanted or check.service_id == wanted for check in checks):
             return ""
@@ -181,7 +183,7 @@ class RemoteAlias:
 
 
 def retry_after(failures: int) -> float:
-    """Return the seconds to wait after so many failures in a row."""
+    """Return the backoff in seconds after this many consecutive failures."""
     return min(2.0 ** max(failures - FREE_RETRIES, 0), RETRY_MAX_S)
 
 

@@ -1,4 +1,4 @@
-"""Connections of checks: addresses, TLS contexts, Go's words for what fails."""
+"""Outgoing connections for checks, with TLS contexts and Go-style error messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pyconsul_client.options import authorities
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
-_WORDS = {
+_GO_MESSAGES = {
     errno.ECONNREFUSED: "connect: connection refused",
     errno.ECONNRESET: "read: connection reset by peer",
     errno.EHOSTUNREACH: "connect: no route to host",
@@ -40,7 +40,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def dial_error(network: str, address: str, error: OSError) -> str:
-    """Return Go's wording of a failed dial."""
+    """Return the error message that Go would give for a failed connection attempt."""
     if isinstance(error, ssl.SSLError):
         return tls_error(error)
     if isinstance(error, socket.gaierror):
@@ -48,26 +48,26 @@ def dial_error(network: str, address: str, error: OSError) -> str:
         return f"dial {network}: lookup {host}: no such host"
     number = error.errno or 0
     if number <= 0:
-        # Several addresses were tried: the last failure speaks for all.
+        # Several addresses were tried; report the last failure.
         found = _ERRNO.findall(str(error))
         number = int(found[-1]) if found else 0
-    reason = _WORDS.get(number)
+    reason = _GO_MESSAGES.get(number)
     if reason is None:
         reason = os.strerror(number).lower() if number > 0 else str(error)
     return f"dial {network} {address}: {reason}"
 
 
 Context = ssl.SSLContext | Callable[[], ssl.SSLContext]
-"""What a probe is secured with, or returns that for the next one."""
+"""A probe's TLS context, or a function that returns the current context."""
 
 
 @dataclass(slots=True)
 class ClientTls:
-    """Contexts of outgoing connections, shared by all checks of an agent.
+    """The client TLS contexts that all checks of an agent share.
 
-    Reading the system's authorities takes milliseconds, so a context is made
-    once. ``cert_file`` is shown to servers when the agent's own certificate is
-    to be used for checks; empty fields mean the system's defaults.
+    Contexts are cached because loading the system CAs takes milliseconds. ``cert_file``
+    is the client certificate, if checks use the agent's certificate. Empty fields mean
+    the system defaults.
     """
 
     ca_file: str = ""
@@ -75,27 +75,27 @@ class ClientTls:
     cert_file: str = ""
     key_file: str = ""
     server_name: str = ""
-    """Expected of servers whose check names none."""
+    """The server name to verify if a check does not set one."""
     made: MadeCertificate | None = None
-    """Shown where there is no ``cert_file``."""
-    _made: dict[tuple[bool, bool], ssl.SSLContext] = field(
+    """The auto-encrypt certificate, which is presented if ``cert_file`` is empty."""
+    _contexts: dict[tuple[bool, bool], ssl.SSLContext] = field(
         default_factory=dict[tuple[bool, bool], ssl.SSLContext]
     )
 
     def take(self, other: ClientTls) -> None:
-        """Use what another has, from the next connection on."""
+        """Copy the settings of ``other``; they apply to new connections."""
         self.ca_file, self.ca_path = other.ca_file, other.ca_path
         self.cert_file, self.key_file = other.cert_file, other.key_file
         self.server_name, self.made = other.server_name, other.made
-        self._made.clear()
+        self._contexts.clear()
 
     def context(self, skip_verify: bool, *, http2: bool = False) -> ssl.SSLContext:
-        """Return a context; ``skip_verify`` accepts any certificate.
+        """Return a cached TLS context; ``skip_verify`` accepts any certificate.
 
-        Raises ``OSError`` when a file of the agent's cannot be used.
+        Raises ``OSError`` if a certificate, key or CA file cannot be loaded.
         """
         key = (skip_verify, http2)
-        made = self._made.get(key)
+        made = self._contexts.get(key)
         if made is None:
             made = ssl.create_default_context(
                 cafile=self.ca_file or None,
@@ -110,7 +110,7 @@ class ClientTls:
                 self.made.load_into(made)
             if http2:
                 made.set_alpn_protocols(["h2"])
-            self._made[key] = made
+            self._contexts[key] = made
         return made
 
 
@@ -121,10 +121,10 @@ async def dial(
     tls: Context | None = None,
     server_name: str = "",
 ) -> tuple[asyncio.Transport, P]:
-    """Connect and return transport and protocol.
+    """Open a connection and return its transport and protocol.
 
-    ``server_name`` replaces the host in SNI and verification. Raises
-    ``ValueError`` with Go's words.
+    ``server_name`` replaces the host for SNI and verification. Raises ``ValueError``
+    with a Go-style message.
     """
     loop = asyncio.get_running_loop()
     try:

@@ -1,9 +1,8 @@
-"""Docker checks: a command run in a container, through the daemon's HTTP API.
+"""Docker checks, which run a command in a container through the Docker HTTP API.
 
-Where the daemon is comes from ``DOCKER_HOST`` (``unix://`` or ``tcp://``), as
-for Docker's own tools; with ``DOCKER_TLS_VERIFY`` or ``DOCKER_CERT_PATH`` a TCP
-daemon is spoken to by TLS. The command runs on a terminal of its own, so output
-and errors come as one stream.
+As in Docker's own tools, ``DOCKER_HOST`` (``unix://`` or ``tcp://``) locates the
+daemon, and ``DOCKER_TLS_VERIFY`` or ``DOCKER_CERT_PATH`` enables TLS. The command runs
+with a TTY, so stdout and stderr arrive as one stream.
 """
 
 from __future__ import annotations
@@ -26,21 +25,24 @@ from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
 ANSWER_BYTES = 1 << 16
-"""Bytes kept of an answer that is read as JSON."""
+"""The maximum number of bytes to keep from a JSON response."""
 AGAIN_S = 0.05
-"""Seconds between two questions for an exit code."""
+"""Seconds between polls for the exit code."""
 
 
 @dataclass(frozen=True, slots=True)
 class DockerTls:
-    """Certificates for a daemon: ``folder`` has ca, cert and key ``.pem``."""
+    """TLS settings for the Docker daemon.
+
+    ``folder`` contains ``ca.pem``, ``cert.pem`` and ``key.pem``.
+    """
 
     folder: str
     verify: bool
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> DockerTls | None:
-        """Return what Docker's tools would use; ``None`` for plain TCP."""
+        """Read Docker's TLS environment variables; return ``None`` for plain TCP."""
         folder = environment.get("DOCKER_CERT_PATH", "")
         verify = bool(environment.get("DOCKER_TLS_VERIFY"))
         if not folder and not verify:
@@ -48,7 +50,7 @@ class DockerTls:
         return cls(folder or os.path.expanduser("~/.docker"), verify)
 
     def context(self) -> ssl.SSLContext:
-        """Read the files (they may be renewed); ``OSError`` where one is amiss."""
+        """Build a TLS context from the current files; raises ``OSError``."""
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self.verify:
             made.load_verify_locations(os.path.join(self.folder, "ca.pem"))
@@ -62,7 +64,7 @@ class DockerTls:
 
 
 class DockerProbe(Probe):
-    """Creates, starts and inspects one exec a probe."""
+    """A probe that creates, starts and inspects a Docker exec instance."""
 
     def __init__(
         self,
@@ -82,19 +84,19 @@ class DockerProbe(Probe):
         self._tls = DockerTls.of(environment)
 
     async def run(self) -> tuple[str, str]:
-        """Run the command in the container and judge its exit status."""
+        """Run the command in the container and return the check status and output."""
         try:
             async with asyncio.timeout(self._limit):
-                number = await self._create()
-                output = await self._start(number)
-                code = await self._exit_code(number)
+                exec_id = await self._create()
+                output = await self._start(exec_id)
+                code = await self._exit_code(exec_id)
         except TimeoutError:
             raise OverdueError(overdue_text(self._limit)) from None
         return exit_status(code), output
 
     async def _create(self) -> str:
         name = self._container
-        answer = await self._ask(
+        response = await self._request(
             "POST",
             f"/containers/{quote(name, safe='')}/exec",
             {
@@ -105,11 +107,11 @@ class DockerProbe(Probe):
                 "Cmd": self._args,
             },
         )
-        match answer.status:
+        match response.status:
             case 201:
-                number = _object(answer).get("Id")
-                if isinstance(number, str) and number:
-                    return number
+                exec_id = _object(response).get("Id")
+                if isinstance(exec_id, str) and exec_id:
+                    return exec_id
                 raise ValueError("create exec response does not contain an exec id")
             case 404:
                 raise ValueError(f"create exec failed for unknown container {name}")
@@ -120,47 +122,49 @@ class DockerProbe(Probe):
             case status:
                 raise ValueError(
                     f"create exec failed for container {name} with status {status}: "
-                    f"{_message(answer)}"
+                    f"{_message(response)}"
                 )
 
-    async def _start(self, number: str) -> str:
-        answer = await self._ask(
+    async def _start(self, exec_id: str) -> str:
+        response = await self._request(
             "POST",
-            f"/exec/{quote(number, safe='')}/start",
+            f"/exec/{quote(exec_id, safe='')}/start",
             {"Detach": False, "Tty": True},
             self._output_max,
         )
-        if answer.status in (200, 101):
-            return captured(answer.body, answer.size, self._output_max)
+        if response.status in (200, 101):
+            return captured(response.body, response.size, self._output_max)
         name = self._container
-        if answer.status == 409:
+        if response.status == 409:
             raise ValueError(
                 f"start exec failed since container {name} is paused or stopped"
             )
         raise ValueError(
-            f"start exec failed for container {name} with status {answer.status}: "
-            f"{_message(answer)}"
+            f"start exec failed for container {name} with status {response.status}: "
+            f"{_message(response)}"
         )
 
-    async def _exit_code(self, number: str) -> int:
+    async def _exit_code(self, exec_id: str) -> int:
         while True:
-            code = await self._known_exit_code(number)
+            code = await self._known_exit_code(exec_id)
             if code is not None:
                 return code
-            # The output may end before the daemon has seen the command's end.
+            # The output can end before the daemon records the exit code.
             await asyncio.sleep(AGAIN_S)
 
-    async def _known_exit_code(self, number: str) -> int | None:
-        answer = await self._ask("GET", f"/exec/{quote(number, safe='')}/json", None)
-        if answer.status != 200:
+    async def _known_exit_code(self, exec_id: str) -> int | None:
+        response = await self._request(
+            "GET", f"/exec/{quote(exec_id, safe='')}/json", None
+        )
+        if response.status != 200:
             raise ValueError(
                 f"inspect exec failed for container {self._container} with status "
-                f"{answer.status}: {_message(answer)}"
+                f"{response.status}: {_message(response)}"
             )
-        code = _object(answer).get("ExitCode")
+        code = _object(response).get("ExitCode")
         return code if isinstance(code, int) else None
 
-    async def _ask(
+    async def _request(
         self, method: str, target: str, body: Any, keep: int = ANSWER_BYTES
     ) -> ResponseParser:
         data = b"" if body is None else json.dumps(body).encode()
@@ -169,9 +173,9 @@ class DockerProbe(Probe):
             headers.append(("Content-Type", "application/json"))
             headers.append(("Content-Length", str(len(data))))
         request = request_bytes(method, target, headers, data)
-        answer = answer_reader(keep)
-        await ask_once(await self._dial(), request, answer)
-        return answer
+        response = answer_reader(keep)
+        await ask_once(await self._dial(), request, response)
+        return response
 
     async def _dial(self) -> Exchange:
         loop = asyncio.get_running_loop()
@@ -190,14 +194,14 @@ class DockerProbe(Probe):
         raise ValueError(f"unable to parse docker host `{self._host}`")
 
 
-def _object(answer: ResponseParser) -> dict[str, Any]:
+def _object(response: ResponseParser) -> dict[str, Any]:
     try:
-        found = json.loads(answer.body)
+        found = json.loads(response.body)
     except ValueError:
         return {}
     return cast("dict[str, Any]", found) if isinstance(found, dict) else {}
 
 
-def _message(answer: ResponseParser) -> str:
-    text = _object(answer).get("message")
-    return str(text) if text else answer.body[:200].decode("utf-8", "replace")
+def _message(response: ResponseParser) -> str:
+    text = _object(response).get("message")
+    return str(text) if text else response.body[:200].decode("utf-8", "replace")

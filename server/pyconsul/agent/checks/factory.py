@@ -1,4 +1,4 @@
-"""From a check's definition to its runner."""
+"""Creation of check runners from check definitions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ log = logging.getLogger("agent")
 
 @dataclass(slots=True)
 class RunnerFactory:
-    """What all runners of an agent share."""
+    """Creates check runners and holds the dependencies that they share."""
 
     local: LocalState
     caller: Caller
@@ -44,12 +44,12 @@ class RunnerFactory:
     output_max: int
     tls: ClientTls = field(default_factory=ClientTls)
     exposed: Mapping[str, tuple[str, int]] = field(default_factory=dict[str, Any])
-    """Where a proxy lets checks through, by their ids."""
+    """The proxy host and port of each exposed check, by check ID."""
 
     def make(
         self, check_id: str, definition: CheckDefinition, notify: Notify
     ) -> Runner | TtlRunner | None:
-        """Return the runner; ``None`` for checks that nothing runs."""
+        """Return a runner for a check, or ``None`` if its type does not need one."""
         kind = definition.kind
         limit = min(definition.output_max_size or self.output_max, self.output_max)
         _warn(check_id, definition)
@@ -118,7 +118,7 @@ class RunnerFactory:
             case "os_service":
                 return OsServiceProbe(definition.os_service, timeout)
             case "grpc":
-                # Loading h2 takes 40 ms, which most agents can spare.
+                # Imported lazily: h2 takes 40 ms to load, and most agents never use it.
                 from pyconsul.agent.checks.http2 import GrpcProbe
 
                 context = self._context(definition, definition.grpc_use_tls, True)
@@ -141,7 +141,7 @@ class RunnerFactory:
 
 
 def check_tls(config: AgentConfig, made: MadeCertificate | None = None) -> ClientTls:
-    """Return what checks show and trust, of ``enable_agent_tls_for_checks``."""
+    """Return the TLS settings for checks, per ``enable_agent_tls_for_checks``."""
     if not config.raw.get("enable_agent_tls_for_checks"):
         return ClientTls()
     files = tls_files(config)
@@ -156,7 +156,7 @@ def check_tls(config: AgentConfig, made: MadeCertificate | None = None) -> Clien
 
 
 def _warn(check_id: str, definition: CheckDefinition) -> None:
-    """Say which times of a definition are raised to their minimum."""
+    """Log a warning for each interval that is below its minimum."""
     if 0 < definition.interval < MIN_INTERVAL:
         log.warning(
             "check has interval below minimum: check=%s minimum_interval=%s",

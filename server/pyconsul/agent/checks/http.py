@@ -1,7 +1,7 @@
-"""HTTP checks: 2xx passes, 429 warns, everything else is critical.
+"""HTTP checks: 2xx is passing, 429 is warning, and anything else is critical.
 
-One connection a probe, bodies read and only their tail kept, redirects
-followed as Go does.
+Each probe uses a new connection and keeps only the tail of the response body. Redirects
+are followed as in Go.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ MAX_REDIRECTS = 10
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _PLAIN = "/?%:@!$&'()*+,;=~[]-._"
 _PRIVATE = ("authorization", "cookie", "cookie2", "www-authenticate")
-_GIVEN_UP = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
+_TIMEOUT_MESSAGE = (
+    "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
+)
 
 
 class HttpProbe(Probe):
-    """One request, timed by the runner."""
+    """A probe that sends an HTTP request; the runner enforces the timeout."""
 
     def __init__(
         self,
@@ -43,7 +45,7 @@ class HttpProbe(Probe):
         user_agent: str = "Consul Health Check",
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
     ) -> None:
-        """``exposed`` returns where a proxy lets this check through, if one does."""
+        """``exposed`` returns the proxy address for this check, if it is exposed."""
         self.timeout = timeout
         self._url = url
         self._method = (method or "GET").upper()
@@ -57,51 +59,53 @@ class HttpProbe(Probe):
         self._user_agent = user_agent
         self._exposed = exposed
         self._first: _Hop | None = None
-        self._now = self._url
-        self._answer: ResponseParser | None = None
+        self._current_url = self._url
+        self._response: ResponseParser | None = None
 
     async def run(self) -> tuple[str, str]:
-        """Send the request and judge the answer."""
+        """Send the request, follow redirects and return the check status and output."""
         if self._first is None:
             self._first = self._hop(self._url, self._method, self._body, True)
         hop, method, body = self._first, self._method, self._body
         url = self._url
-        answer = await self._through_proxy(hop)
-        if answer is None:
-            answer = await self._send(hop, method, url)
+        response = await self._through_proxy(hop)
+        if response is None:
+            response = await self._send(hop, method, url)
         followed = 0
         while (
-            answer.status in _REDIRECTS
-            and (location := answer.headers.get("location"))
+            response.status in _REDIRECTS
+            and (location := response.headers.get("location"))
             and self._redirects
         ):
             if followed == self._redirects:
-                raise ValueError(f"{_asked(method, url)}: stopped after 10 redirects")
+                raise ValueError(
+                    f"{_error_prefix(method, url)}: stopped after 10 redirects"
+                )
             followed += 1
             url = urljoin(url, location)
-            if answer.status in (301, 302, 303) and method not in ("GET", "HEAD"):
+            if response.status in (301, 302, 303) and method not in ("GET", "HEAD"):
                 method, body = "GET", b""
             same = urlsplit(url).netloc == urlsplit(self._url).netloc
-            answer = await self._send(self._hop(url, method, body, same), method, url)
-        self._answer = None
-        return self._judge(answer)
+            response = await self._send(self._hop(url, method, body, same), method, url)
+        self._response = None
+        return self._result(response)
 
     def timeout_text(self) -> tuple[str, str]:
-        """Return the result of a probe that took too long."""
-        answer = self._answer
-        if answer is not None and answer.status:
-            # The head came in time, and it is what counts.
-            return self._judge(answer)
-        what = _GIVEN_UP
-        if answer is None:
-            host = urlsplit(self._now).netloc.rpartition("@")[2]
+        """Return the check status and output for a timeout."""
+        response = self._response
+        if response is not None and response.status:
+            # The headers arrived in time, and they determine the status.
+            return self._result(response)
+        what = _TIMEOUT_MESSAGE
+        if response is None:
+            host = urlsplit(self._current_url).netloc.rpartition("@")[2]
             what = f"dial tcp {host}: i/o timeout"
-        return "critical", f"{_asked(self._method, self._now)}: {what}"
+        return "critical", f"{_error_prefix(self._method, self._current_url)}: {what}"
 
-    def _judge(self, answer: ResponseParser) -> tuple[str, str]:
-        status = answer.status
-        text = answer.body.decode("utf-8", "replace")
-        reason = answer.reason or _phrase(status)
+    def _result(self, response: ResponseParser) -> tuple[str, str]:
+        status = response.status
+        text = response.body.decode("utf-8", "replace")
+        reason = response.reason or _phrase(status)
         url = hide_password(self._url)
         output = f"HTTP {self._method} {url}: {status} {reason} Output: {text}"
         if 200 <= status <= 299:
@@ -109,7 +113,9 @@ class HttpProbe(Probe):
         return "warning" if status == 429 else "critical", output
 
     async def _through_proxy(self, hop: _Hop) -> ResponseParser | None:
-        """Ask where a proxy lets the check through; it may not have begun yet."""
+        """Send the request through the proxy; return ``None`` if that is
+        unavailable.
+        """
         place = self._exposed()
         if place is None or hop.secure:
             return None
@@ -120,29 +126,31 @@ class HttpProbe(Probe):
             return None
 
     async def _send(self, hop: _Hop, method: str, url: str) -> ResponseParser:
-        self._now = url
-        self._answer = None
+        self._current_url = url
+        self._response = None
         context = self._tls.context(self._skip_verify) if hop.secure else None
         try:
             _, exchange = await dial(
                 Exchange, hop.host, hop.port, context, self._server_name
             )
-            answer = answer_reader(self._output_max, takes_body=method != "HEAD")
-            self._answer = answer
-            await ask_once(exchange, hop.request, answer)
+            response = answer_reader(self._output_max, takes_body=method != "HEAD")
+            self._response = response
+            await ask_once(exchange, hop.request, response)
         except (OSError, ValueError) as error:
-            raise ValueError(f"{_asked(method, url)}: {error}") from None
-        return answer
+            raise ValueError(f"{_error_prefix(method, url)}: {error}") from None
+        return response
 
     def _hop(self, url: str, method: str, body: bytes, same: bool) -> _Hop:
-        """Return one request; ``same``: to the host that was configured."""
+        """Build one request; ``same`` says whether it goes to the configured host."""
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         if parts.scheme not in ("http", "https"):
             text = f'unsupported protocol scheme "{parts.scheme}"'
-            raise ValueError(f"{_asked(method, url)}: {text}")
+            raise ValueError(f"{_error_prefix(method, url)}: {text}")
         if not parts.hostname:
-            raise ValueError(f"{_asked(method, url)}: http: no Host in request URL")
+            raise ValueError(
+                f"{_error_prefix(method, url)}: http: no Host in request URL"
+            )
         try:
             port = parts.port or (443 if secure else 80)
         except ValueError:
@@ -188,8 +196,8 @@ class _Hop:
         self.request = request
 
 
-def _asked(method: str, url: str) -> str:
-    """Return what an error is about, as Go words it."""
+def _error_prefix(method: str, url: str) -> str:
+    """Return the method and URL as they appear in Go's HTTP error messages."""
     return f'{method.title()} "{hide_password(url)}"'
 
 

@@ -1,4 +1,4 @@
-"""gRPC and HTTP/2 ping checks: one question a connection."""
+"""gRPC and HTTP/2 ping checks, with one connection per probe."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from pyconsul_client.formats.host_port import join_host_port
 
 PING_BYTES = b"pyconsul"
 ANSWER_BYTES_MAX = 1 << 20
-"""All that a server may send before the check fails."""
+"""The check fails if a server sends more bytes than this."""
 MAX_TEXT = 1024
-"""Letters shown of what a server says."""
+"""The maximum number of characters to show from a server's error message."""
 SERVING = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 
 
 def rpc_error(code: int, text: str) -> str:
-    """Return Go's wording of a failed call."""
+    """Return the error message that Go would give for a failed gRPC call."""
     try:
         name = Status(code).name.title().replace("_", "")
     except ValueError:
@@ -47,11 +47,11 @@ def rpc_error(code: int, text: str) -> str:
     return f"rpc error: code = {name} desc = {text[:MAX_TEXT]}"
 
 
-class _Question(asyncio.Protocol):
-    """Asks once the connection is there; ``ended`` is done with the answer.
+class _Exchange(asyncio.Protocol):
+    """An HTTP/2 connection that sends one request and sets ``ended`` on the response.
 
-    It fails with ``OSError`` when the connection ends, with ``ValueError`` for
-    what is no HTTP/2.
+    ``ended`` fails with ``OSError`` if the connection closes, and with ``ValueError``
+    if the server does not speak HTTP/2.
     """
 
     def __init__(self) -> None:
@@ -61,30 +61,30 @@ class _Question(asyncio.Protocol):
         self._received = 0
 
     @abstractmethod
-    def ask(self) -> None:
-        """Put the question."""
+    def send_request(self) -> None:
+        """Queue the request on the HTTP/2 connection."""
 
     @abstractmethod
-    def take(self, event: Event) -> None:
-        """Take what the server says."""
+    def handle_event(self, event: Event) -> None:
+        """Handle an HTTP/2 event from the server."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self.http.initiate_connection()
-        self._step(self.ask)
+        self._step(self.send_request)
 
     def data_received(self, data: bytes) -> None:
         self._step(lambda: self._read(data))
 
     def _read(self, data: bytes) -> None:
-        # Taken for the head of a frame, it would announce megabytes.
+        # Parsed as a frame header, this would announce a frame of several megabytes.
         if not self._received and data.startswith(b"HTTP/1"):
-            raise ValueError("the server answers by HTTP/1")
+            raise ValueError("the server responded with HTTP/1")
         self._received += len(data)
         if self._received > ANSWER_BYTES_MAX:
-            raise ValueError("the answer is too long")
+            raise ValueError("the response is too long")
         for event in self.http.receive_data(data):
-            self.take(event)
+            self.handle_event(event)
 
     def _step(self, work: Callable[[], None]) -> None:
         try:
@@ -97,18 +97,18 @@ class _Question(asyncio.Protocol):
         fail(self.ended, exc or ConnectionError("transport is closing"))
 
 
-class _Ping(_Question):
-    def ask(self) -> None:
+class _Ping(_Exchange):
+    def send_request(self) -> None:
         self.http.ping(PING_BYTES)
 
-    def take(self, event: Event) -> None:
+    def handle_event(self, event: Event) -> None:
         if isinstance(event, PingAckReceived):
             succeed(self.ended, None)
         elif isinstance(event, ConnectionTerminated):
-            fail(self.ended, ConnectionError("no answer"))
+            fail(self.ended, ConnectionError("no response"))
 
 
-class _Call(_Question):
+class _Call(_Exchange):
     """A gRPC call with one message each way."""
 
     def __init__(self, scheme: str, host: str, path: str, message: bytes) -> None:
@@ -123,14 +123,16 @@ class _Call(_Question):
         )
         self._message = message
         self.fields: dict[str, str] = {}
-        """Of the trailers, too; an answer without a message has only those."""
+        """The response headers and trailers; a response without a message has only
+        trailers.
+        """
         self.data = bytearray()
 
-    def ask(self) -> None:
+    def send_request(self) -> None:
         self.http.send_headers(1, self._request)
         self.http.send_data(1, framed(self._message), end_stream=True)
 
-    def take(self, event: Event) -> None:
+    def handle_event(self, event: Event) -> None:
         if isinstance(event, ResponseReceived | TrailersReceived):
             self.fields.update((str(k), str(v)) for k, v in event.headers or ())
         elif isinstance(event, DataReceived):
@@ -142,7 +144,7 @@ class _Call(_Question):
             fail(self.ended, ConnectionError("the server ended the call"))
 
     def serving(self) -> int:
-        """Return the health that the answer says; raises ``ValueError``."""
+        """Return the serving status in the response; raises ``ValueError``."""
         code = self.fields.get("grpc-status", "")
         if not code.isdecimal():
             status = self.fields[":status"]
@@ -175,10 +177,10 @@ class _Http2Probe(Probe):
 
 
 class PingProbe(_Http2Probe):
-    """Passing when a PING is answered."""
+    """A probe that passes if the server acknowledges an HTTP/2 PING."""
 
     async def run(self) -> tuple[str, str]:
-        """Connect, ping, wait for the same bytes."""
+        """Send a PING and return the check status and output."""
         try:
             host, port = split_address(self.address)
             transport, ping = await dial(_Ping, host, port, self.tls, self.server_name)
@@ -193,12 +195,12 @@ class PingProbe(_Http2Probe):
         return "passing", "HTTP2 ping was successful"
 
     def timeout_text(self) -> tuple[str, str]:
-        """Return the result of a probe that took too long."""
+        """Return the check status and output for a timeout."""
         return "critical", "HTTP2 ping failed: context deadline exceeded"
 
 
 class GrpcProbe(_Http2Probe):
-    """Passing when ``grpc.health.v1.Health/Check`` says SERVING."""
+    """A probe that passes if ``grpc.health.v1.Health/Check`` returns SERVING."""
 
     def __init__(
         self,
@@ -208,16 +210,16 @@ class GrpcProbe(_Http2Probe):
         server_name: str,
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
     ) -> None:
-        """``exposed`` returns where a proxy lets this check through, if one does."""
+        """``exposed`` returns the proxy address for this check, if it is exposed."""
         super().__init__(address, timeout, tls, server_name)
         self._exposed = exposed
 
     async def run(self) -> tuple[str, str]:
-        """Call once; the part after ``/`` names the service asked for."""
+        """Call the health service; the address part after ``/`` is the service name."""
         address, _, service = self.address.partition("/")
         call: _Call | None = None
         if (place := self._exposed()) is not None:
-            with suppress(ValueError):  # the proxy may not have begun yet
+            with suppress(ValueError):  # the proxy might not be running yet
                 call = await self._call(join_host_port(*place), service)
         try:
             call = call or await self._call(address, service)
@@ -230,7 +232,7 @@ class GrpcProbe(_Http2Probe):
         return "critical", f"gRPC {self.address} serving status: {shown}"
 
     async def _call(self, address: str, service: str) -> _Call:
-        """Return the call when it has ended; raises ``ValueError``."""
+        """Make one health call and return it when complete; raises ``ValueError``."""
         scheme = "https" if self.tls else "http"
         message = protobuf.text(1, service)
         try:
@@ -255,7 +257,7 @@ class GrpcProbe(_Http2Probe):
         return call
 
     def timeout_text(self) -> tuple[str, str]:
-        """Return the result of a probe that took too long."""
+        """Return the check status and output for a timeout."""
         return "critical", rpc_error(
             Status.DEADLINE_EXCEEDED, "context deadline exceeded"
         )

@@ -1,4 +1,4 @@
-"""One request a connection, for checks; of a body only the tail is kept."""
+"""A minimal HTTP client for checks, with one request per connection."""
 
 from __future__ import annotations
 
@@ -6,22 +6,27 @@ from pyconsul_client.errors import TransportError
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
 MAX_HEAD = 256 << 10
-"""Bytes of an answer's head; a longer one is an error."""
+"""The maximum size of the response headers in bytes."""
 MAX_BODY = 16 << 20
-"""A larger body ends the reading; its status still counts."""
+"""Reading stops after this many body bytes, but the status code still applies."""
 
 
 def answer_reader(keep: int, *, takes_body: bool = True) -> ResponseParser:
-    """Return a reader that keeps ``keep`` bytes of the body's end."""
+    """Return a response parser that keeps the last ``keep`` bytes of the body."""
     return ResponseParser(
         tail=keep, max_body=MAX_BODY, max_head=MAX_HEAD, takes_body=takes_body
     )
 
 
-async def ask_once(exchange: Exchange, request: bytes, answer: ResponseParser) -> None:
-    """Send a request, fill ``answer``, close; raises ``ValueError``."""
+async def ask_once(
+    exchange: Exchange, request: bytes, response: ResponseParser
+) -> None:
+    """Send a request, parse the response into ``response`` and close the connection.
+
+    Raises ``ValueError``.
+    """
     try:
-        await exchange.ask(request, answer)
+        await exchange.ask(request, response)
     except TransportError as error:
         raise ValueError(str(error)) from None
     finally:
@@ -31,7 +36,9 @@ async def ask_once(exchange: Exchange, request: bytes, answer: ResponseParser) -
 def request_bytes(
     method: str, target: str, headers: list[tuple[str, str]], body: bytes = b""
 ) -> bytes:
-    """Return a request; raises ``ValueError`` for what would break its frame."""
+    """Encode an HTTP/1.1 request; raise ``ValueError`` for an invalid method or
+    header.
+    """
     if not method.isascii() or not method.replace("-", "").isalnum():
         raise ValueError(f'net/http: invalid method "{method}"')
     lines = [f"{method} {target} HTTP/1.1"]

@@ -1,8 +1,8 @@
-"""OS service checks: the state of a systemd unit, as ``systemctl show`` tells.
+"""OS service checks, which read a systemd unit's state with ``systemctl show``.
 
-``active`` passes; a unit on its way up or down warns; everything else,
-including a unit that does not exist, is critical. Other systems have no answer
-and the check says so.
+An ``active`` unit is passing, and a unit in transition is warning. Anything else,
+including a missing unit, is critical. Without systemd, the check is critical and its
+output says why.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from pyconsul.agent.checks.script import overdue_text
 from pyconsul_client.process import Tail, run
 
 SHOWN_MAX = 4096
-_MOVING = ("activating", "deactivating", "reloading", "refreshing", "maintenance")
+_TRANSITIONAL = ("activating", "deactivating", "reloading", "refreshing", "maintenance")
 
 
 class OsServiceProbe(Probe):
-    """Asks systemd for one unit."""
+    """A probe that queries systemd for the state of one unit."""
 
     is_command = True
 
@@ -29,7 +29,7 @@ class OsServiceProbe(Probe):
         self._systemctl = systemctl
 
     async def run(self) -> tuple[str, str]:
-        """Run ``systemctl show`` and judge what it says."""
+        """Run ``systemctl show`` and return the check status and output."""
         properties = "--property=LoadState,ActiveState,SubState"
         argv = [self._systemctl, "show", properties, "--", self._service]
         kept = Tail(SHOWN_MAX)
@@ -43,13 +43,13 @@ class OsServiceProbe(Probe):
         if outcome.code:
             return (
                 "critical",
-                f'Could not ask systemd for service "{self._service}": {text.strip()}',
+                f'Cannot query systemd for service "{self._service}": {text.strip()}',
             )
         return judge(self._service, text)
 
 
 def judge(service: str, shown: str) -> tuple[str, str]:
-    """Return status and output for the properties shown, one ``Name=value`` a line."""
+    """Return the check status and output for the output of ``systemctl show``."""
     found: dict[str, str] = {}
     for line in shown.splitlines():
         name, _, value = line.partition("=")
@@ -62,6 +62,6 @@ def judge(service: str, shown: str) -> tuple[str, str]:
     state = f"{active} ({found.get('SubState', '')})"
     if active == "active":
         return "passing", f'Service "{service}" is running: {state}'
-    if active in _MOVING:
+    if active in _TRANSITIONAL:
         return "warning", f'Service "{service}" is {state}'
     return "critical", f'Service "{service}" is not running: {state}'

@@ -1,7 +1,7 @@
-"""The clock of timed checks: a random start, then a probe each interval.
+"""Scheduling of interval checks: a random initial delay, then a probe per interval.
 
-Between probes a check costs one timer of the loop, not a task, so a thousand
-idle checks are cheap. ``Gate`` bounds the probes under way at once.
+Between probes, a check costs one loop timer and no task, so thousands of idle checks
+are cheap. ``Gate`` limits the number of concurrent probes.
 """
 
 from __future__ import annotations
@@ -16,52 +16,54 @@ from pyconsul.agent.checks.status import Notify, Thresholds
 from pyconsul_client.limits import Limit
 
 CONCURRENT_PROBES = Limit(512, "check_probes")
-"""Network checks under way at a time; further ones wait for their turn."""
+"""Concurrent network checks. Additional checks wait."""
 CONCURRENT_COMMANDS = Limit(64, "check_commands")
-"""Programs of checks under way at a time; further ones wait for their turn."""
+"""Concurrent check commands. Additional checks wait."""
 
 log = logging.getLogger("agent")
 
 
 class Runner(Protocol):
-    """What the agent keeps for a check that does something."""
+    """The interface of an object that runs one health check."""
 
     def start(self) -> None:
-        """Begin; needs a running loop."""
+        """Start running the check; requires a running event loop."""
         ...
 
     def stop(self) -> None:
-        """End; nothing is reported afterwards."""
+        """Stop the check; no results are reported afterwards."""
         ...
 
 
 class OverdueError(Exception):
-    """A command ran out of time: critical now, whatever the thresholds say."""
+    """A check command timed out, which is critical regardless of the thresholds."""
 
 
 class Probe(ABC):
-    """One kind of timed check."""
+    """The base class for one execution of an interval check, such as an HTTP
+    request.
+    """
 
     timeout: float
-    """Seconds a probe may take."""
+    """The probe's timeout in seconds."""
     is_command = False
-    """Whether a probe is a process."""
+    """Whether the probe runs a subprocess."""
 
     @abstractmethod
     async def run(self) -> tuple[str, str]:
-        """Return status and output.
+        """Run the probe once and return the check status and output.
 
-        Raises ``OSError`` or ``ValueError`` with a failure's text, and
+        Raises ``OSError`` or ``ValueError`` with the failure message, or
         ``OverdueError``.
         """
 
     def timeout_text(self) -> tuple[str, str]:
-        """Return the result of a probe that took too long."""
+        """Return the check status and output for a timeout."""
         return "critical", f"Timed out after {self.timeout:g}s"
 
 
 class Gate:
-    """Bounds how many probes run at once."""
+    """Limits the number of concurrent network probes and check commands."""
 
     def __init__(
         self, limit: int = CONCURRENT_PROBES, commands: int = CONCURRENT_COMMANDS
@@ -75,7 +77,9 @@ class Gate:
 
 
 class TimedRunner:
-    """Runs a probe each ``interval`` seconds and reports what counts."""
+    """Runs a probe every ``interval`` seconds and reports results per the
+    thresholds.
+    """
 
     def __init__(
         self,
@@ -98,14 +102,14 @@ class TimedRunner:
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
-        self._shown = ""
+        self._reported = ""
 
     def start(self) -> None:
-        """Schedule the first probe at a random part of the interval."""
+        """Schedule the first probe after a random fraction of the interval."""
         self._schedule(self._random.random() * self._interval)
 
     def stop(self) -> None:
-        """Cancel the timer and a probe under way."""
+        """Cancel the timer and any running probe."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -141,14 +145,14 @@ class TimedRunner:
         if self._stopped:
             return
         self.report(status, output, at_once=at_once)
-        # What a report leads to may have ended this check.
+        # Reporting the result might have stopped this check.
         if not self._stopped:
             self._schedule(self._interval)
 
     async def probe(self) -> tuple[str, str, bool]:
-        """Run the probe within its time; every failure is a critical result.
+        """Run the probe with its timeout; every exception becomes a critical result.
 
-        The third value says that thresholds do not matter.
+        Return the status, the output, and whether to bypass the thresholds.
         """
         try:
             async with asyncio.timeout(self._probe.timeout):
@@ -160,18 +164,18 @@ class TimedRunner:
         except (OSError, ValueError) as error:
             return "critical", str(error) or type(error).__name__, False
         except Exception as error:
-            # A fault of ours must not end the check silently.
+            # A bug must not stop the check silently.
             log.error("check failed: check=%s", self._check_id, exc_info=error)
             return "critical", f"internal error: {type(error).__name__}", False
 
     def report(self, status: str, output: str, *, at_once: bool = False) -> None:
-        """Show a result, once enough of them agree."""
-        shown = self._thresholds.take(status)
+        """Report a result if it reaches its threshold, or if ``at_once`` is true."""
+        reported = self._thresholds.take(status)
         if at_once:
-            shown = status
-        if shown is None:
+            reported = status
+        if reported is None:
             return
-        if shown == "critical" and self._shown != shown:
+        if reported == "critical" and self._reported != reported:
             log.warning("Check is now critical: check=%s", self._check_id)
-        self._shown = shown
-        self._notify(shown, output)
+        self._reported = reported
+        self._notify(reported, output)

@@ -1,4 +1,7 @@
-"""Script checks: exit 0 passes, 1 warns, all else is critical. No shell."""
+"""Script checks: exit code 0 is passing, 1 is warning, and any other is critical.
+
+Commands run without a shell.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from pyconsul_client.process import Tail, run
 
 
 class ScriptProbe(Probe):
-    """Runs ``args``; a timeout, and the end, kill all it has started."""
+    """A probe that runs ``args`` and kills any remaining child processes afterwards."""
 
     is_command = True
 
@@ -21,7 +24,7 @@ class ScriptProbe(Probe):
         self._output_max = output_max
 
     async def run(self) -> tuple[str, str]:
-        """Start, read until it ends, judge the exit status."""
+        """Run the command and return the check status and output."""
         kept = Tail(self._output_max)
         outcome = await run(self._args, within=self._limit, output=kept)
         if outcome.timed_out:
@@ -36,10 +39,10 @@ class ScriptProbe(Probe):
 
 
 def exit_status(code: int) -> str:
-    """Return the status an exit code stands for."""
+    """Return the check status for an exit code."""
     return {0: "passing", 1: "warning"}.get(code, "critical")
 
 
 def overdue_text(limit: float) -> str:
-    """Return what is shown of a command that took longer than ``limit`` seconds."""
+    """Return the check output for a command that exceeded ``limit`` seconds."""
     return f"Timed out ({format_duration(int(limit * 1e9))}) running check"

@@ -1,9 +1,9 @@
-"""Which results of a check count: thresholds before a status changes.
+"""Thresholds that delay status changes of a check, and output truncation.
 
-Passing and warning results are successes: ``success_before_passing`` of them
-in a row are shown. Of critical ones ``failures_before_critical`` in a row are
-shown, and as a warning after ``failures_before_warning``. The very first
-result counts at once.
+Passing and warning results are successes, reported after ``success_before_passing`` in
+a row. Critical results are reported as warning after ``failures_before_warning`` in a
+row, and as critical after ``failures_before_critical``. The first result is always
+reported immediately.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 
 class Thresholds:
-    """Counts results in a row; ``take`` says whether a result counts now."""
+    """Counts consecutive check results to decide when the status changes."""
 
     __slots__ = ("_failures", "_passing", "_successes", "_warning", "critical")
 
@@ -29,7 +29,9 @@ class Thresholds:
         self._failures = self.critical
 
     def take(self, status: str) -> str | None:
-        """Return the status to show now, or ``None`` while it is too early."""
+        """Record a result; return the status to report, or ``None`` if below
+        threshold.
+        """
         if status != "critical":
             self._successes += 1
             self._failures = 0
@@ -42,7 +44,7 @@ class Thresholds:
 
 
 Notify = Callable[[str, str], None]
-"""``notify(status, output)``: the local state's side of a runner."""
+"""The callback ``notify(status, output)`` through which a runner reports results."""
 
 
 def tail(data: bytes, limit: int) -> str:
@@ -51,7 +53,7 @@ def tail(data: bytes, limit: int) -> str:
 
 
 def captured(kept: bytes, total: int, limit: int) -> str:
-    """Return a command's output; a long one says how much of it is shown."""
+    """Return a command's output, with a truncation notice if it exceeded ``limit``."""
     output = tail(kept, limit)
     if total > limit:
         return f"Captured {limit} of {total} bytes\n...\n{output}"

@@ -1,4 +1,4 @@
-"""TCP and UDP checks: whether something takes the connection or the datagram."""
+"""TCP and UDP checks."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from pyconsul.agent.checks.runner import Probe
 from pyconsul.lib.futures import fail, succeed
 
 DATAGRAM = b"\n"
-"""What a UDP check sends; an empty datagram would not leave every loop."""
+"""The payload of a UDP check; some event loops do not send empty datagrams."""
 
 
 class TcpProbe(Probe):
-    """Passing when the connection (and TLS, if asked) is made."""
+    """A probe that passes if a TCP connection, and optionally TLS, is established."""
 
     def __init__(
         self,
@@ -30,20 +30,20 @@ class TcpProbe(Probe):
         self._passing = ("passing", f"TCP connect {address}: Success")
 
     async def run(self) -> tuple[str, str]:
-        """Connect and close at once."""
+        """Connect, close immediately and return the check status and output."""
         host, port = split_address(self._address)
         transport, _ = await dial(
             asyncio.Protocol, host, port, self._tls, self._server_name
         )
         if self._tls is None:
-            # A plain close: what listens sees an orderly end, not a reset.
+            # Close gracefully so that the server does not see a reset.
             transport.close()
         else:
             transport.abort()
         return self._passing
 
     def timeout_text(self) -> tuple[str, str]:
-        """Return the result of a probe that took too long."""
+        """Return the check status and output for a timeout."""
         return "critical", f"dial tcp {self._address}: i/o timeout"
 
 
@@ -59,7 +59,7 @@ class _Echo(asyncio.DatagramProtocol):
 
 
 class UdpProbe(Probe):
-    """Passing on an answer, or on silence: only a refusal is a failure."""
+    """A probe that passes on a UDP response or silence, and fails on a socket error."""
 
     def __init__(self, address: str, timeout: float) -> None:
         self.timeout = timeout + 1.0
@@ -67,7 +67,7 @@ class UdpProbe(Probe):
         self._address = address
 
     async def run(self) -> tuple[str, str]:
-        """Send one datagram and wait."""
+        """Send one datagram, wait for a response and return the status and output."""
         loop = asyncio.get_running_loop()
         host, port = split_address(self._address)
         try:

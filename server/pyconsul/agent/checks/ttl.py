@@ -1,4 +1,4 @@
-"""TTL checks: the application reports, silence turns them critical."""
+"""TTL checks, which become critical unless the application updates them in time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ EXPIRED = "TTL expired"
 
 
 class TtlRunner:
-    """A timer that each update winds up again; ``ttl`` in seconds."""
+    """Marks a check critical if it gets no update within ``ttl`` seconds."""
 
     def __init__(
         self, ttl: float, notify: Notify, output_max: int, last_output: str = ""
@@ -22,20 +22,22 @@ class TtlRunner:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, remaining: float | None = None) -> None:
-        """Wind up for ``remaining`` seconds (the whole TTL by default)."""
+        """Restart the timer with ``remaining`` seconds, by default the full TTL."""
         self.stop()
         loop = asyncio.get_running_loop()
         delay = self.ttl if remaining is None else remaining
         self._timer = loop.call_later(delay, self._expire)
 
     def stop(self) -> None:
-        """Let the timer be."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def update(self, status: str, output: str) -> str:
-        """Take a report; return the output as it is kept."""
+        """Report a status, restart the timer and return the possibly truncated
+        output.
+        """
         output = self.cut(output)
         self._last_output = output
         self._notify(status, output)
@@ -43,7 +45,7 @@ class TtlRunner:
         return output
 
     def cut(self, output: str) -> str:
-        """Shorten a report to the limit, saying so."""
+        """Truncate output to the size limit and append a notice if it was truncated."""
         data = output.encode()
         if len(data) <= self._output_max:
             return output
@@ -56,7 +58,7 @@ class TtlRunner:
 
 
 def expired_text(last_output: str) -> str:
-    """Return what an expired check says."""
+    """Return the output of an expired TTL check."""
     if not last_output:
         return EXPIRED
     return f"{EXPIRED} (last output before timeout follows): {last_output}"

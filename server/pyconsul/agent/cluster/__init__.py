@@ -1,1 +1,1 @@
-"""The agent's place among others: pools, and the server's or the client's half."""
+"""Cluster membership: gossip pools and the server and client roles of an agent."""

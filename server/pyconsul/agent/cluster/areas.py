@@ -1,8 +1,8 @@
-"""This server's network areas: a gossip pool for each that is stored.
+"""Network areas of this server, with one gossip pool per stored area.
 
-Every server follows the records in its own state: it opens a pool when one comes,
-and leaves it when it goes. The servers of the own datacenter join each other by
-themselves; those of the other one are joined by address, once.
+Each server watches the area records in its state store. It opens a pool when an area is
+created and leaves the pool when the area is deleted. Servers in the local datacenter
+join each other automatically. The peer datacenter is joined once by address.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from pyconsul_client.formats.host_port import join_host_port
 
 log = logging.getLogger("agent")
 COMPARE_S = 30.0
-"""Between looks at records and neighbours when nothing is heard of them."""
+"""Seconds between periodic reconciliations of areas and local servers."""
 OPEN_S = 5.0
-"""How long the record of an area may take to reach this server."""
+"""Seconds to wait for an area's record to be replicated to this server."""
 NO_TLS = (
-    "The area is to use TLS, and this server has no cert_file with a ca_file. It sends "
-    "nothing without; set UseTLS to false to join by plain connections"
+    "The area requires TLS, but this server has no cert_file with a ca_file. "
+    "Configure both, or set UseTLS to false to join over plaintext connections"
 )
 
 OnMembers = Callable[[str, MemberEvent], None]
-"""Takes the id of an area and what happened to its members."""
+"""A callback that receives an area ID and a membership event in that area."""
 
 
 class Areas:
-    """Implements ``AreaPools``; ``run`` is its one task."""
+    """Keeps a gossip pool open for each network area; implements ``AreaPools``."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Areas:
         on_members: OnMembers,
         tls: AgentTls,
     ) -> None:
-        """``neighbours`` are the members of the LAN."""
+        """``neighbours`` returns the members of the LAN pool."""
         self._config = config
         self._state = state
         self._neighbours = neighbours
@@ -62,27 +62,31 @@ class Areas:
         self._tls = tls
         self._open: dict[str, _OpenArea] = {}
         self._without_tls: dict[str, Area] = {}
-        """Those that are not opened because they want TLS."""
-        self._met: dict[str, Sequence[str]] = {}
-        """Whom areas knew that are stored, and open again with or without TLS."""
+        """Areas that stay closed because they require TLS and this server has none."""
+        self._known_peers: dict[str, Sequence[str]] = {}
+        """Known peer addresses by area ID, for rejoining after the TLS setting
+        changes.
+        """
         self._changed = asyncio.Event()
         self._is_current = False
-        """Whether those that are open are those that are stored."""
-        self._compared = asyncio.Condition()
+        """Whether the open areas match the stored records."""
+        self._reconciled = asyncio.Condition()
         self._closing: dict[str, asyncio.Task[None]] = {}
 
     @property
     def pools(self) -> Mapping[str, GossipPool]:
-        """Those that are open, by the area's id."""
+        """The open gossip pools by area ID."""
         return {area_id: one.pool for area_id, one in self._open.items()}
 
     @property
     def connections(self) -> int:
-        """How many connections carry packets to other servers."""
+        """The number of outgoing gossip connections to other servers."""
         return sum(one.port.outgoing for one in self._open.values())
 
     def names_at(self, host: str, port: int) -> Sequence[str]:
-        """Return the names of a server that is in an area with TLS, else none."""
+        """Return the TLS name expected at an address that belongs to a TLS area, if
+        any.
+        """
         for area in self._open.values():
             if area.record.use_tls:
                 for member in area.pool.members():
@@ -91,11 +95,11 @@ class Areas:
         return ()
 
     async def pool(self, area_id: str) -> GossipPool:
-        """Return the pool of a stored area; ``ConsulError`` says why it has none."""
+        """Return an area's gossip pool; raise ``ConsulError`` if it is not open."""
         return (await self._opened(area_id)).pool
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Try every address."""
+        """Join an area through each address and return the result for each."""
         area = await self._opened(area_id)
         return [await area.join(address) for address in addresses]
 
@@ -105,8 +109,8 @@ class Areas:
             return known and self._is_current
 
         try:
-            async with asyncio.timeout(OPEN_S), self._compared:
-                await self._compared.wait_for(decided)
+            async with asyncio.timeout(OPEN_S), self._reconciled:
+                await self._reconciled.wait_for(decided)
         except TimeoutError:
             raise ConsulError("This server does not have the area yet") from None
         if area_id in self._without_tls:
@@ -116,24 +120,24 @@ class Areas:
     # -- records and neighbours
 
     def fire(self) -> None:
-        """A record has changed."""
+        """Schedule a reconciliation because an area record has changed."""
         self._is_current = False
         self._changed.set()
 
     def look_for_neighbours(self) -> None:
-        """Members of the LAN have joined."""
+        """Make each area try to join local servers, because LAN members have joined."""
         for area in self._open.values():
             area.again.set()
 
     async def run(self) -> None:
-        """Have the pools that are stored, until cancelled."""
+        """Keep the open pools in sync with the stored areas until cancelled."""
         try:
             while True:
                 self._changed.clear()
                 read = self._state.kv_list(PREFIX)
                 for cell in read.cells:
                     cell.subscribe(self)
-                await self._compare(read_areas(read.value))
+                await self._reconcile(read_areas(read.value))
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(COMPARE_S):
                         await self._changed.wait()
@@ -144,13 +148,13 @@ class Areas:
                 task.cancel()
             await asyncio.gather(*closing, return_exceptions=True)
 
-    async def _compare(self, stored: Sequence[Area]) -> None:
+    async def _reconcile(self, stored: Sequence[Area]) -> None:
         has_tls, known = self._tls.complete, {one.id for one in stored}
         wanted = {one.id: one for one in stored if has_tls or not one.use_tls}
         self._without_tls = {one.id: one for one in stored if one.id not in wanted}
         for area_id in self._open.keys() - wanted.keys():
             area = self._open.pop(area_id)
-            self._met[area_id] = area.peers()
+            self._known_peers[area_id] = area.peers()
             leaving = area.leave(forget=area_id not in known)
             self._closing[area_id] = asyncio.create_task(leaving)
         for area_id, area in wanted.items():
@@ -159,7 +163,7 @@ class Areas:
                 if before.record.use_tls == area.use_tls:
                     continue
                 del self._open[area_id]
-                self._met[area_id] = before.peers()
+                self._known_peers[area_id] = before.peers()
                 before.end_paths()
                 await before.stop()
             if closing := self._closing.get(area_id):
@@ -168,34 +172,36 @@ class Areas:
         self._closing = {
             area_id: task for area_id, task in self._closing.items() if not task.done()
         }
-        self._met = {one: met for one, met in self._met.items() if one in known}
+        self._known_peers = {
+            one: met for one, met in self._known_peers.items() if one in known
+        }
         self._is_current = not self._changed.is_set()
-        async with self._compared:
-            self._compared.notify_all()
+        async with self._reconciled:
+            self._reconciled.notify_all()
 
     async def _start(self, area: Area) -> None:
-        met = self._met.get(area.id, ())
+        met = self._known_peers.get(area.id, ())
         opening = _OpenArea(
             self._config, area, self._tls, self._neighbours, self._on_members, met
         )
         try:
             await opening.start()
-        except StartError as error:  # tried again at the next look
+        except StartError as error:  # the next reconciliation retries
             log.error('cannot open network area: id=%s error="%s"', area.id, error)
         else:
             self._open[area.id] = opening
-            self._met.pop(area.id, None)
+            self._known_peers.pop(area.id, None)
 
     async def leave(self) -> None:
-        """Leave all pools gracefully; the agent ends."""
+        """Leave all area pools gracefully when the agent shuts down."""
         await asyncio.gather(*(area.pool.leave() for area in self._open.values()))
 
-    # -- connections of others
+    # -- inbound connections
 
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Serve a connection of the RPC port that carries gossip."""
+        """Serve an inbound area gossip connection on the RPC port."""
         hello, own = await read_hello(reader), self._config.datacenter
         if own not in (hello.from_, hello.to):
             refuse(writer, f'This is datacenter "{own}", not "{hello.to}"')
@@ -214,7 +220,7 @@ class Areas:
         if not area.record.use_tls:
             reason = ""
         elif secured is None:
-            reason = f'The area with datacenter "{peer}" takes only TLS'
+            reason = f'The area with datacenter "{peer}" accepts only TLS'
         else:
             reason = check_names(secured, area.names)
         if reason:
@@ -227,11 +233,11 @@ class Areas:
 
 
 def _ignore(area_id: str, event: MemberEvent) -> None:
-    """Nobody routes by an area that is being left."""
+    """Discard an event from an area that is no longer used for routing."""
 
 
 class _OpenArea:
-    """The pool of one area, and the task that joins others."""
+    """The gossip pool of one area and the task that joins its members."""
 
     def __init__(
         self,
@@ -242,14 +248,16 @@ class _OpenArea:
         on_members: OnMembers,
         met: Sequence[str],
     ) -> None:
-        """``met`` are addresses of the other side that are known already."""
+        """``met`` lists the already known addresses of servers in the peer
+        datacenter.
+        """
         self.record = area
         self.peer = area.peer_datacenter
         self.names = [
             f"server.{datacenter}.{config.domain.rstrip('.')}"
             for datacenter in (self.peer, config.datacenter)
         ]
-        """In certificates of the servers of both datacenters."""
+        """The certificate names of the servers in both datacenters."""
         tls = OutgoingTls(own, lambda host, port: self.names)
         self.port = RpcPort(
             config.datacenter,
@@ -258,7 +266,7 @@ class _OpenArea:
             tls if area.use_tls else None,
         )
         self.again = asyncio.Event()
-        """Set to look for neighbours at once."""
+        """Set this event to retry joining local servers immediately."""
         self.pool = GossipPool(
             area_options(config, area), self._on_event, carrier=self.port
         )
@@ -267,16 +275,16 @@ class _OpenArea:
         self._neighbours = neighbours
         self._on_members = on_members
         self._task: asyncio.Task[None] | None = None
-        self._said: dict[str, str] = {}
-        """Why servers are missing, as logged."""
+        self._logged: dict[str, str] = {}
+        """The last logged join error for each server."""
 
     async def start(self) -> None:
-        """Open the pool and begin to join; ``StartError``."""
+        """Open the pool and start joining; raises ``StartError``."""
         await self.pool.start()
         self._task = asyncio.create_task(self._keep_joining())
 
     async def stop(self) -> None:
-        """End at once."""
+        """Stop the pool without leaving it."""
         await self._stop_joining()
         await self.pool.stop()
 
@@ -294,13 +302,13 @@ class _OpenArea:
         ]
 
     def end_paths(self) -> None:
-        """Have no request go by this area any more."""
+        """Remove this area's members from RPC routing."""
         members = self.pool.members()
         self._on_members(self._id, MemberEvent(kind="reap", members=members))
         self._on_members = _ignore
 
     async def leave(self, *, forget: bool) -> None:
-        """Leave gracefully; ``forget`` who was there if it is for good."""
+        """Leave the pool gracefully; ``forget`` also deletes its member snapshot."""
         await self._stop_joining()
         self.end_paths()
         try:
@@ -316,7 +324,7 @@ class _OpenArea:
             self._on_members(self._id, event)
 
     async def join(self, address: str) -> AreaJoin:
-        """Join the servers that an address stands for; one is enough."""
+        """Join the first reachable server that an address resolves to."""
         try:
             targets = await resolve(address, self.pool.options.port)
         except AddressError as error:
@@ -333,7 +341,9 @@ class _OpenArea:
     async def _keep_joining(self) -> None:
         failures, before = 0, dict[str, str]()
         without: set[str] = set()
-        """Neighbours that have no areas, until one that has them takes their place."""
+        """Local servers without area support, which are skipped until the LAN
+        changes.
+        """
         while True:
             if self.again.is_set():
                 without.clear()
@@ -345,14 +355,16 @@ class _OpenArea:
             if reason := await self._join_peer():
                 missing[self.peer] = reason
             failures = failures + 1 if missing else 0
-            for who, reason in missing.items():
-                # A neighbour may get the record a moment later.
-                if reason == before.get(who) and reason != self._said.get(who):
-                    self._said[who] = reason
+            for server_name, reason in missing.items():
+                # Log only repeated errors; the record might reach a server late.
+                if reason == before.get(server_name) and reason != self._logged.get(
+                    server_name
+                ):
+                    self._logged[server_name] = reason
                     log.warning(
                         'network area: cannot join: datacenter=%s server=%s error="%s"',
                         self.peer,
-                        who,
+                        server_name,
                         reason,
                     )
             before = missing
@@ -362,7 +374,7 @@ class _OpenArea:
                     await self.again.wait()
 
     async def _join_peer(self) -> str:
-        """Have a server of the other datacenter in the pool; return what failed."""
+        """Join the peer datacenter if needed; return the last error, or ``""``."""
         for member in self.pool.members():
             if member.tags.get("dc") == self.peer and member.status is Status.ALIVE:
                 return ""

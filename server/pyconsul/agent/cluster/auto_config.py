@@ -1,8 +1,8 @@
-"""Both sides of ``auto_config``: what servers tell new agents, and who asks them.
+"""The server and client sides of ``auto_config``.
 
-Between them the settings have the names of Consul's message; ``fetch_auto_config``
-gives them those of configuration files. What an agent was told it keeps, as its token
-is good for one start only.
+On the wire, settings use the field names of Consul's message, which
+``fetch_auto_config`` converts to configuration file keys. An agent persists the
+settings that it receives, because its intro token is valid for only one start.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ _METHOD = {
     "oidc_discovery_ca_cert": "OIDCDiscoveryCACert",
     "oidc_discovery_url": "OIDCDiscoveryURL",
 }
-"""Names in files of what an auth method's ``Config`` has, too."""
-_TOLD = {
+"""Maps configuration file keys to the keys of a JWT auth method's ``Config``."""
+_FILE_KEYS = {
     ("Datacenter",): "datacenter",
     ("PrimaryDatacenter",): "primary_datacenter",
     ("SegmentName",): "segment",
@@ -73,16 +73,18 @@ _TOLD = {
     ("TLS", "MinVersion"): "tls_min_version",
     ("TLS", "CipherSuites"): "tls_cipher_suites",
 }
-"""Where a setting is in the message, and in files."""
+"""Maps each setting's path in the message to its configuration file key."""
 
 
 # -- servers
 
 
 def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
-    """Return what ``auto_config.authorization`` says; raises ``StartError``."""
-    told: Mapping[str, Any] = config.raw.get("auto_config", {}).get("authorization", {})
-    static: Mapping[str, Any] = told.get("static", {})
+    """Parse ``auto_config.authorization`` for a server; raises ``StartError``."""
+    values: Mapping[str, Any] = config.raw.get("auto_config", {}).get(
+        "authorization", {}
+    )
+    static: Mapping[str, Any] = values.get("static", {})
     tls = tls_settings(config.raw, "internal_rpc")
 
     def settings() -> dict[str, Any]:
@@ -118,7 +120,7 @@ def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
         }
 
     options = AutoConfigOptions(
-        enabled=bool(told.get("enabled")),
+        enabled=bool(values.get("enabled")),
         method={_METHOD[key]: static[key] for key in _METHOD.keys() & static.keys()},
         assertions=tuple(static.get("claim_assertions", ())),
         settings=settings,
@@ -134,9 +136,10 @@ def auto_config_options(config: AgentConfig, pools: Pools) -> AutoConfigOptions:
 
 
 async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
-    """Return what servers tell this agent, as a configuration file would say it.
+    """Return this agent's auto-config settings, with configuration file keys.
 
-    Goes on until one does. Raises ``StartError`` for a file that cannot be used.
+    Persisted settings are used if they exist. Otherwise the servers are queried until
+    one responds. Raises ``StartError`` if the file cannot be read or written.
     """
     path = Path(config.data_dir) / FILE if config.data_dir else None
     if path is not None and path.exists():
@@ -144,10 +147,10 @@ async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
             return as_settings(msgspec.json.decode(path.read_bytes(), type=_Config))
         except (OSError, msgspec.DecodeError) as error:
             raise StartError(
-                f"{path}: {error}: remove it to be introduced again"
+                f"{path}: {error}: remove it to request the settings again"
             ) from None
     attempt = 0
-    while (told := await _ask(config)) is None:
+    while (values := await _request_settings(config)) is None:
         attempt += 1
         pause = pause_s(attempt, config.retry_interval / SECOND)
         log.error(
@@ -158,17 +161,17 @@ async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
         await asyncio.sleep(pause)
     if path is not None:
         try:
-            replace_file(path, msgspec.json.encode(told))
+            replace_file(path, msgspec.json.encode(values))
         except OSError as error:
             raise StartError(f"{path}: {os_reason(error)}") from None
-    return as_settings(told)
+    return as_settings(values)
 
 
-def as_settings(told: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a message says, as a configuration file would say it."""
+def as_settings(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert an auto-config message to configuration file keys."""
     found: dict[str, Any] = {}
-    for path, key in _TOLD.items():
-        value: Any = told
+    for path, key in _FILE_KEYS.items():
+        value: Any = values
         for part in path:
             known = isinstance(value, dict)
             value = cast("_Config", value).get(part) if known else None
@@ -183,7 +186,7 @@ def as_settings(told: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _token(config: AgentConfig) -> str:
-    """Return the token that introduces the agent; raises ``ConsulError``."""
+    """Return the agent's intro token; raises ``ConsulError``."""
     settings: Mapping[str, Any] = config.raw["auto_config"]
     if given := settings.get("intro_token") or os.environ.get(VARIABLE, ""):
         return str(given)
@@ -194,8 +197,8 @@ def _token(config: AgentConfig) -> str:
         raise ConsulError(f"auto_config.intro_token_file: {error}") from None
 
 
-async def _ask(config: AgentConfig) -> dict[str, Any] | None:
-    """Ask all servers that are named, once."""
+async def _request_settings(config: AgentConfig) -> dict[str, Any] | None:
+    """Try each configured server once; return the first response, or ``None``."""
     try:
         token = await asyncio.to_thread(_token, config)
     except ConsulError as error:

@@ -1,7 +1,8 @@
-"""The certificate that a client agent gets from servers (``auto_encrypt``).
+"""TLS certificates that client agents obtain from servers (``auto_encrypt``).
 
-It is in memory alone. The first one is there before the agent joins; the next ones
-come by the same way, so an agent that slept too long gets one, too.
+The certificate is held only in memory, and the first one is obtained before the agent
+joins. Renewals use the same RPC, which needs no certificate, so an agent whose
+certificate has expired can also renew.
 """
 
 from __future__ import annotations
@@ -29,33 +30,33 @@ from pyconsul_client.formats.host_port import join_host_port, split_host_port
 
 log = logging.getLogger("agent.auto_config")
 DOMAIN = "dummy.trustdomain"
-"""Stands for the trust domain, which an agent cannot know yet; servers replace it."""
+"""A placeholder for the trust domain, which servers replace with the real one."""
 LOCAL = ("127.0.0.1", "::1")
 SPREAD_S = 20.0
-"""The longest delay after another root, so that not all agents ask at once."""
-_RENEWED = (0.66, 0.9)
-"""The part of its time after which a certificate is renewed, at random."""
-_LOOK_S = 3600.0
-"""How often the clock is looked at: it may be set, and machines sleep."""
+"""The maximum random delay after a CA rotation, which spreads out renewals."""
+_RENEW_FRACTION = (0.66, 0.9)
+"""The range of the lifetime fraction after which a certificate is renewed."""
+_CLOCK_CHECK_S = 3600.0
+"""Seconds between wall clock checks, because the clock can jump or the host sleep."""
 _RETRY_S_MAX = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class OwnRequest:
-    """A private key, and what servers are asked to sign for it."""
+    """An agent's private key and the certificate signing request for it."""
 
     private_key: str
     csr: str
 
 
 async def make_request(config: AgentConfig) -> OwnRequest:
-    """Return a request for the agent; raises ``ConsulError``."""
+    """Generate a private key and a CSR for this agent; raises ``ConsulError``."""
     names, addresses = alternative_names(config.raw)
     agent = AgentName(
         trust_domain=DOMAIN, datacenter=config.datacenter, node=config.node_name
     )
 
-    def make() -> OwnRequest:  # in a thread: the first call loads the library
+    def make() -> OwnRequest:  # runs in a thread because the first import is slow
         from pyconsul.mesh import certificates
         from pyconsul.mesh.settings import Settings
 
@@ -72,12 +73,12 @@ async def make_request(config: AgentConfig) -> OwnRequest:
 
 
 def pem_of(roots: CARoots) -> str:
-    """Return the roots of a mesh in one text."""
+    """Return the mesh CA's root certificates as one PEM bundle."""
     return "".join(f"{root.root_cert.strip()}\n" for root in roots.roots or ())
 
 
 def given_by(response: SignedResponse, private_key: str) -> Given:
-    """Return what an answer of ``AutoEncrypt.Sign`` gives the agent."""
+    """Extract the agent's certificate and CAs from an ``AutoEncrypt.Sign`` response."""
     return Given(
         MadeCertificate(response.issued_cert.cert_pem, private_key),
         servers="".join(f"{one.strip()}\n" for one in response.manual_ca_roots or ()),
@@ -87,7 +88,7 @@ def given_by(response: SignedResponse, private_key: str) -> Given:
 
 
 class AutoEncryptClient:
-    """Gets the agent's certificate, and the next one whenever it is time."""
+    """Obtains the agent's TLS certificate from the servers and keeps renewing it."""
 
     def __init__(
         self,
@@ -96,7 +97,7 @@ class AutoEncryptClient:
         token: Callable[[], str],
         servers: Callable[[], Sequence[str]],
     ) -> None:
-        """``servers`` returns the RPC addresses of those that gossip names."""
+        """``servers`` returns the RPC addresses of the servers known through gossip."""
         self._config = config
         self._tls = tls
         self._token = token
@@ -105,10 +106,12 @@ class AutoEncryptClient:
         self._root = ""
         self._due = 0
         self.ends = 0
-        """When the certificate ends, in nanoseconds since 1970; 0: there is none."""
+        """The certificate's expiry in nanoseconds since the epoch; 0 if there is
+        none.
+        """
 
     async def first(self) -> None:
-        """Get the first one: goes on until a server has signed it."""
+        """Obtain the first certificate, retrying until a server signs it."""
         attempt = 0
         while True:
             try:
@@ -123,7 +126,7 @@ class AutoEncryptClient:
                 return
 
     async def run(self, caller: Caller) -> None:
-        """Renew it before it ends, and soon after another root is the active one."""
+        """Renew the certificate before it expires and after each CA rotation."""
         roots = RootsFollower(caller, self._config.datacenter, self._random)
         attempt = 0
         try:
@@ -138,7 +141,7 @@ class AutoEncryptClient:
                         attempt, _RETRY_S_MAX
                     )
                     log.warning(
-                        'the agent\'s certificate is not renewed yet: error="%s" '
+                        'failed to renew the agent certificate: error="%s" '
                         "hours_left=%d retry_interval=%gs",
                         error,
                         (self.ends - time.time_ns()) // HOUR,
@@ -147,18 +150,20 @@ class AutoEncryptClient:
                     await asyncio.sleep(pause)
                 else:
                     attempt = 0
-                    log.info("the agent's certificate is renewed")
+                    log.info("renewed the agent certificate")
         finally:
             roots.stop()
 
     async def _until_due(self, roots: RootsFollower) -> None:
         while (left_s := (self._due - time.time_ns()) / SECOND) > 0:
-            if await roots.other_than(self._root, min(left_s, _LOOK_S)):
+            if await roots.other_than(self._root, min(left_s, _CLOCK_CHECK_S)):
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 return
 
     async def _first_servers(self) -> list[str]:
-        """Return whom to ask before gossip tells who is a server."""
+        """Return the configured server addresses, for use before gossip is
+        available.
+        """
         config = self._config
         named: Iterable[str] = config.raw.get("auto_config", {}).get(
             "server_addresses", ()
@@ -167,12 +172,12 @@ class AutoEncryptClient:
             port = config.ports.server
             return [join_host_port(*split_host_port(one, port)) for one in named]
         found = await discovered((*config.start_join, *config.retry_join), "LAN")
-        # A port there is that of gossip.
+        # Join addresses carry the gossip port, so replace it with the RPC port.
         port = config.ports.server
         return [join_host_port(split_host_port(one, port)[0], port) for one in found]
 
     async def _get(self, servers: Iterable[str]) -> None:
-        """Ask servers in turn; raises ``ConsulError`` if none has signed."""
+        """Request a certificate from each server in turn; raises ``ConsulError``."""
         request = await make_request(self._config)
         args = CASignRequest(
             csr=request.csr, datacenter=self._config.datacenter, token=self._token()
@@ -191,7 +196,7 @@ class AutoEncryptClient:
                 continue
             issued = response.issued_cert
             life = issued.valid_before - issued.valid_after
-            part = self._random.uniform(*_RENEWED)
+            part = self._random.uniform(*_RENEW_FRACTION)
             self._due = issued.valid_after + int(life * part)
             self.ends = issued.valid_before
             self._root = response.connect_ca_roots.active_root_id
@@ -202,19 +207,22 @@ class AutoEncryptClient:
 
 
 async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
-    """Let in who has a certificate of the mesh's authority; runs on servers."""
+    """Keep a server trusting agent certificates from the current mesh CA roots."""
     roots = RootsFollower(caller, datacenter, Random())
     root = ""
     try:
         while True:
-            if not await roots.other_than(root, _LOOK_S):
+            if not await roots.other_than(root, _CLOCK_CHECK_S):
                 continue
             try:
                 found = await roots.ask()
                 tls.take_given(replace(tls.given, agents=pem_of(found)))
                 root = found.active_root_id
             except ConsulError as error:
-                log.warning('no new roots for agents: error="%s"', error)
+                log.warning(
+                    'failed to update the CA roots for agent certificates: error="%s"',
+                    error,
+                )
                 await asyncio.sleep(1.0)
     finally:
         roots.stop()

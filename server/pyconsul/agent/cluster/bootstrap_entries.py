@@ -1,4 +1,4 @@
-"""``config_entries.bootstrap``: config entries a leader writes where none is."""
+"""Config entries from ``config_entries.bootstrap``, which the leader creates."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ log = logging.getLogger("agent")
 
 
 class BootstrapEntries:
-    """The entries of a configuration; raises ``StartError`` for a wrong one."""
+    """Creates the bootstrap config entries that do not exist yet.
+
+    The constructor raises ``StartError`` for an invalid entry.
+    """
 
     def __init__(self, config: AgentConfig) -> None:
         self._datacenter = config.datacenter
@@ -38,11 +41,13 @@ class BootstrapEntries:
             self._entries.append(entry)
 
     def replace(self, fresh: BootstrapEntries) -> None:
-        """Take the entries of another configuration (reload)."""
+        """Adopt the entries of a reloaded configuration."""
         self._entries = fresh._entries
 
     def write(self, caller: Caller) -> None:
-        """Begin to write what is missing; this server leads."""
+        """Start creating the missing entries in the background; call this on the
+        leader.
+        """
         if not self._entries:
             return
         if self._task is not None:
@@ -50,7 +55,7 @@ class BootstrapEntries:
         self._task = asyncio.get_running_loop().create_task(self._write(caller))
 
     async def stop(self) -> None:
-        """Give up what is under way."""
+        """Cancel the writes in progress."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -60,7 +65,7 @@ class BootstrapEntries:
             query = ConfigEntryQuery(
                 datacenter=self._datacenter, kind=entry.kind, name=entry.name
             )
-            # Conditional: who wrote one meanwhile meant it.
+            # Check-and-set, so that an entry created concurrently is not overwritten.
             args = ConfigEntryRequest(
                 datacenter=self._datacenter, op="upsert-cas", entry=entry
             )

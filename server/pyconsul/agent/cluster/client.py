@@ -1,4 +1,4 @@
-"""A client agent's half: it answers everything by asking servers."""
+"""The client role of an agent, which forwards all RPC calls to servers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def call_times(config: AgentConfig) -> RpcTimeouts:
-    """Return how long this agent waits for answers of servers."""
+    """Return the RPC timeouts from the agent configuration."""
     return RpcTimeouts(
         config.default_query_time / SECOND,
         config.max_query_time / SECOND,
@@ -44,7 +44,7 @@ def _rate(config: AgentConfig) -> float:
 
 
 def asked_settings(config: AgentConfig) -> AclCacheSettings:
-    """Return what ``acl`` says of rights that other servers know."""
+    """Return the settings for caching ACL tokens that other servers resolve."""
     return AclCacheSettings(
         opens=config.acl_default_policy == "allow",
         down_policy=config.acl_down_policy,
@@ -53,7 +53,7 @@ def asked_settings(config: AgentConfig) -> AclCacheSettings:
 
 
 class ClientDelegate:
-    """``Side`` of a client agent."""
+    """The ``AgentDelegate`` of a client agent."""
 
     def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
         self._datacenter = config.datacenter
@@ -73,81 +73,83 @@ class ClientDelegate:
             self.caller.servers, SnapshotClient(datacenter=config.datacenter, tls=tls)
         )
         settings = asked_settings(config)
-        self._rights = CachingAclResolver(self.caller, config.datacenter, settings)
+        self._resolver = CachingAclResolver(self.caller, config.datacenter, settings)
         self.on_server = self.caller.on_server
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.signs_agents = False
 
     def rights(self, token: str) -> Authorizer | Future[Authorizer]:
-        """Return what a token may do; raises ``PermissionDeniedError``."""
-        return self._rights.rights(token)
+        """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
+        return self._resolver.rights(token)
 
     def copy_with(self, secret: str) -> None:
-        """Servers copy."""
+        """Do nothing, because only servers use the replication token."""
 
     def use_known(self, known: Mapping[str, Authorizer]) -> None:
-        """Take tokens whose rights are known here, whatever servers say."""
-        self._rights.known = known
+        """Set the tokens that are resolved locally, without a server."""
+        self._resolver.known = known
 
     def server_addresses(self) -> Sequence[str]:
-        """Return the servers it asks."""
+        """Return the RPC addresses of the known servers."""
         return self.caller.servers.addresses
 
     def leads(self) -> bool:
-        """Whether it leads: never."""
+        """Return ``False``, because a client agent is never the leader."""
         return False
 
     def may_keep(self) -> bool:
-        """Whether answers may be given again: servers alone know that."""
+        """Return ``False``, because only servers know when a cached response is
+        valid.
+        """
         return False
 
     def kept_contact_ms(self) -> int:
-        """Age of stale answers that may be given again: none may."""
+        """Return -1, because a client agent does not reuse cached stale responses."""
         return -1
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """Return what it adds to the groups of ``info``."""
+        """Return the client's additions to the ``pyconsul info`` sections."""
         return {"consul": {"known_servers": str(len(self.caller.servers))}}
 
-    def measured(self, rooms: Collectors) -> Caller:
-        """Measure how many servers could be asked."""
+    def measured(self, collectors: Collectors) -> Caller:
+        """Register the client metrics and return a caller that counts RPC calls."""
 
         def collect(metrics: Metrics) -> None:
             metrics.gauge("client.known_servers", len(self.caller.servers))
 
-        rooms.collectors.append(collect)
-        return rooms.metered(self.caller, "client.rpc")
+        collectors.collectors.append(collect)
+        return collectors.metered(self.caller, "client.rpc")
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Take new limits (reload)."""
+        """Apply reloaded RPC rate limits and timeouts."""
         limits = config.limits
         self.caller.reconfigure(rate=_rate(config), burst=limits.rpc_max_burst)
         self.caller.times.answer_s = limits.rpc_client_timeout / SECOND
 
     async def hand_over(self) -> None:
-        """Do nothing: it leads nobody."""
+        """Do nothing, because a client agent has no leadership to transfer."""
 
     async def drain(self) -> None:
-        """Do nothing: nobody asks it."""
+        """Do nothing, because a client agent serves no RPC requests."""
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
-        """Do nothing: it has no RPC port."""
+        """Do nothing, because a client agent has no RPC port."""
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Begin to rebalance."""
+        """Start rebalancing RPC connections across the servers."""
         self.caller.start()
         closing.push_async_callback(self.rpc_pool.close)
         closing.callback(self.caller.stop)
 
     def on_datacenters(self, event: MemberEvent) -> None:
-        """A client is in no WAN pool."""
+        """Do nothing, because a client agent is not in the WAN pool."""
 
     def area_pools(self) -> Iterable[GossipPool]:
-        """A client is in no network area."""
+        """Return no pools, because a client agent is not in any network area."""
         return ()
 
     def on_members(self, event: MemberEvent) -> None:
-        """Members of the LAN pool changed."""
+        """Update the server list from a LAN membership event."""
         for member in event.members:
             server = server_of(member, self._datacenter)
             if server is None:

@@ -1,4 +1,4 @@
-"""Tell the servers where this agent is on the network."""
+"""Periodic reporting of this agent's network coordinates to the servers."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("agent")
 INTERVAL_MIN_S = 15.0
 UPDATES_PER_S = 64.0
-"""All agents together send about this many."""
+"""The target rate of coordinate updates for the whole cluster."""
 
 
 class CoordinateSender:
-    """Sends the LAN coordinates now and then; ``run`` is its one task."""
+    """Sends this agent's LAN coordinates to the servers periodically."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class CoordinateSender:
         self._random = random or Random()
 
     async def run(self) -> None:
-        """Send until cancelled; what fails is made up by the next."""
+        """Send updates until cancelled; a failed update is not retried."""
         config = self._config
         while True:
             interval = max(INTERVAL_MIN_S, self._pools.alive() / UPDATES_PER_S)

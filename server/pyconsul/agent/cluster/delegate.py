@@ -1,7 +1,6 @@
-"""``AgentDelegate``: what an agent is in its cluster, a server or a client of servers.
+"""The interface that hides whether an agent is a server or a client.
 
-``agent/components.py`` makes the one that the configuration asks for; nobody else
-has to know which it is.
+``agent/components.py`` creates the implementation that the configuration selects.
 """
 
 from __future__ import annotations
@@ -21,51 +20,57 @@ from pyconsul.types.snapshots import SnapshotPort
 
 
 class AgentDelegate(Protocol):
-    """A server's or a client's half of an agent."""
+    """The role-specific part of an agent, implemented for servers and clients."""
 
     on_leader_change: list[Callable[[bool], None]]
-    """Told whether this agent leads now, when that changes."""
+    """Callbacks that receive the new state when this agent gains or loses
+    leadership.
+    """
     on_server: list[Callable[[], None]]
-    """Called when there is one more server to ask."""
+    """Callbacks that run when a server becomes available."""
     signs_agents: bool
-    """Whether it gives client agents their certificates."""
+    """Whether this agent issues TLS certificates to client agents."""
 
     @property
     def caller(self) -> Caller:
-        """What answers calls."""
+        """The caller that executes or forwards RPC calls."""
         ...
 
     @property
     def snapshots(self) -> SnapshotPort:
-        """What saves and restores."""
+        """The component that saves and restores snapshots."""
         ...
 
     def rights(self, token: str) -> Authorizer | Future[Authorizer]:
-        """Return what a token may do; raises ``PermissionDeniedError``."""
+        """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         ...
 
     def copy_with(self, secret: str) -> None:
-        """Copy from the primary datacenter with this token."""
+        """Set the ACL token for replication from the primary datacenter."""
         ...
 
     def use_known(self, known: Mapping[str, Authorizer]) -> None:
-        """Take tokens whose rights are known here, whatever servers say."""
+        """Set the tokens that are resolved locally, such as the agent recovery
+        token.
+        """
         ...
 
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
-        """Listen, before others hear of this agent; raises ``StartError``."""
+        """Open the RPC port, before gossip announces this agent; raises
+        ``StartError``.
+        """
         ...
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Begin, once members may be known; raises ``StartError``."""
+        """Start the role after the gossip pools have started; raises ``StartError``."""
         ...
 
     def on_members(self, event: MemberEvent) -> None:
-        """Members of the LAN pool changed."""
+        """Handle a membership event of the LAN pool."""
         ...
 
     def on_datacenters(self, event: MemberEvent) -> None:
-        """Members of the WAN pool changed, which only servers have."""
+        """Handle a membership event of the WAN pool, which only servers join."""
         ...
 
     def area_pools(self) -> Iterable[GossipPool]:
@@ -73,37 +78,41 @@ class AgentDelegate(Protocol):
         ...
 
     def server_addresses(self) -> Sequence[str]:
-        """Return the servers that a client agent asks, by ``IP:PORT``."""
+        """Return the ``IP:PORT`` of each server that a client agent knows."""
         ...
 
     def leads(self) -> bool:
-        """Whether this agent leads its datacenter."""
+        """Return whether this agent is the leader of its datacenter."""
         ...
 
     def may_keep(self) -> bool:
-        """Whether answers once given may be given again without asking anew."""
+        """Return whether cached responses may be served without a new read."""
         ...
 
     def kept_contact_ms(self) -> int:
-        """Age of stale answers that may be given again; -1: none may."""
+        """Return the last contact time for cached stale responses, or -1 to disable
+        them.
+        """
         ...
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """Return what it adds to the groups of ``info``."""
+        """Return this role's additions to the ``pyconsul info`` sections."""
         ...
 
-    def measured(self, rooms: Collectors) -> Caller:
-        """Have itself measured; return the caller that faces are to use."""
+    def measured(self, collectors: Collectors) -> Caller:
+        """Register this role's metrics and return the metered caller for HTTP and
+        DNS.
+        """
         ...
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Take new limits (reload)."""
+        """Apply the limits of a reloaded configuration."""
         ...
 
     async def hand_over(self) -> None:
-        """Have another server lead, before this agent leaves."""
+        """Transfer leadership to another server before this agent leaves."""
         ...
 
     async def drain(self) -> None:
-        """Let others finish with this agent, after it has left."""
+        """Wait for other agents to stop using this agent after it has left."""
         ...

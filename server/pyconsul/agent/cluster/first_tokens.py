@@ -1,4 +1,4 @@
-"""``acl.first_tokens``: what a new cluster's agents show from its first second on."""
+"""Parsing of ``acl.first_tokens``, the ACL tokens that a new cluster starts with."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul.types.errors import ConsulError, StartError
 
 
 def first_tokens(config: AgentConfig) -> Iterator[FirstToken]:
-    """Return the tokens of a configuration; raises ``StartError`` for a wrong one."""
+    """Yield the configured first tokens; raises ``StartError`` for an invalid token."""
     acl: Mapping[str, Sequence[Mapping[str, str]]] = config.raw.get("acl", {})
     for at, one in enumerate(acl.get("first_tokens", ())):
         name, secret, rules = (one.get(key, "") for key in ("name", "secret", "rules"))

@@ -1,4 +1,4 @@
-"""What makes each gossip pool of an agent, from its configuration."""
+"""Derivation of gossip pool options from the agent configuration."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ from pyconsul.types.errors import StartError, TooLargeError
 from pyconsul_client.formats.host_port import join_host_port
 
 DEAD_NODE_RECLAIM_S = 30.0
-"""After it the name of a failed node may come back with another address."""
+"""Seconds after which a failed node's name can be reused with a new address."""
 Known = Callable[[str], Member | None]
-"""Finds a member of the pool by name."""
+"""A function that looks up a pool member by name."""
 
 
 def _networks(cidrs: Sequence[str]) -> tuple[IPv4Network | IPv6Network, ...]:
@@ -49,7 +49,7 @@ def _networks(cidrs: Sequence[str]) -> tuple[IPv4Network | IPv6Network, ...]:
 
 
 def _within(cidrs: Sequence[str], name: str, check: MergeCheck) -> MergeCheck:
-    """Return a check that also refuses members with other addresses."""
+    """Extend a merge check to reject members outside the allowed CIDR ranges."""
     networks = _networks(cidrs)
     if not networks:
         return check
@@ -116,7 +116,7 @@ def lan_options(config: AgentConfig, known: Known) -> PoolOptions:
 
 
 def segment_options(config: AgentConfig, segment: Segment, known: Known) -> PoolOptions:
-    """Return the options of a server's pool for a segment: the LAN's, elsewhere."""
+    """Return the options of a server's gossip pool for a network segment."""
     tags = replace(_server_tags(config), segment=segment.name)
     if not serves_rpc(config, segment):
         tags = replace(tags, rpc_host=config.advertise_addr)
@@ -133,7 +133,7 @@ def segment_options(config: AgentConfig, segment: Segment, known: Known) -> Pool
 
 
 def serves_rpc(config: AgentConfig, segment: Segment) -> bool:
-    """Tell whether RPC is answered at the segment's address."""
+    """Return whether the server accepts RPC connections on a segment's address."""
     return segment.rpc_listener or config.bind_addr in (segment.bind, *ANY)
 
 
@@ -161,7 +161,7 @@ def wan_options(config: AgentConfig) -> PoolOptions:
         advertise_host=config.advertise_addr_wan,
         wan=True,
         tags=wan_tags(_server_tags(config)),
-        # The flag default of Consul's WAN is that of its LAN.
+        # Consul's configuration defaults to the LAN value of gossip_nodes here.
         memberlist=_tuned(replace(WAN, gossip_nodes=3), config, config.gossip_wan),
         serf=replace(CONSUL, reconnect_timeout_s=timeout / SECOND, round_trips=True),
         encrypt=config.encrypt,
@@ -184,11 +184,11 @@ def area_options(config: AgentConfig, area: Area) -> PoolOptions:
         wan_options(config),
         port=config.ports.server,
         allowed=(),
-        # Its connections are RPC's, which may have TLS; there is no gossip key.
+        # Areas use RPC connections, optionally with TLS, and no gossip key.
         encrypt="",
         keyring_file=None,
         snapshot_file=_file(config, f"area-{area.id}.snapshot"),
-        # The record says that it belongs there, also after it has left.
+        # The area record defines membership, even after a graceful leave.
         rejoin_after_leave=True,
         merge=area_merge_check(config.datacenter, area.peer_datacenter),
     )
@@ -213,7 +213,7 @@ def _acls(config: AgentConfig) -> str:
 
 
 def _tuned(preset: Settings, config: AgentConfig, given: Gossip) -> Settings:
-    """Return a preset with what the configuration says."""
+    """Return a gossip preset with the configured overrides applied."""
     changes: dict[str, Any] = {
         "dead_node_reclaim_time": DEAD_NODE_RECLAIM_S,
         "verify_incoming": config.encrypt_verify_incoming,
@@ -229,11 +229,11 @@ def _tuned(preset: Settings, config: AgentConfig, given: Gossip) -> Settings:
 
 
 def _file(config: AgentConfig, name: str) -> Path | None:
-    """Return a file of the pools; agents without a data directory have none."""
+    """Return the path of a gossip state file, or ``None`` if it is not persisted."""
     if not config.data_dir:
         return None
     if name.endswith(".keyring") and config.disable_keyring_file:
         return None
-    folder = Path(config.data_dir) / "serf"
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return folder / name
+    directory = Path(config.data_dir) / "serf"
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return directory / name

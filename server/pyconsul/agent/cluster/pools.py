@@ -1,8 +1,8 @@
-"""The agent's gossip pools: made from its configuration, joined, left.
+"""Creation, joining and leaving of the agent's gossip pools.
 
-Every agent is in the LAN pool of its datacenter, or of a network segment there.
-Servers are in the pools of all segments, and in the WAN pool, as
-``NODE.DATACENTER``, unless its port is off.
+Every agent is in the LAN pool of its datacenter or of one network segment. Servers are
+in the pools of all segments. They are also in the WAN pool, as ``NODE.DATACENTER``,
+unless the WAN port is disabled.
 """
 
 from __future__ import annotations
@@ -37,26 +37,29 @@ from pyconsul_client.formats.host_port import join_host_port
 log = logging.getLogger("agent")
 FLOOD_S = 60.0
 FIRST_RETRY_S = 1.0
-"""Before the second attempt to join; doubles up to ``retry_interval``."""
+"""The delay before the first join retry, which doubles up to ``retry_interval``."""
 OnEvent = Callable[[PoolEvent], None]
 
 
 def pause_s(attempt: int, most: float) -> float:
-    """Return the seconds after a failed attempt to join, the first being 1.
+    """Return the backoff in seconds after failed attempt number ``attempt`` (from 1).
 
-    Agents started together miss each other by moments only.
+    The first delays are short because agents that start together miss each other only
+    briefly.
     """
     return min(FIRST_RETRY_S * 2 ** min(attempt - 1, 20), most)
 
 
 class Pools:
-    """``lan`` always, ``wan`` and other segments on servers; ``start`` binds ports."""
+    """The gossip pools of an agent: the LAN, and on servers also the WAN and
+    segments.
+    """
 
     def __init__(self, config: AgentConfig, on_lan: OnEvent, on_wan: OnEvent) -> None:
         self._config = config
         self._on_lan = on_lan
         self.servers_changed = asyncio.Event()
-        """Set when members joined: ``flood`` looks again at once."""
+        """Set when members join, to wake ``flood`` immediately."""
         pools: dict[str, GossipPool] = {}
 
         def known_in(segment: str) -> Callable[[str], Member | None]:
@@ -74,37 +77,37 @@ class Pools:
         self._shared: list[tuple[GossipPool, Find]] = [
             (pools[one.name], in_segment(one.name)) for one in config.segments
         ]
-        """Pools with all servers of the LAN, and where they are there."""
+        """The pools that all local servers belong in, each with its address lookup."""
         if config.server and config.ports.serf_wan > 0:
             self.wan = GossipPool(wan_options(config), on_wan)
             self._shared.append((self.wan, in_wan))
-        self._strangers: set[str] = set()
-        self._named: set[str] = set()
-        """Strangers that were warned of."""
-        self._said: dict[str, dict[str, str]] = {}
-        """By pool, why servers are missing there; each reason is logged once."""
+        self._foreign_servers: set[str] = set()
+        self._warned: set[str] = set()
+        """WAN servers of a same-named datacenter that were already logged."""
+        self._logged: dict[str, dict[str, str]] = {}
+        """The last logged reason why each server is missing, by pool."""
 
     def _pool(self, options: PoolOptions) -> GossipPool:
-        """Return a pool of the LAN; all are heard as one."""
+        """Create a LAN or segment pool whose events go to the common LAN handler."""
 
-        def hear(event: PoolEvent) -> None:
+        def on_event(event: PoolEvent) -> None:
             if not isinstance(event, MemberEvent):
-                # Sent to all pools; a server hears it in the first.
+                # User events go to every segment, so handle only the main pool's copy.
                 if pool is self.lan:
                     self._on_lan(event)
             elif news := self.segments.news(pool, event):
                 self._on_lan(news)
 
-        pool = GossipPool(options, hear)
+        pool = GossipPool(options, on_event)
         return pool
 
     def all(self) -> list[GossipPool]:
-        """Return the pools there are."""
+        """Return all gossip pools of this agent."""
         lan = list(self.segments.pools.values())
         return [*lan, self.wan] if self.wan is not None else lan
 
     def named(self) -> dict[str, GossipPool]:
-        """Return the pools there are, by the names they have in metrics."""
+        """Return all gossip pools, keyed by their names in metrics."""
         found = {
             "lan" if pool is self.lan else f"segment_{name}": pool
             for name, pool in self.segments.pools.items()
@@ -116,7 +119,7 @@ class Pools:
         return sum(m.status is Status.ALIVE for m in self.segments.members())
 
     async def start(self) -> None:
-        """Bind the ports; raises ``StartError`` with nothing left behind."""
+        """Bind the ports of all pools; raises ``StartError``."""
         for pool in self.all():
             await pool.start()
             if pool.options.segment:
@@ -128,7 +131,7 @@ class Pools:
                 )
 
     async def first_joins(self) -> None:
-        """Do ``start_join``, which must work once; raises ``StartError``."""
+        """Join the ``start_join`` addresses once; raises ``StartError`` on failure."""
         for wan, addresses in (
             (False, self._config.start_join),
             (True, self._config.start_join_wan),
@@ -142,10 +145,10 @@ class Pools:
                 raise StartError(str(error)) from None
 
     async def keep_joining(self, joined: Callable[[], None]) -> None:
-        """Do ``retry_join`` and ``retry_join_wan`` until each worked once.
+        """Retry ``retry_join`` and ``retry_join_wan`` until each has succeeded.
 
-        ``joined`` is called when the LAN needs no more attempts. Raises
-        ``ConsulError`` when the attempts allowed are used up.
+        ``joined`` is called when the LAN join is complete. Raises ``ConsulError`` when
+        the maximum number of attempts is exceeded.
         """
         config = self._config
 
@@ -203,46 +206,46 @@ class Pools:
             await asyncio.sleep(pause)
 
     async def flood(self) -> None:
-        """Have every server of the LAN in the pools that all share: now and again."""
+        """Periodically join every local server to the WAN and segment pools."""
         while self._shared:
             self.servers_changed.clear()
             for pool, find in self._shared:
                 name = pool.options.pool_name
                 missing = await join_neighbours(self.lan.members(), pool, find)
-                said, self._said[name] = self._said.get(name, {}), missing
+                logged, self._logged[name] = self._logged.get(name, {}), missing
                 for server, reason in missing.items():
-                    if reason != said.get(server):
+                    if reason != logged.get(server):
                         text = 'Server is missing: pool=%s server=%s reason="%s"'
                         log.warning(text, name, server, reason)
             if self.wan is not None:
-                self._warn_of_namesakes(self.wan)
+                self._warn_of_duplicate_datacenter(self.wan)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FLOOD_S):
                     await self.servers_changed.wait()
 
-    def _warn_of_namesakes(self, wan: GossipPool) -> None:
-        """Say once if another cluster has the name of our datacenter.
+    def _warn_of_duplicate_datacenter(self, wan: GossipPool) -> None:
+        """Warn once per server if another cluster uses this datacenter's name.
 
-        Other datacenters would ask either for what they want of one. Servers that
-        have just come get the time of a round to be in both pools.
+        Other datacenters would send requests to either cluster. A new server gets one
+        round to appear in both the LAN and the WAN pool.
         """
         own = self._config.datacenter
-        strangers = {
+        foreign = {
             member.name
             for member in wan.members()
             if member.status is Status.ALIVE
             and member.tags.get("dc") == own
             and self.lan.member(member.name.removesuffix(f".{own}")) is None
         }
-        for name in sorted(strangers & self._strangers - self._named):
+        for name in sorted(foreign & self._foreign_servers - self._warned):
             log.warning(
-                "Another cluster calls itself %s, too: its server is in the WAN pool, "
-                "but not in this datacenter: server=%s",
+                "Another cluster also uses the datacenter name %s: its server is in "
+                "the WAN pool, but not in this datacenter: server=%s",
                 own,
                 name,
             )
-        self._named |= strangers & self._strangers
-        self._strangers = strangers
+        self._warned |= foreign & self._foreign_servers
+        self._foreign_servers = foreign
 
     async def join(self, addresses: Sequence[str], *, wan: bool) -> int:
         """Join through any of the addresses; raises ``ConsulError``."""
@@ -279,16 +282,16 @@ _MEMBER_WORDS = {
 
 
 def log_members(event: MemberEvent, pool: str) -> None:
-    """Log what happened to members, as Consul does."""
+    """Log a membership event in Consul's format."""
     words = _MEMBER_WORDS[event.kind]
     for member in event.members:
         log.info("serf.%s: %s %s: %s", pool, words, member.name, member.host)
 
 
 async def discovered(addresses: Sequence[str], where: str) -> list[str]:
-    """Return the addresses to join now; raises ``ConsulError`` without any.
+    """Expand cloud auto-join entries to addresses; raise ``ConsulError`` if none.
 
-    Providers are asked anew at every attempt; one that fails is logged.
+    Providers are queried on every call, and their failures are logged.
     """
     found: list[str] = []
     for text in addresses:

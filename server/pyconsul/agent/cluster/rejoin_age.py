@@ -1,7 +1,7 @@
-"""``server_rejoin_age_max``: a server that was away for too long does not start.
+"""Enforcement of ``server_rejoin_age_max``, which stops a long-offline server.
 
-What it knows may be of no use to the cluster, or harm it. When it was last there
-is in ``server_metadata.json`` of the data directory, written every hour.
+Such a server's state could harm the cluster. The time when the server last ran is
+written hourly to ``server_metadata.json`` in the data directory.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ log = logging.getLogger("agent")
 
 
 class RejoinAge:
-    """The file of one server; does nothing for clients and without a directory."""
+    """Tracks when a server last ran; inactive on clients and without a ``data_dir``."""
 
     def __init__(self, config: AgentConfig, unix_time: Callable[[], float]) -> None:
         self._most = config.server_rejoin_age_max
@@ -35,7 +35,7 @@ class RejoinAge:
             self._path = os.path.join(config.data_dir, FILE)
 
     def check(self) -> None:
-        """Raise ``StartError`` if the server was away for too long."""
+        """Raise ``StartError`` if the server was offline for too long."""
         seen = self._last_seen()
         if seen is None:
             return
@@ -47,7 +47,7 @@ class RejoinAge:
             )
 
     def write(self) -> None:
-        """Note that the server is there; a failure is logged."""
+        """Write the current time to the metadata file; a failure is only logged."""
         if not self._path:
             return
         data = json.dumps({"last_seen_unix": int(self._unix_time())}).encode()
@@ -57,7 +57,7 @@ class RejoinAge:
             log.error("failed to write server metadata: %s", error.strerror)
 
     async def run(self) -> None:
-        """Write now and every hour, until cancelled."""
+        """Update the metadata file now and then hourly, until cancelled."""
         while True:
             await asyncio.to_thread(self.write)
             await asyncio.sleep(EVERY_S)

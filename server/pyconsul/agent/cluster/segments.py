@@ -1,4 +1,4 @@
-"""The LAN pools of an agent, one for each network segment that it is in."""
+"""A combined view of an agent's LAN pools, one per network segment."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from pyconsul.types.errors import ConsulError
 
 
 class Segments:
-    """Everybody in the datacenter; implements ``endpoints.pool.SegmentPools``.
+    """Merges the members of all segments; implements ``SegmentPools``.
 
-    Servers are in all pools, and count in the first, their own. Clients are in one
-    pool. A client that moved to another is what it is there: its old pool would have
-    it taken out of the catalog when it forgets it.
+    Servers are in every pool, but only their state in the first pool counts. A client
+    is in one pool. After a client moves, only its newest pool counts; otherwise the old
+    pool would remove it from the catalog when reaping it.
     """
 
     def __init__(self, pools: Mapping[str, GossipPool]) -> None:
@@ -39,7 +39,9 @@ class Segments:
         return list(found.values())
 
     def members_of(self, segment: str) -> list[Member]:
-        """Return who is in a segment; ``_all`` is everybody, no name the own one."""
+        """Return a segment's members; ``_all`` means all segments, ``""`` the agent's
+        own.
+        """
         if segment == "_all":
             return self.members()
         pool = self.pools.get(segment) if segment else self._own
@@ -52,13 +54,13 @@ class Segments:
         raise ConsulError(f'Segment "{segment}" does not exist')
 
     def news(self, pool: GossipPool, event: MemberEvent) -> MemberEvent | None:
-        """Return what an event of a pool says of members that count there."""
+        """Filter an event to the members whose authoritative pool is ``pool``."""
         if not self._others:
             return event
-        members = [one for one in event.members if self._counts(pool, one)]
+        members = [one for one in event.members if self._is_authoritative(pool, one)]
         return replace(event, members=members) if members else None
 
-    def _counts(self, pool: GossipPool, member: Member) -> bool:
+    def _is_authoritative(self, pool: GossipPool, member: Member) -> bool:
         if not _is_client(member):
             return pool is self._own
         elsewhere = (

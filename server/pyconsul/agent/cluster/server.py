@@ -1,8 +1,8 @@
-"""A server's half of an agent: log, state, endpoints, RPC and duties.
+"""The server role of an agent: Raft, the state store, endpoints and the RPC port.
 
-Made before the gossip pools start, since their events go here; begun in two
-steps around them: first the RPC port listens, so that who hears of this server
-can reach it, then, once members are known, Raft.
+It is created before the gossip pools start, because it receives their events. The RPC
+port opens first, so that agents that discover this server can reach it. Raft starts
+after the pools.
 """
 
 from __future__ import annotations
@@ -71,12 +71,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("server")
 RESET_FILE = "acl-bootstrap-reset"
 LEAVE_RAFT_S = 5.0
-"""How long a server that leaves waits to be out of the Raft configuration."""
+"""Seconds that a leaving server waits to be removed from the Raft configuration."""
 _LEAVE_POLL_S = 0.05
 
 
 def request_limits(limits: Limits) -> RequestLimits:
-    """Return what ``limits.request_limits`` says."""
+    """Return the server rate limits from ``limits.request_limits``."""
     return RequestLimits(
         limits.request_limits_mode,
         limits.request_limits_read_rate,
@@ -85,7 +85,7 @@ def request_limits(limits: Limits) -> RequestLimits:
 
 
 def acl_options(config: AgentConfig) -> AclOptions:
-    """Return what ``acl`` says."""
+    """Return the server's ACL options from the ``acl`` configuration."""
     return AclOptions(
         enabled=config.acl_enabled,
         asked=asked_settings(config),
@@ -99,7 +99,7 @@ def acl_options(config: AgentConfig) -> AclOptions:
 
 
 def connect_options(config: AgentConfig) -> ConnectOptions:
-    """Return what ``connect`` says."""
+    """Return the server's mesh options from the ``connect`` configuration."""
     connect = config.raw.get("connect", {})
     files = tls_files(config)
     return ConnectOptions(
@@ -114,7 +114,7 @@ def connect_options(config: AgentConfig) -> ConnectOptions:
 
 
 class ServerDelegate:
-    """``Side`` of a server; everything ends with ``closing``."""
+    """The ``AgentDelegate`` of a server."""
 
     def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
         self._config = config
@@ -231,17 +231,17 @@ class ServerDelegate:
         )
 
     def _raft_names(self) -> Sequence[str]:
-        """Return what servers show that replicate to this one."""
+        """Return the names that Raft peers must present in their certificates."""
         return (self._tls.names() or ()) if self._tls.verify_incoming else ()
 
     def _renew_tls(self) -> None:
-        """Have new calls use what is new; those under way go on as they are."""
+        """Use the new certificates for new connections; calls in progress continue."""
         self.rpc_server.raft_names = self._raft_names()
         self.rpc_pool.renew()
         self._wan_pool.renew()
 
     def _names_at(self, host: str, port: int) -> Sequence[str] | None:
-        """Return what a server's certificate has to name, wherever it is."""
+        """Return the names expected in the certificate of the server at an address."""
         if names := self.areas.names_at(host, port):
             return names
         datacenter = self._config.datacenter
@@ -268,7 +268,7 @@ class ServerDelegate:
             closing.push_async_callback(self.rpc_server.stop)
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
-        """Begin with Raft; raises ``StartError``."""
+        """Start Raft, bootstrapping and network areas; raises ``StartError``."""
         await self.driver.start()
         _freeze()
         closing.push_async_callback(self.driver.stop)
@@ -284,17 +284,19 @@ class ServerDelegate:
         closing.push_async_callback(stop)
 
     def rights(self, token: str) -> Authorizer | Future[Authorizer]:
-        """Return what a token may do; raises ``PermissionDeniedError``."""
+        """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         resolver = self.server.resolver
         return resolver.prepare(token) or resolver.resolve(token)
 
     def copy_with(self, secret: str) -> None:
-        """Copy from the primary datacenter with this token."""
+        """Set the ACL token for replication from the primary datacenter."""
         self.server.replication.use_token(secret)
         self.server.gateways.token = secret
 
     def use_known(self, known: Mapping[str, Authorizer]) -> None:
-        """Take tokens whose rights are known here alone."""
+        """Set the tokens that are resolved locally, such as the agent recovery
+        token.
+        """
         resolver = self.server.resolver
         if isinstance(
             resolver, TokenResolver | CachingAclResolver | SecondaryAclResolver
@@ -302,15 +304,15 @@ class ServerDelegate:
             resolver.known = known
 
     def server_addresses(self) -> Sequence[str]:
-        """A server asks others by what Raft and gossip say."""
+        """Return no addresses, because a server finds its peers by Raft and gossip."""
         return ()
 
     def leads(self) -> bool:
-        """Whether this server leads its datacenter."""
+        """Return whether this server is the leader of its datacenter."""
         return self.driver.is_leader
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        """Return what it adds to the groups of ``info``."""
+        """Return the server's additions to the ``pyconsul info`` sections."""
         return {
             "consul": {
                 "bootstrap": str(self._config.bootstrap).lower(),
@@ -321,23 +323,26 @@ class ServerDelegate:
             "raft": self.driver.stats(),
         }
 
-    def measured(self, rooms: Collectors) -> Caller:
-        """Measure Raft, the state, sessions, waiting queries and the RPC port."""
+    def measured(self, collectors: Collectors) -> Caller:
+        """Register the server metrics and return a caller that counts local calls."""
         driver, server = self.driver, self.server
-        rooms.collectors.append(
+        collectors.collectors.append(
             RaftGauges(driver.stats, lambda: driver.is_leader, driver.last_contact_ms)
         )
-        driver.on_leader_change.append(RaftGauges.on_leader_change(rooms.metrics))
-        driver.waiting.on_commit = rooms.metrics.samples("raft.commitTime").add
+        driver.on_leader_change.append(RaftGauges.on_leader_change(collectors.metrics))
+        driver.waiting.on_commit = collectors.metrics.samples("raft.commitTime").add
         service = self.rpc_server.service
-        service.caller = rooms.metered(service.caller, "rpc.request")
+        service.caller = collectors.metered(service.caller, "rpc.request")
 
         def collect(metrics: Metrics) -> None:
             gauge = metrics.gauge
             for name, count in self.state.usage().items():
                 gauge(f"state.{name}", count)
             gauge("session_ttl.active", len(server.session_timers))
-            gauge("rpc.queries_blocking", server.blocking.waiters + rooms.subscribers())
+            gauge(
+                "rpc.queries_blocking",
+                server.blocking.waiters + collectors.subscribers(),
+            )
             gauge("rpc.query_groups", len(server.blocking))
             gauge("rpc.calls_waiting", service.running)
             gauge("rpc.connections", self.rpc_server.connections)
@@ -350,11 +355,11 @@ class ServerDelegate:
                 gauge("autopilot.healthy", int(health.healthy))
                 gauge("autopilot.failure_tolerance", health.failure_tolerance)
 
-        rooms.collectors.append(collect)
-        return rooms.metered(server, "rpc.local")
+        collectors.collectors.append(collect)
+        return collectors.metered(server, "rpc.local")
 
     def reconfigure(self, config: AgentConfig) -> None:
-        """Take new limits (reload)."""
+        """Apply reloaded RPC limits and Raft snapshot settings."""
         limits = config.limits
         self._times.answer_s = limits.rpc_client_timeout / SECOND
         requests = request_limits(limits)
@@ -372,20 +377,23 @@ class ServerDelegate:
         )
 
     def may_keep(self) -> bool:
-        """Whether answers once given may be given again without asking anew.
+        """Return whether cached responses may be served without a new read.
 
-        Where reads are limited each one has to be counted.
+        This requires the leader lease. A read rate limit disables the cache, because
+        every read must be counted.
         """
         return not self.server.limiter.limits_reads and self.driver.has_lease()
 
     def kept_contact_ms(self) -> int:
-        """Age of stale answers that may be given again; -1: none may."""
+        """Return the last contact time for cached stale responses, or -1 to disable
+        them.
+        """
         return (
             -1 if self.server.limiter.limits_reads else self.server.stale_contact_ms()
         )
 
     def on_members(self, event: MemberEvent) -> None:
-        """Members of the LAN pool changed."""
+        """Handle a membership event of the LAN pool."""
         for member in event.members:
             found = server_of(member, self._config.datacenter)
             if found is not None and found.status is Status.ALIVE:
@@ -396,7 +404,7 @@ class ServerDelegate:
         self._bootstrap.on_members()
 
     def on_datacenters(self, event: MemberEvent) -> None:
-        """Members of the WAN pool changed."""
+        """Handle a membership event of the WAN pool."""
         self._on_other_servers(WAN, event)
 
     def area_pools(self) -> Iterable[GossipPool]:
@@ -404,14 +412,13 @@ class ServerDelegate:
         return self.areas.pools.values()
 
     def _on_other_servers(self, path: str, event: MemberEvent) -> None:
-        """Members changed of the WAN or of a network area, which ``path`` names.
+        """Update RPC routing from an event of the WAN or area pool named by ``path``.
 
-        Who is in several pools is known by each: what one of them loses is still
-        asked because of the others.
+        A server is tracked once per pool, so it stays reachable while any pool has it.
         """
         own = self._config.datacenter
         if event.kind == "join" and path != WAN:
-            self._wan_pool.renew()  # the area may want TLS
+            self._wan_pool.renew()  # the area might require TLS
         for member in event.members:
             server = server_info(member)
             if server is None or server.datacenter == own:
@@ -427,7 +434,7 @@ class ServerDelegate:
                     self._on_primary()
 
     def _on_primary(self) -> None:
-        """Do what has to wait for the primary datacenter: copy, and use its tokens."""
+        """Retry replication and token resolution now that the primary is reachable."""
         if isinstance(self.server.resolver, CachingAclResolver | SecondaryAclResolver):
             self.server.resolver.ask_anew()
         self.server.replication.try_again()
@@ -435,7 +442,7 @@ class ServerDelegate:
             callback()
 
     async def hand_over(self) -> None:
-        """Have another server lead, before this one leaves."""
+        """Leave the network areas and transfer leadership before this server leaves."""
         await self.areas.leave()
         if not self.driver.is_leader:
             return
@@ -453,7 +460,7 @@ class ServerDelegate:
             await asyncio.sleep(_LEAVE_POLL_S)
 
     async def drain(self) -> None:
-        """Let clients turn to others, and the leader remove it from the peers."""
+        """Wait for clients to switch servers and for removal from the Raft peers."""
         await asyncio.sleep(self._config.performance.leave_drain_time / SECOND)
         if len(self.driver.configuration.servers) < 2:
             return
@@ -465,9 +472,10 @@ class ServerDelegate:
 
 
 def _freeze(leads: bool = True) -> None:
-    """Take what there is out of the collector's hands.
+    """Exclude all existing objects from garbage collection.
 
-    The state stays, and frees itself; passes over it would hold the loop.
+    The state is long-lived and freed by reference counting. Scanning it would stall the
+    event loop.
     """
     if leads:
         gc.freeze()

@@ -1,4 +1,4 @@
-"""Servers of the own datacenter in the other pools that they share."""
+"""Joining of the local datacenter's servers to the WAN, area and segment pools."""
 
 from __future__ import annotations
 
@@ -10,16 +10,19 @@ from pyconsul.serf.consul import ServerInfo, segment_listener, server_info, wan_
 from pyconsul.serf.member import Member, Status
 
 Find = Callable[[Member, ServerInfo], JoinTarget | str]
-"""Returns where a server of the LAN is in another pool, or why it is not there; no
-reason means that it need not be."""
+"""A function that returns a LAN server's address in another pool.
+
+It returns a string instead if the server cannot be joined: the reason, or ``""`` if the
+server does not belong in that pool.
+"""
 
 
 async def join_neighbours(
     members: Sequence[Member], pool: GossipPool, find: Find
 ) -> dict[str, str]:
-    """Join all live servers that a pool lacks; return why some are missing, by name.
+    """Join each live server that ``pool`` lacks; return the failures by server name.
 
-    So it is enough that one server of a datacenter joins another's.
+    As a result, only one server of a datacenter needs to join another datacenter.
     """
     missing: dict[str, str] = {}
     for member in members:
@@ -44,7 +47,7 @@ def _has(pool: GossipPool, name: str) -> bool:
 
 
 def in_wan(member: Member, server: ServerInfo) -> JoinTarget | str:
-    """Find a server in the WAN pool, if it has that."""
+    """Return a server's WAN join target, or ``""`` if its WAN port is disabled."""
     if server.wan_join_port <= 0:
         return ""
     name = wan_name(server.name, server.datacenter)
@@ -52,9 +55,9 @@ def in_wan(member: Member, server: ServerInfo) -> JoinTarget | str:
 
 
 def in_area(without: Container[str]) -> Find:
-    """Return what finds servers in a network area: at their RPC port.
+    """Return a ``Find`` function for network areas, which use the servers' RPC ports.
 
-    Those in ``without`` are known to have no areas.
+    The servers named in ``without`` do not support areas and are skipped.
     """
 
     def find(member: Member, server: ServerInfo) -> JoinTarget | str:
@@ -67,7 +70,7 @@ def in_area(without: Container[str]) -> Find:
 
 
 def in_segment(segment: str) -> Find:
-    """Return what finds servers in the pool of a network segment."""
+    """Return a ``Find`` function for the pool of a network segment."""
 
     def find(member: Member, server: ServerInfo) -> JoinTarget | str:
         listener = segment_listener(member, segment)

@@ -1,8 +1,8 @@
-"""Cloud auto-join: ``retry_join`` entries that say where to ask for servers.
+"""Cloud auto-join: ``retry_join`` entries that discover server addresses.
 
-An entry is ``provider=NAME key=value ...``. A provider is a coroutine function
-from the settings to addresses, ``host`` or ``host:port``; ``PROVIDERS`` names
-its module, which is loaded when it is used.
+An entry has the form ``provider=NAME key=value ...``. A provider is a coroutine
+function that maps the settings to ``host`` or ``host:port`` addresses. ``PROVIDERS``
+names each provider's module, which is imported on first use.
 """
 
 from __future__ import annotations
@@ -41,21 +41,21 @@ ELSEWHERE = frozenset(
         "vsphere",
     )
 )
-"""Providers that Consul has and this agent has not."""
+"""Providers that Consul supports but pyconsul does not."""
 MOST_ADDRESSES = 256
 
 
 class DiscoverError(ConsulError):
-    """The entry cannot be read, or its provider gave nothing."""
+    """An auto-join entry is invalid or its provider failed."""
 
 
 def is_provider(text: str) -> bool:
-    """Say whether a join entry names a provider."""
+    """Return whether a join entry names a provider."""
     return "provider=" in text
 
 
 async def discover(text: str) -> list[str]:
-    """Return the addresses an entry stands for; raises ``DiscoverError``."""
+    """Return the addresses that an auto-join entry finds; raises ``DiscoverError``."""
     settings = parse_settings(text)
     name = settings.get("provider", "")
     if not name:
@@ -65,7 +65,7 @@ async def discover(text: str) -> list[str]:
         known = ", ".join(sorted(PROVIDERS))
         if name in ELSEWHERE:
             raise DiscoverError(
-                f"discover: provider {name} is not supported (there are: {known})"
+                f"discover: provider {name} is not supported (available: {known})"
             )
         raise DiscoverError(f"discover: unknown provider {name}")
     loaded = importlib.import_module(f"{__name__}.{module}")
@@ -76,9 +76,9 @@ async def discover(text: str) -> list[str]:
 
 
 def parse_settings(text: str) -> dict[str, str]:
-    """Return the ``key=value`` pairs of an entry; raises ``DiscoverError``.
+    """Parse the ``key=value`` pairs of an entry; raises ``DiscoverError``.
 
-    Values with blanks are quoted; a backslash takes the next letter as it is.
+    Values with spaces must be quoted. A backslash escapes the next character.
     """
     settings: dict[str, str] = {}
     at = 0
@@ -123,7 +123,7 @@ def _value(text: str, at: int) -> tuple[str, int]:
 
 
 def only(provider: str, settings: Settings, *known: str) -> None:
-    """Raise ``DiscoverError`` when there are settings a provider does not know."""
+    """Raise ``DiscoverError`` if ``settings`` has a key that is not in ``known``."""
     unknown = sorted(settings.keys() - set(known))
     if unknown:
         raise DiscoverError(f"discover-{provider}: unknown settings: {unknown}")

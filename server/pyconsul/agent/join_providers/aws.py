@@ -1,9 +1,9 @@
-"""``provider=aws tag_key=K tag_value=V``: running EC2 instances with a tag.
+"""``provider=aws tag_key=K tag_value=V``: finds running EC2 instances by tag.
 
-Further settings: ``region``, ``addr_type`` (``private_v4``, ``public_v4``,
-``public_v6``), ``access_key_id``, ``secret_access_key``, ``endpoint``. What is
-left out is found as AWS tools find it (environment, profile, instance role).
-Needs boto3: the extra ``pyconsul-suite[aws]``.
+Other settings are ``region``, ``addr_type`` (``private_v4``, ``public_v4``,
+``public_v6``), ``access_key_id``, ``secret_access_key`` and ``endpoint``. Omitted
+values come from the usual AWS sources: environment, profile and instance role. This
+provider requires boto3, from the ``pyconsul-suite[aws]`` extra.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
 
 CALL_S = 15.0
-"""Seconds one discovery may take."""
+"""The timeout of one discovery in seconds."""
 PAGE_SIZE = 1000
-"""Instances in an answer, the most there may be; unbounded ones can time out."""
+"""The maximum page size of DescribeInstances; unpaginated requests can time out."""
 METADATA_S = 2.0
 METADATA = "http://169.254.169.254"
 HEADER = "X-aws-ec2-metadata-token"
@@ -60,14 +60,14 @@ async def find(settings: Settings) -> list[str]:
             "discover-aws: boto3 is not installed (install pyconsul-suite[aws])"
         ) from None
 
-    def ask() -> list[str]:
+    def fetch() -> list[str]:
         session = boto3.session.Session(
             aws_access_key_id=settings.get("access_key_id") or None,
             aws_secret_access_key=settings.get("secret_access_key") or None,
             aws_session_token=settings.get("session_token") or None,
             region_name=settings.get("region") or os.environ.get("AWS_REGION") or None,
         )
-        # That of the session may be the profile's.
+        # The session's region can come from the profile.
         region = session.region_name or own_region()
         if not region:
             text = "region is missing and could not be found"
@@ -87,7 +87,7 @@ async def find(settings: Settings) -> list[str]:
 
     try:
         async with asyncio.timeout(CALL_S):
-            return await asyncio.to_thread(ask)
+            return await asyncio.to_thread(fetch)
     except TimeoutError:
         raise DiscoverError("discover-aws: DescribeInstances timed out") from None
     except (errors.BotoCoreError, errors.ClientError, ValueError) as error:
@@ -131,19 +131,19 @@ def _of_instance(instance: dict[str, Any], kind: str) -> list[str]:
 
 
 def own_region(metadata: str = METADATA) -> str:
-    """Return the region of the instance this runs on, empty elsewhere."""
+    """Return this EC2 instance's region from the metadata service, or ``""``."""
     options = resolve({}, address=metadata)
 
-    def ask(method: str, target: str, header: str, value: str) -> str:
+    def fetch(method: str, target: str, header: str, value: str) -> str:
         status, _, body = request(
             method, target, headers={header: value}, options=options, timeout=METADATA_S
         )
         if status != 200:
-            raise ValueError(f"answered {status}")
+            raise ValueError(f"unexpected status {status}")
         return body.decode("ascii").strip()
 
     try:
-        token = ask("PUT", "/latest/api/token", f"{HEADER}-ttl-seconds", "60")
-        return ask("GET", "/latest/meta-data/placement/region", HEADER, token)
+        token = fetch("PUT", "/latest/api/token", f"{HEADER}-ttl-seconds", "60")
+        return fetch("GET", "/latest/meta-data/placement/region", HEADER, token)
     except (ClientError, ValueError):
         return ""

@@ -1,7 +1,7 @@
-"""``provider=exec command="prog arg"``: addresses that a program prints.
+"""``provider=exec command="prog arg"``: reads addresses from a program's output.
 
-The command is split as a shell would, but no shell runs it. It has 10 seconds
-(``timeout=``) and is killed, with its process group, when they are over.
+The command is split with shell quoting rules but runs without a shell. Its process
+group is killed after ``timeout`` (default 10 seconds).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TIMEOUT_S = 10.0
 
 
 async def find(settings: Settings) -> list[str]:
-    """Return the addresses printed; raises ``DiscoverError``."""
+    """Run the command and return the addresses it prints; raises ``DiscoverError``."""
     only("exec", settings, "command", "timeout")
     try:
         argv = shlex.split(settings.get("command", ""))
@@ -27,14 +27,14 @@ async def find(settings: Settings) -> list[str]:
     if not argv:
         raise DiscoverError("discover-exec: command is missing")
     limit = seconds("exec", settings, TIMEOUT_S)
-    out, said = Tail(MAX_BYTES), Tail(SAID_MAX)
-    outcome = await run(argv, within=limit, output=out, errors=said)
+    out, stderr = Tail(MAX_BYTES), Tail(SAID_MAX)
+    outcome = await run(argv, within=limit, output=out, errors=stderr)
     if outcome.timed_out:
         raise DiscoverError(f"discover-exec: {argv[0]}: timed out after {limit:g}s")
     if outcome.code is None:
         raise DiscoverError(f"discover-exec: {outcome.reason}")
     if outcome.code != 0:
-        reason = said.data.decode(errors="replace").strip()
+        reason = stderr.data.decode(errors="replace").strip()
         raise DiscoverError(f"discover-exec: {argv[0]}: {outcome}: {reason}")
     if out.total > MAX_BYTES:
         text = f"discover-exec: {argv[0]}: printed more than {MAX_BYTES} bytes"

@@ -1,6 +1,6 @@
-"""``provider=file path=F``: addresses from a file, read at every attempt.
+"""``provider=file path=F``: reads addresses from a file on every join attempt.
 
-One or more on a line; ``#`` begins a comment.
+Addresses are separated by whitespace, and ``#`` starts a comment.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ async def find(settings: Settings) -> list[str]:
 
 
 def addresses(text: str) -> list[str]:
-    """Return the words of a text without its comments."""
+    """Return the whitespace-separated addresses in ``text``, ignoring comments."""
     lines = (line.partition("#")[0] for line in text.splitlines())
     return [word for line in lines for word in line.split()]
 

@@ -1,8 +1,8 @@
-"""``provider=srv name=_consul._tcp.example.com``: servers by DNS SRV records.
+"""``provider=srv name=_consul._tcp.example.com``: finds servers by DNS SRV records.
 
-Asks the nameservers of ``/etc/resolv.conf``, or ``nameserver=IP[:PORT]``. The
-ports are those of the records; targets are names that the join resolves, or
-addresses when the answer brought them along.
+It queries ``nameserver=IP[:PORT]`` or else the nameservers in ``/etc/resolv.conf``.
+Ports come from the records. A target is replaced by its addresses if the response
+includes them, and is otherwise resolved during the join.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ async def find(settings: Settings) -> list[str]:
     servers = (
         [split_host_port(given, 53)] if given else await asyncio.to_thread(_nameservers)
     )
-    # Loaded when it is needed; it has no types.
+    # dnslib is imported lazily and has no type annotations.
     dnslib: Any = import_module("dnslib")
     problem = "no nameserver is known"
     for host, port in servers:
         try:
             async with asyncio.timeout(limit):
-                return await _ask(dnslib, name, host, port)
+                return await _lookup(dnslib, name, host, port)
         except TimeoutError:
             problem = f"{host}:{port}: i/o timeout"
         except (OSError, dnslib.DNSError, EOFError, ValueError) as error:
@@ -55,7 +55,7 @@ def _nameservers() -> list[tuple[str, int]]:
     ]
 
 
-async def _ask(dnslib: Any, name: str, host: str, port: int) -> list[str]:
+async def _lookup(dnslib: Any, name: str, host: str, port: int) -> list[str]:
     question = bytes(dnslib.DNSRecord.question(name, "SRV").pack())
     reply = await exchange(question, host, port, tcp=False)
     record = dnslib.DNSRecord.parse(reply)

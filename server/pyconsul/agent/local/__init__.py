@@ -1,1 +1,1 @@
-"""The agent's own services and checks, kept here and pushed to the servers."""
+"""The agent's local services and checks, and their synchronization to the catalog."""

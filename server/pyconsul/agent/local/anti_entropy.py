@@ -1,11 +1,10 @@
-"""Anti-entropy: sync local services and checks (``state.py``) to the catalog.
+"""Anti-entropy: synchronizes local services and checks (``state.py``) to the catalog.
 
-Edge: any change is pushed at once. Time: a full comparison every minute and a
-random part of another; the random part grows with the pool, so that servers see
-a steady trickle. After a failed full sync it is tried again after a second and
-a random part of one, twice that each time up to fifteen, or soon after a server
-came up. Who registers again what was there may miss it in the catalog: that is
-compared soon, too.
+Every change is pushed immediately. A full sync runs every minute plus a random jitter,
+which grows with the cluster size to keep the server load steady. A failed full sync is
+retried with jittered backoff from 1 to 15 seconds, or soon after a server comes up.
+Re-registering an unchanged service also schedules a full sync, because the caller might
+have found it missing from the catalog.
 """
 
 from __future__ import annotations
@@ -38,31 +37,31 @@ RETRY_S = 1.0
 RETRY_MAX_S = 15.0
 SERVER_UP_S = 3.0
 DOUBT_S = 3.0
-"""At least between comparisons that programs cause by registering again."""
+"""The minimum interval between full syncs that re-registrations trigger."""
 SCALE_FROM = 128
-"""Members up to which nothing is stretched."""
+"""The cluster size above which the jitter grows."""
 MAX_STALENESS_NS = 2_000_000_000
 MAX_CALLS = 64
-"""Calls to the servers under way at once."""
+"""The maximum number of concurrent sync calls to the servers."""
 
 log = logging.getLogger("agent")
 
 
 def scale(members: int) -> int:
-    """Return the factor of the random parts."""
+    """Return the jitter multiplier for a cluster of this size."""
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
 
 
 async def await_call(caller: Caller, method: str, args: Any) -> Reply:
-    """Await a call, whichever way it answers."""
+    """Make an RPC call and return its reply, whether it is immediate or a future."""
     reply = caller.call(method, args)
     return reply if isinstance(reply, Reply) else await reply
 
 
 class AntiEntropy:
-    """Keeps the servers' copy equal to ``local``; ``run`` is its one task."""
+    """Keeps the catalog in sync with the local state while ``run`` is active."""
 
     def __init__(
         self,
@@ -75,46 +74,48 @@ class AntiEntropy:
         self._caller = caller
         self._random = random
         self._clock = clock
-        self._edge = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._full_wanted = False
-        self._soon: float | None = None
-        """When to compare before the next full sync is due."""
+        self._early_sync_at: float | None = None
+        """The time of an early full sync, if one is scheduled."""
         self._compared_at = -math.inf
         self.members: Callable[[], int] = lambda: 1
-        """How many members the LAN pool has."""
+        """Returns the number of members in the LAN pool."""
         self._pusher = Pusher(local, caller)
         self._paused = 0
         self._retry_s = RETRY_S
 
     def trigger(self) -> None:
-        """Push what has changed, soon."""
-        self._edge.set()
+        """Schedule a push of the local changes."""
+        self._wakeup.set()
 
     def leads(self) -> None:
-        """This very server leads now: compare at once."""
+        """Request an immediate full sync, as needed when this server becomes leader."""
         self._full_wanted = True
-        self._edge.set()
+        self._wakeup.set()
 
     def server_up(self) -> None:
-        """Compare soon with a server that came up; the more members, the later."""
-        if self._soon is None:
+        """Schedule a jittered full sync because a server has become available."""
+        if self._early_sync_at is None:
             members = self.members()
             spread = SERVER_UP_S * min(1.0, members / SCALE_FROM) * scale(members)
-            self._soon = self._clock() + self._random.random() * spread
-            self._edge.set()
+            self._early_sync_at = self._clock() + self._random.random() * spread
+            self._wakeup.set()
 
     def doubt(self) -> None:
-        """Compare soon: what was registered again may be gone from the catalog."""
-        if self._soon is None:
-            self._soon = max(self._clock(), self._compared_at + DOUBT_S)
-            self._edge.set()
+        """Schedule a full sync because a re-registered entry might not be in the
+        catalog.
+        """
+        if self._early_sync_at is None:
+            self._early_sync_at = max(self._clock(), self._compared_at + DOUBT_S)
+            self._wakeup.set()
 
     def pause(self) -> None:
-        """Hold back while several changes are made; calls nest."""
+        """Suspend syncing during a batch of changes; calls can be nested."""
         self._paused += 1
 
     def resume(self) -> None:
-        """End one ``pause``; the last one pushes."""
+        """Undo one ``pause``; the last call triggers a push."""
         self._paused -= 1
         if self._paused == 0:
             self.trigger()
@@ -133,20 +134,20 @@ class AntiEntropy:
             deferred = self._local.next_deferred()
             now = self._clock()
             until = due if deferred is None else min(due, deferred)
-            if self._soon is not None:
-                until = min(until, self._soon)
+            if self._early_sync_at is not None:
+                until = min(until, self._early_sync_at)
             try:
                 async with asyncio.timeout(max(0.0, until - now)):
-                    await self._edge.wait()
+                    await self._wakeup.wait()
             except TimeoutError:
                 pass
-            self._edge.clear()
+            self._wakeup.clear()
             if self._paused:
                 continue
             now = self._clock()
             self._local.release_deferred(now)
-            if self._soon is not None and now >= self._soon:
-                self._soon = None
+            if self._early_sync_at is not None and now >= self._early_sync_at:
+                self._early_sync_at = None
                 self._full_wanted = True
             if self._full_wanted or now >= due:
                 self._full_wanted = False
@@ -192,16 +193,16 @@ class AntiEntropy:
         )
 
     async def push(self) -> bool:
-        """Push everything that is out of sync; ``False`` when a call failed."""
+        """Push all out-of-sync entries and return whether every call succeeded."""
         return await self._pusher.push()
 
 
 class Pusher:
-    """Makes the calls that repair what is out of sync, several at a time.
+    """Makes the concurrent RPC calls that bring out-of-sync entries into the catalog.
 
-    Two that are about the same service or check go one after the other, and the
-    node's own goes before those of services and checks. A refused entry does
-    not hold up the others; without a server nothing more is tried.
+    Calls for the same service or check run in order, and the node is registered before
+    its services and checks. A rejected entry does not block other entries. If no server
+    is reachable, the remaining calls are abandoned.
     """
 
     def __init__(self, local: LocalState, caller: Caller) -> None:
@@ -212,19 +213,19 @@ class Pusher:
         self._replies: set[Future[Reply]] = set()
         self._steps: Iterator[Step] = iter(())
         self._skipped = False
-        """A call of this pass had to wait for another about the same."""
+        """Whether this pass skipped a step because a call for its entry was running."""
         self._moved = False
-        """A call has ended since this pass began."""
-        self._refused: set[str] = set()
-        """What has failed since everybody was answered."""
+        """Whether a call has finished since this pass began."""
+        self._failed_keys: set[str] = set()
+        """The keys whose calls failed since there were last no waiters."""
         self._waiting: dict[int, list[_Push]] = {}
-        """Who waits for an entry, by its identity."""
-        self._alone: list[Future[None]] = []
+        """The pushes that wait for each entry, keyed by the entry's ``id()``."""
+        self._exclusive_queue: list[Future[None]] = []
         self._holder: Future[None] | None = None
-        """Whose turn it is to work while no call is under way."""
+        """Identifies the ``alone`` call that currently has exclusive access."""
 
     async def push(self) -> bool:
-        """Return once each entry out of sync by now was pushed, or failed."""
+        """Push the entries that are out of sync now; return whether all succeeded."""
         push = _Push(asyncio.get_running_loop().create_future())
         for entry in self._local.unsynced():
             push.left[id(entry)] = entry
@@ -237,9 +238,9 @@ class Pusher:
         return push.ok
 
     async def alone(self, work: SlicedWork[None]) -> None:
-        """Do ``work``, by turns, while no call is under way."""
+        """Run time-sliced ``work`` exclusively, with no sync calls in flight."""
         ready: Future[None] = asyncio.get_running_loop().create_future()
-        self._alone.append(ready)
+        self._exclusive_queue.append(ready)
         self._pump()
         try:
             await ready
@@ -247,19 +248,19 @@ class Pusher:
         finally:
             if self._holder is ready:
                 self._holder = None
-            elif ready in self._alone:
-                self._alone.remove(ready)
+            elif ready in self._exclusive_queue:
+                self._exclusive_queue.remove(ready)
             self._settle_gone()
-            self._refused.clear()
+            self._failed_keys.clear()
             self._steps = self._local.steps()
             self._pump()
 
     def _pump(self) -> None:
-        """Start what may start."""
-        if self._holder is not None or (self._alone and self._calls):
+        """Start pending exclusive work, or as many calls as the limits allow."""
+        if self._holder is not None or (self._exclusive_queue and self._calls):
             return
-        while self._alone:
-            ready = self._alone.pop(0)
+        while self._exclusive_queue:
+            ready = self._exclusive_queue.pop(0)
             if not ready.done():
                 self._holder = ready
                 ready.set_result(None)
@@ -268,13 +269,13 @@ class Pusher:
             step = next(self._steps, None)
             if step is None:
                 if self._skipped and (self._moved or not self._calls):
-                    # Others about the same may go now.
+                    # The skipped steps might be able to run now.
                     self._skipped = self._moved = False
                     self._steps = self._local.steps()
                     continue
                 break
             keys = step.keys()
-            if keys & self._refused:
+            if keys & self._failed_keys:
                 self._settle(step, ok=False)
             elif keys & self._busy:
                 self._skipped = True
@@ -285,7 +286,7 @@ class Pusher:
             if self._waiting:
                 self._give_up()
         if not self._waiting:
-            self._refused.clear()
+            self._failed_keys.clear()
 
     def _start(self, step: Step, keys: set[str]) -> None:
         try:
@@ -300,15 +301,15 @@ class Pusher:
             self._ended(step, keys, None)
         else:
             self._replies.add(reply)
-            reply.add_done_callback(partial(self._answered, step, keys))
+            reply.add_done_callback(partial(self._on_reply, step, keys))
 
     def stop(self) -> None:
-        """Give up the calls under way, and whoever waits."""
+        """Cancel the calls in flight and fail all waiting pushes."""
         self._give_up()
         for reply in list(self._replies):
             reply.cancel()
 
-    def _answered(self, step: Step, keys: set[str], reply: Future[Reply]) -> None:
+    def _on_reply(self, step: Step, keys: set[str], reply: Future[Reply]) -> None:
         self._replies.discard(reply)
         if reply.cancelled():
             self._calls -= 1
@@ -328,7 +329,7 @@ class Pusher:
             word = "Deregistered" if step.method == "Catalog.Deregister" else "Synced"
             log.info("%s %s", word, step.what)
         elif isinstance(error, PermissionDeniedError):
-            self._tell_blocked(step, error)
+            self._log_blocked(step, error)
             self._local.blocked(step)
         elif step.method == "Catalog.Deregister" and "Unknown" in str(error):
             self._local.done(step)
@@ -336,15 +337,15 @@ class Pusher:
             log.error('anti_entropy: failed to sync changes: error="%s"', error)
             ok = False
             if step.node or isinstance(error, NoLeaderError) or hasattr(error, "sent"):
-                # The others would fail alike.
+                # The remaining calls would fail in the same way.
                 self._give_up()
                 return
-            self._refused |= keys
+            self._failed_keys |= keys
         self._settle(step, ok=ok)
 
-    def _tell_blocked(self, step: Step, error: PermissionDeniedError) -> None:
+    def _log_blocked(self, step: Step, error: PermissionDeniedError) -> None:
         word = "Der" if step.method == "Catalog.Deregister" else "R"
-        reason = "its token is not known: it was deleted, or is over"
+        reason = "its token is not known: it was deleted or has expired"
         if "ACL not found" not in str(error):
             right = step.right(self._local.options.node)
             reason = f"missing={right}; {why(right)}"
@@ -359,16 +360,16 @@ class Pusher:
         self._waiting.clear()
 
     def _settle(self, step: Step, *, ok: bool) -> None:
-        """Tell those who wait for what the step was about."""
+        """Notify the pushes that wait for the entries of a finished step."""
         for entry in step.entries():
             if ok and self._local.waits(entry):
-                # It changed meanwhile: another step is due.
+                # The entry changed during the call and needs another step.
                 self._steps = self._local.steps()
                 continue
             self._release(id(entry), ok=ok)
 
     def _settle_gone(self) -> None:
-        """Tell those who wait for entries that need nothing any more."""
+        """Notify the pushes that wait for entries that no longer need syncing."""
         for push in {push for pushes in self._waiting.values() for push in pushes}:
             for key, entry in list(push.left.items()):
                 if not self._local.waits(entry):
@@ -380,7 +381,7 @@ class Pusher:
 
 
 class _Push:
-    """One who waits, and for which entries; holding them keeps their ids."""
+    """A pending ``push`` call; it references its entries so their ids stay unique."""
 
     __slots__ = ("done", "left", "ok")
 
@@ -390,14 +391,14 @@ class _Push:
         self.ok = True
 
     def attempted(self, key: int, *, ok: bool) -> None:
-        """Note the end of one entry's push."""
+        """Record the result of pushing one entry."""
         self.left.pop(key, None)
         self.ok = self.ok and ok
         if not self.left:
             self.end(ok=self.ok)
 
     def end(self, *, ok: bool) -> None:
-        """Answer."""
+        """Complete the push with this result."""
         self.ok = ok
         succeed(self.done, None)
 

@@ -1,4 +1,4 @@
-"""What an agent knows of one service or check of its own, and of one call about it."""
+"""The records of the local state: service entries, check entries and sync steps."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pyconsul.types.records import HealthCheck, NodeService
 
 @dataclass(slots=True)
 class ServiceEntry:
-    """A service of this agent, with its standing in the catalog."""
+    """A local service with its ACL token and sync state."""
 
     service: NodeService
     token: str = ""
@@ -20,10 +20,10 @@ class ServiceEntry:
 
 @dataclass(slots=True)
 class CheckEntry:
-    """A check of this agent.
+    """A local check with its ACL token and sync state.
 
-    ``critical_since`` is when it turned critical here; ``defer_until`` is when
-    a damped change of its output has to be pushed.
+    ``critical_since`` is when it became critical. ``defer_until`` is when a deferred
+    output change must be pushed.
     """
 
     check: HealthCheck
@@ -35,14 +35,16 @@ class CheckEntry:
 
 
 class CheckEntries(dict[str, CheckEntry]):
-    """Checks by id, and by the service they are of."""
+    """Check entries by check ID, with a secondary index by service ID."""
 
     def __init__(self) -> None:
         super().__init__()
         self._of: dict[str, dict[str, CheckEntry]] = {}
 
     def of(self, service_id: str) -> dict[str, CheckEntry]:
-        """Return the checks of a service ("" for the node's own), to look at."""
+        """Return a service's checks (``""`` for node checks); do not modify the
+        result.
+        """
         return self._of.get(service_id, {})
 
     def __setitem__(self, key: str, entry: CheckEntry) -> None:
@@ -72,7 +74,7 @@ class Step:
     node: bool = False
 
     def entries(self) -> list[ServiceEntry | CheckEntry | None]:
-        """Return what the call brings in sync; ``None`` stands for the node."""
+        """Return the entries that this call syncs; ``None`` stands for the node."""
         found: list[ServiceEntry | CheckEntry | None] = []
         if self.node:
             found.append(None)
@@ -82,16 +84,16 @@ class Step:
         return found
 
     def right(self, node: str) -> str:
-        """Return the right that the call needs, as ``acl explain`` takes it."""
+        """Return the ACL permission that the call needs, in ``acl explain`` syntax."""
         name = self.service.service.service if self.service else ""
         for _, check in self.checks:
             name = name or check.service_name
         return f"service:write:{name}" if name else f"node:write:{node}"
 
     def keys(self) -> set[str]:
-        """Return what the call is about, as the catalog has it: without case.
+        """Return the lower-cased keys of the node, services and checks in this call.
 
-        Two about the same go in order.
+        Calls that share a key must run in order. The catalog ignores case.
         """
         found = {"node"} if self.node else set[str]()
         if self.service is not None:

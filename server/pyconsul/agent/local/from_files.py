@@ -1,6 +1,6 @@
-"""Services and checks of configuration files: which ones an agent does not take.
+"""Validation of the services and checks that configuration files define.
 
-A start, a reload and ``pyconsul validate`` refuse the same, in the same words.
+Startup, reload and ``pyconsul validate`` all use it, so they report the same errors.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ _SCRIPTS_DISABLED = (
 
 
 def refuse_definitions(config: AgentConfig) -> None:
-    """Raise ``StartError`` for the first service or check that cannot be."""
+    """Raise ``StartError`` for the first invalid service or check in a
+    configuration.
+    """
     scripts = config.enable_local_script_checks or config.enable_script_checks
     for service in config.services:
         with naming_service(service):
@@ -44,7 +46,9 @@ def refuse_definitions(config: AgentConfig) -> None:
 
 
 def with_token(definition: D, config: AgentConfig) -> D:
-    """Return a definition with the token for those of files, unless it has its own."""
+    """Return a definition whose token defaults to the config file registration
+    token.
+    """
     token = config.acl_tokens.get("config_file_service_registration", "")
     if definition.token or not token:
         return definition
@@ -53,7 +57,7 @@ def with_token(definition: D, config: AgentConfig) -> D:
 
 @contextlib.contextmanager
 def naming_service(service: ServiceDefinition) -> Generator[None]:
-    """Say in a ``StartError`` which service it is that cannot be taken."""
+    """Convert a ``ConsulError`` to a ``StartError`` that names the service."""
     try:
         yield
     except ConsulError as error:
@@ -70,7 +74,7 @@ def naming_service(service: ServiceDefinition) -> Generator[None]:
 
 @contextlib.contextmanager
 def naming_check(check: CheckDefinition) -> Generator[None]:
-    """Say in a ``StartError`` which check it is that cannot be taken."""
+    """Convert a ``ConsulError`` to a ``StartError`` that names the check."""
     try:
         yield
     except ConsulError as error:

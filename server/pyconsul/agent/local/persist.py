@@ -1,10 +1,9 @@
-"""What a durable agent remembers of its services and checks between starts.
+"""Persistence of an agent's services and checks across restarts.
 
-One JSON file an object, named by the SHA-256 of its id, written aside and then
-renamed, readable by the owner only. A file that cannot be read is skipped.
-
-While a loop runs, a few threads do the writing, since each file waits for the
-disk; files of one name are written in order, and of several only the last.
+Each object is one JSON file, named by the SHA-256 of its ID, readable only by the
+owner, and replaced atomically. Unreadable files are skipped. When an event loop is
+running, a thread pool does the writes. Writes to one file are ordered, and superseded
+pending writes are dropped.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ log = logging.getLogger("agent")
 T = TypeVar("T")
 MAX_FILE = 1 << 20
 THREADS = 4
-"""Files written at once: the disk syncs several in the time of one."""
+"""The number of concurrent writes; the disk can batch their syncs."""
 
 
 class StoredService(Record, frozen=True, kw_only=True):
-    """``services/<sha256>``."""
+    """A persisted service, stored as ``services/<sha256>``."""
 
     token: str = ""
     service: NodeService = NodeService()
@@ -43,7 +42,9 @@ class StoredService(Record, frozen=True, kw_only=True):
 
 
 class StoredCheck(Record, frozen=True, kw_only=True):
-    """``checks/<sha256>``; ``chk_type`` is how the check runs."""
+    """A persisted check, stored as ``checks/<sha256>``; ``chk_type`` is its
+    definition.
+    """
 
     check: HealthCheck = HealthCheck()
     chk_type: CheckDefinition = CheckDefinition()
@@ -52,7 +53,10 @@ class StoredCheck(Record, frozen=True, kw_only=True):
 
 
 class StoredState(Record, frozen=True, kw_only=True):
-    """``checks/state/<sha256>``; ``expires`` in Unix seconds."""
+    """A persisted TTL check result, stored as ``checks/state/<sha256>``.
+
+    ``expires`` is in Unix seconds.
+    """
 
     check_id: str = msgspec.field(name="CheckID", default="")
     output: str = ""
@@ -61,27 +65,27 @@ class StoredState(Record, frozen=True, kw_only=True):
 
 
 class Persistence:
-    """Files below ``data_dir``; with an empty one nothing is kept."""
+    """Stores services and checks under ``data_dir``; does nothing if that is empty."""
 
     def __init__(self, data_dir: str) -> None:
         self._root = data_dir
         self._threads: ThreadPoolExecutor | None = None
         self._next: dict[str, bytes | None] = {}
-        """What is to be written where (``None``: nothing), latest only."""
+        """The latest queued content for each path; ``None`` deletes the file."""
         self._writing: dict[str, bytes | None] = {}
         self._flushes: list[_Flush] = []
 
     def save_service(self, service: NodeService, token: str) -> None:
-        """Remember a service."""
+        """Persist a service and its token."""
         stored = StoredService(token=token, service=service)
         self._write("services", service.id, stored)
 
     def drop_service(self, service_id: str) -> None:
-        """Forget a service."""
+        """Delete a persisted service."""
         self._remove("services", service_id)
 
     def services(self) -> Iterator[StoredService]:
-        """Yield the services remembered."""
+        """Yield the persisted services."""
         return self._load(
             "services",
             StoredService,
@@ -91,25 +95,27 @@ class Persistence:
     def save_check(
         self, check: HealthCheck, definition: CheckDefinition, token: str
     ) -> None:
-        """Remember a check."""
+        """Persist a check with its definition and token."""
         stored = StoredCheck(check=check, chk_type=definition, token=token)
         self._write("checks", check.check_id, stored)
 
     def drop_check(self, check_id: str) -> None:
-        """Forget a check and its state."""
+        """Delete a persisted check and its state."""
         self._remove("checks", check_id)
         self._remove("checks/state", check_id)
 
     def checks(self) -> Iterator[StoredCheck]:
-        """Yield the checks remembered."""
+        """Yield the persisted checks."""
         return self._load("checks", StoredCheck, lambda one: one.check.check_id)
 
     def save_state(self, state: StoredState) -> None:
-        """Remember the last report to a TTL check."""
+        """Persist the latest result of a TTL check."""
         self._write("checks/state", state.check_id, state)
 
     def state(self, check_id: str, now: float) -> StoredState | None:
-        """Return a report that has not expired; an expired one is removed."""
+        """Return a TTL check's persisted result; an expired result is deleted
+        instead.
+        """
         if not self._root:
             return None
         path = self._path("checks/state", check_id)
@@ -128,9 +134,9 @@ class Persistence:
         return os.path.join(self._root, kind, sha256(key.encode()).hexdigest())
 
     def flush(self) -> Future[None] | None:
-        """Return when all that was said so far is on disk; ``None``: it is.
+        """Return a future for all pending writes, or ``None`` if there are none.
 
-        The future fails with the ``OSError`` of a write.
+        The future fails with ``OSError`` if a write fails.
         """
         left = self._next.keys() | self._writing.keys()
         if not left:
@@ -195,20 +201,20 @@ class Persistence:
     def _load(
         self, kind: str, record: type[T], named: Callable[[T], str]
     ) -> Iterator[T]:
-        folder = os.path.join(self._root, kind)
+        directory = os.path.join(self._root, kind)
         if not self._root:
             return
         try:
-            names = sorted(os.listdir(folder))
+            names = sorted(os.listdir(directory))
         except FileNotFoundError:
             return
         except OSError as error:
-            # To go on would be to forget services that somebody registered.
-            text = f'failed reading {kind} dir "{folder}": {os_reason(error)}'
+            # Continuing would silently lose registered services.
+            text = f'failed reading {kind} dir "{directory}": {os_reason(error)}'
             raise StartError(text) from None
         for name in names:
-            path = os.path.join(folder, name)
-            if name.endswith(ASIDE):  # A power cut came in between.
+            path = os.path.join(directory, name)
+            if name.endswith(ASIDE):  # left over from an interrupted write
                 with contextlib.suppress(OSError):
                     os.unlink(path)
                 continue
@@ -218,14 +224,16 @@ class Persistence:
                 with open(path, "rb") as file:
                     found = _record(file.read(MAX_FILE), record)
                 if not named(found):
-                    raise ChecksumError(f"there is no name in it for one of the {kind}")
+                    raise ChecksumError(f"the record in {kind} has no ID or name")
                 yield found
             except (OSError, msgspec.MsgspecError, ChecksumError) as error:
                 log.error("Failed reading persisted file: file=%s %s", path, error)
 
 
 def _text(value: Record) -> bytes:
-    """Return what a file holds: as Consul reads it, which stumbles over some nulls."""
+    """Encode a record with a checksum and without nulls, some of which Consul
+    rejects.
+    """
     return add_checksum(msgspec.json.encode(_without_nulls(msgspec.to_builtins(value))))
 
 
@@ -243,14 +251,14 @@ def _record(text: bytes, kind: type[T]) -> T:
 
 
 class _Flush:
-    """Who waits until some files are written."""
+    """A waiter for the completion of a set of file writes."""
 
     def __init__(self, left: set[str], done: Future[None]) -> None:
         self.left = left
         self.done = done
 
     def ended(self, path: str, error: BaseException | None) -> bool:
-        """Note that a file was written, or could not be; whether that was all."""
+        """Record a finished or failed write; return whether the flush is complete."""
         self.left.discard(path)
         if self.done.done():
             return True

@@ -1,4 +1,4 @@
-"""From definitions to records: services, their checks, their sidecars. Pure."""
+"""Validation of service, check and sidecar definitions, and conversion to records."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _ANYWHERE = frozenset({"0.0.0.0", "::", "[::]"})
 
 @dataclass(slots=True, frozen=True)
 class PlannedCheck:
-    """A check to add: its record and how it runs."""
+    """A check to register: its catalog record and its definition."""
 
     check: HealthCheck
     definition: CheckDefinition
@@ -53,7 +53,7 @@ _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
 
 def validate_service(definition: ServiceDefinition) -> None:
-    """Raise ``BadRequestError`` with the API's text for a refused service."""
+    """Raise ``BadRequestError`` with Consul's message if a service is invalid."""
     if not definition.name:
         raise BadRequestError("Missing service name")
     if definition.address in _ANYWHERE:
@@ -85,7 +85,7 @@ def validate_service(definition: ServiceDefinition) -> None:
 
 
 def _family(address: str) -> int:
-    """Return 4 or 6, 0 for what is no address."""
+    """Return an address's IP version, or 0 if it is not an IP address."""
     try:
         return ipaddress.ip_address(address).version
     except ValueError:
@@ -93,7 +93,7 @@ def _family(address: str) -> int:
 
 
 def validate_file_check(definition: CheckDefinition) -> None:
-    """Raise ``ConsulError`` for what the API would not let a check be."""
+    """Raise ``ConsulError`` if a configured check has no ID or an invalid status."""
     if not definition.key and not definition.name:
         raise ConsulError("CheckID missing")
     if definition.status and definition.status not in CHECK_STATES:
@@ -120,7 +120,7 @@ def _validate_sidecar(sidecar: ServiceDefinition) -> None:
 
 
 def validate_completed_sidecar(sidecar: ServiceDefinition) -> None:
-    """Raise ``BadRequestError`` for what a sidecar with its defaults gets wrong."""
+    """Raise ``BadRequestError`` if a sidecar is invalid after defaults are applied."""
     problems = _problems(sidecar, repeats=True)
     if problems:
         raise BadRequestError(f"Failed Validation: {multi_error(problems)}")
@@ -156,7 +156,7 @@ def _problems(definition: ServiceDefinition, *, repeats: bool = False) -> list[s
 
 
 def service_record(definition: ServiceDefinition) -> NodeService:
-    """Return the record of a definition, defaults filled in."""
+    """Return the catalog record for a service definition, with defaults filled in."""
     native = definition.connect is not None and definition.connect.native
     return NodeService(
         kind=definition.kind,
@@ -178,7 +178,7 @@ def service_record(definition: ServiceDefinition) -> NodeService:
 
 
 def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
-    """Add the address itself under the tags of its family."""
+    """Return the tagged addresses, defaulting LAN and WAN to the service's address."""
     found = dict(definition.tagged_addresses or {})
     try:
         version = ipaddress.ip_address(definition.address).version
@@ -193,7 +193,9 @@ def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
 def service_checks(
     definition: ServiceDefinition, service: NodeService, node: str
 ) -> list[PlannedCheck]:
-    """Return the checks a service brings, with their ids and names."""
+    """Return the checks embedded in a service definition, with IDs and names
+    assigned.
+    """
     given = definition.all_checks
     planned: list[PlannedCheck] = []
     for position, check in enumerate(given, 1):
@@ -216,7 +218,7 @@ def service_checks(
 def check_record(
     definition: CheckDefinition, service: NodeService | None, node: str
 ) -> HealthCheck:
-    """Return the record of a check registered by itself."""
+    """Return the catalog record for a separately registered check."""
     return HealthCheck(
         node=node,
         check_id=definition.key or definition.name,
@@ -238,10 +240,10 @@ def sidecar_definition(
     ports: range,
     kept_port: int,
 ) -> ServiceDefinition | None:
-    """Return the sidecar a service asks for, or ``None``.
+    """Return the completed definition of a service's sidecar, or ``None``.
 
-    ``kept_port`` is the one it had before (0 for none); otherwise it gets the
-    lowest of ``ports`` that is not ``in_use``.
+    Unless it sets a port, the sidecar keeps its previous port (``kept_port``, 0 for
+    none) or gets the lowest of ``ports`` that is not ``in_use``.
     """
     given = parent.connect and parent.connect.sidecar_service
     if not given:
@@ -282,7 +284,7 @@ def sidecar_definition(
 
 
 def _listens_at(proxy: dict[str, Any], address: str, port: int) -> str:
-    """Return where a proxy on this machine takes connections."""
+    """Return the ``host:port`` at which a local proxy accepts connections."""
     config = proxy.get("Config")
     config = cast("dict[str, Any]", config) if isinstance(config, dict) else {}
     host = text(config, "bind_address") or address

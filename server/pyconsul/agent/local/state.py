@@ -1,11 +1,11 @@
-"""The agent's own services and checks, and what the servers must be told.
+"""The agent's local services and checks, and their sync state.
 
-The agent owns these records; the catalog holds a copy. Each entry knows
-whether the copy is the same (``in_sync``) or has to go (``deleted``). Three
-verbs drive the synchronisation: ``compare`` marks the drift found in the
-catalog's copy, ``next_step`` gives the call that repairs the next thing, and
-``done`` or ``blocked`` says how it went. No I/O and no clock: ``now`` (seconds,
-monotonic) and a ``Random`` come in.
+The agent owns these records, and the catalog holds a copy. Each entry records whether
+the copy matches (``in_sync``) and whether it must be removed (``deleted``). ``compare``
+marks the entries that differ from the catalog, ``steps`` yields the calls that fix
+them, and ``done`` or ``blocked`` records each outcome.
+
+This module does no I/O. Callers supply the monotonic time in seconds and a ``Random``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NANOSECONDS = 1_000_000_000
 
 @dataclass(slots=True, kw_only=True)
 class LocalOptions:
-    """What describes the node; ``check_update_interval`` in nanoseconds."""
+    """The node's identity and sync settings; ``check_update_interval`` is in ns."""
 
     node: str
     node_id: str
@@ -45,7 +45,7 @@ class LocalOptions:
 
 @dataclass(slots=True)
 class LocalState:
-    """Services and checks by id; ``version`` grows with every change."""
+    """The agent's services and checks by ID; ``version`` increases with each change."""
 
     options: LocalOptions
     random: Random
@@ -56,16 +56,16 @@ class LocalState:
     )
     _services: dict[str, ServiceEntry] = field(default_factory=dict[str, ServiceEntry])
     _checks: CheckEntries = field(default_factory=CheckEntries)
-    # All keys of entries that may be out of sync, and perhaps some more.
+    # A superset of the keys of the entries that are out of sync.
     _marked_services: dict[str, None] = field(default_factory=dict[str, None])
     _marked_checks: dict[str, None] = field(default_factory=dict[str, None])
-    # The same of checks with a damped output.
+    # A superset of the keys of the checks that have a deferred output change.
     _deferred: dict[str, None] = field(default_factory=dict[str, None])
 
-    # -- what is here ---------------------------------------------------
+    # -- reads
 
     def services(self) -> dict[str, NodeService]:
-        """Return the live services by id."""
+        """Return the registered services by ID."""
         return {
             key: entry.service
             for key, entry in self._services.items()
@@ -73,18 +73,18 @@ class LocalState:
         }
 
     def checks(self) -> dict[str, HealthCheck]:
-        """Return the live checks by id."""
+        """Return the registered checks by ID."""
         return {
             key: entry.check for key, entry in self._checks.items() if not entry.deleted
         }
 
     def service(self, service_id: str) -> NodeService | None:
-        """Return a live service."""
+        """Return the registered service with this ID, or ``None``."""
         entry = self._services.get(service_id)
         return None if entry is None or entry.deleted else entry.service
 
     def check(self, check_id: str) -> HealthCheck | None:
-        """Return a live check."""
+        """Return the registered check with this ID, or ``None``."""
         entry = self._checks.get(check_id)
         return None if entry is None or entry.deleted else entry.check
 
@@ -94,12 +94,14 @@ class LocalState:
         return entry.token if entry else ""
 
     def check_token(self, check_id: str) -> str:
-        """Return the token that speaks for a check."""
+        """Return the token that a check was registered with, or else the agent
+        token.
+        """
         entry = self._checks.get(check_id)
         return (entry.token if entry is not None else "") or self.options.agent_token
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return the live checks of a service ("" for the node's own)."""
+        """Return a service's registered checks, or the node checks for ``""``."""
         return [
             entry.check
             for entry in self._checks.of(service_id).values()
@@ -109,7 +111,7 @@ class LocalState:
     # -- changes --------------------------------------------------------
 
     def add_service(self, service: NodeService, token: str = "") -> bool:
-        """Add or replace a service; an equal one stays in sync: ``False``."""
+        """Add or replace a service; return ``False`` if nothing changed."""
         old = self._services.get(service.id)
         same = old is not None and not old.deleted and _same_service(old, service)
         if old is not None and same and old.token == token:
@@ -120,7 +122,7 @@ class LocalState:
         return True
 
     def remove_service(self, service_id: str) -> bool:
-        """Mark a service for removal; its checks are the caller's."""
+        """Mark a service for removal; the caller must remove its checks."""
         entry = self._services.get(service_id)
         if entry is None or entry.deleted:
             return False
@@ -130,7 +132,7 @@ class LocalState:
         return True
 
     def add_check(self, check: HealthCheck, now: float, token: str = "") -> None:
-        """Add or replace a check, as it stands."""
+        """Add or replace a check, including its status and output."""
         if self.options.discard_check_output:
             check = replace(check, output="")
         old = self._checks.get(check.check_id)
@@ -156,10 +158,7 @@ class LocalState:
         return True
 
     def expose_check(self, check_id: str, port: int) -> bool:
-        """Note the port of a proxy that a check asks at; 0: it asks the service.
-
-        Says whether that is new.
-        """
+        """Set a check's exposed proxy port (0 for none); return whether it changed."""
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted or entry.check.exposed_port == port:
             return False
@@ -170,10 +169,10 @@ class LocalState:
         return True
 
     def update_check(self, check_id: str, status: str, output: str, now: float) -> bool:
-        """Take a result; say whether there is something new to sync, or to time.
+        """Record a check result; return whether the sync loop must wake up.
 
-        With an unchanged status, a change of the output is kept back for half
-        to one and a half update intervals, so that chatty checks do not write.
+        If only the output changed, the sync is deferred by 0.5 to 1.5 update intervals,
+        so that checks with changing output do not cause constant writes.
         """
         entry = self._checks.get(check_id)
         if entry is None or entry.deleted:
@@ -194,7 +193,7 @@ class LocalState:
             if started:
                 entry.defer_until = now + interval / 2 + self.random.random() * interval
                 self._deferred[check_id] = None
-            self._tell()
+            self._notify()
             return started
         entry.defer_until = None
         entry.in_sync = False
@@ -203,19 +202,21 @@ class LocalState:
         return True
 
     def set_meta(self, meta: Mapping[str, str]) -> None:
-        """Replace the node's own metadata (reload)."""
+        """Replace the node's metadata after a reload."""
         if dict(self.options.meta) != dict(meta):
             self.options.meta = meta
             self.node_in_sync = False
 
     def next_deferred(self) -> float | None:
-        """Return when the next damped output is due."""
-        return min((e.defer_until or 0.0 for _, e in self._damped()), default=None)
+        """Return the time when the next deferred output change is due, or ``None``."""
+        return min(
+            (e.defer_until or 0.0 for _, e in self._deferred_checks()), default=None
+        )
 
     def release_deferred(self, now: float) -> bool:
-        """Mark damped outputs that are due; say whether there were any."""
+        """Mark due deferred outputs as out of sync; return whether there were any."""
         found = False
-        for key, entry in self._damped():
+        for key, entry in self._deferred_checks():
             if entry.defer_until is not None and entry.defer_until <= now:
                 entry.defer_until = None
                 entry.in_sync = False
@@ -223,7 +224,7 @@ class LocalState:
                 found = True
         return found
 
-    def _damped(self) -> list[tuple[str, CheckEntry]]:
+    def _deferred_checks(self) -> list[tuple[str, CheckEntry]]:
         """Return the checks whose output has to be pushed later."""
         found = [
             (key, entry)
@@ -234,20 +235,20 @@ class LocalState:
         return found
 
     def critical_for(self, now: float) -> Iterator[tuple[HealthCheck, float]]:
-        """Yield live critical checks with the seconds they have been so."""
+        """Yield each critical check with the number of seconds it has been critical."""
         for entry in list(self._checks.values()):
             if not entry.deleted and entry.critical_since is not None:
                 yield entry.check, now - entry.critical_since
 
     def _changed(self) -> None:
         self.version += 1
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         for callback in list(self.on_change):
             callback()
 
-    # -- the catalog's copy ----------------------------------------------
+    # -- synchronization
 
     def compare(
         self,
@@ -255,7 +256,7 @@ class LocalState:
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
     ) -> None:
-        """Mark what differs from the catalog's copy of this node."""
+        """Mark the entries that differ from the catalog's copy of this node."""
         for _ in self.comparing(node, services, checks):
             pass
 
@@ -265,7 +266,7 @@ class LocalState:
         services: Iterable[NodeService],
         checks: Iterable[HealthCheck],
     ) -> SlicedWork[None]:
-        """Do so by turns: services and checks may change between."""
+        """Run ``compare`` in time slices; the local state can change between slices."""
         own = self.options
         self.node_in_sync = (
             node is not None
@@ -316,9 +317,9 @@ class LocalState:
         return next(self.steps(), None)
 
     def steps(self) -> Iterator[Step]:
-        """Yield each call there is to make once, in order, as of when it is asked.
+        """Yield the pending sync calls in order, building each when it is requested.
 
-        What registers services or checks needs the node's step done first.
+        The node's step must finish before services or checks are registered.
         """
         services, checks = self._stale()
         for key, service in services:
@@ -342,7 +343,7 @@ class LocalState:
                 yield self._push_check(key, check)
 
     def waits(self, entry: ServiceEntry | CheckEntry | None) -> bool:
-        """Tell whether an entry (``None``: the node's) still has to be synced."""
+        """Return whether an entry (``None`` for the node) still needs to be synced."""
         if entry is None:
             return not self.node_in_sync
         if entry.in_sync:
@@ -352,7 +353,7 @@ class LocalState:
         return self._checks.get(entry.check.check_id) is entry
 
     def unsynced(self) -> Iterator[ServiceEntry | CheckEntry | None]:
-        """Yield the entries the servers have to be told of; ``None``: the node."""
+        """Yield the entries that are out of sync; ``None`` stands for the node."""
         if not self.node_in_sync:
             yield None
         services, checks = self._stale()
@@ -364,7 +365,9 @@ class LocalState:
     def _stale(
         self,
     ) -> tuple[list[tuple[str, ServiceEntry]], list[tuple[str, CheckEntry]]]:
-        """Return the entries out of sync; no matter how many are in sync."""
+        """Return the out-of-sync entries, without scanning the entries that are in
+        sync.
+        """
         services = [
             (key, service)
             for key in self._marked_services
@@ -380,7 +383,7 @@ class LocalState:
         return services, checks
 
     def done(self, step: Step) -> None:
-        """The servers took the step; changes made meanwhile stay unsynced."""
+        """Record a successful step; entries that changed during it stay out of sync."""
         if step.node:
             self.node_in_sync = True
         if isinstance(step.args, DeregisterRequest):
@@ -395,10 +398,12 @@ class LocalState:
                 check.defer_until = None
 
     def blocked(self, step: Step) -> None:
-        """The servers refused for lack of rights: no retry before a full sync."""
+        """Record that ACLs denied a step, which is then skipped until the next full
+        sync.
+        """
         if isinstance(step.args, DeregisterRequest):
-            # What it was registered with may be gone: the agent's own token may
-            # take everything off its node, so that nothing stays for ever.
+            # The registration token might have been deleted. Retry once with the agent
+            # token, which may remove anything from its own node.
             is_last = step.args.token == self.options.agent_token
             for entry in (step.service, *(check for check, _ in step.checks)):
                 if entry is not None:
@@ -494,7 +499,7 @@ class LocalState:
 
 
 def replace_entry(entry: ServiceEntry) -> ServiceEntry:
-    """Return the entry of the same service, marked for removal."""
+    """Return a copy of a service entry that is marked for removal."""
     return ServiceEntry(entry.service, entry.token, deleted=True)
 
 
@@ -508,7 +513,7 @@ def _same_service(entry: ServiceEntry, other: NodeService) -> bool:
 
 
 def _bare_service(service: NodeService) -> NodeService:
-    """Drop what does not count, and the several spellings of empty."""
+    """Normalize a service for comparison: drop indexes and unify empty values."""
     return replace(
         service,
         create_index=0,

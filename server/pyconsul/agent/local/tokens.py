@@ -1,7 +1,7 @@
-"""The agent's own tokens: from its files, or set by the API while it runs.
+"""The agent's own ACL tokens, from configuration files or the API.
 
-With ``acl.enable_token_persistence`` those set by the API outlive a restart, and
-win over the files.
+With ``acl.enable_token_persistence``, tokens set through the API survive a restart and
+override the files.
 """
 
 from __future__ import annotations
@@ -31,48 +31,50 @@ _KINDS: Final = {
     "acl_agent_master_token": "agent_recovery",
     "acl_replication_token": "replication",
 }
-"""Tokens by the names that the API has for them."""
+"""Maps the token names in the API to the internal token types."""
 _STORED_AS: Final = {"agent_recovery": "agent_master"}
 
 
 class AgentTokens:
-    """Secrets by kind; ``known`` are those that no server has to judge."""
+    """Holds the agent's token secrets; ``known`` has the tokens resolved locally."""
 
     def __init__(self, config: AgentConfig) -> None:
-        """Raises ``StartError`` for a stored file that cannot be read."""
+        """Load the tokens; raises ``StartError`` if the token file cannot be read."""
         self.on_change: list[Callable[[], None]] = []
         self.known: dict[str, Authorizer] = {}
         persists = config.acl_keeps_tokens and config.data_dir
         self._file = Path(config.data_dir) / FILE if persists else None
         self._recovery = Authorizer(recovery_rules(config.node_name), opens=False)
         self._set: dict[str, str] = {}
-        self._held: dict[str, str] = {}
+        self._secrets: dict[str, str] = {}
         if self._file is not None:
             self._set = _read(self._file)
         self.take(config.acl_tokens)
 
     @property
     def default(self) -> str:
-        """For requests and registrations that bring none."""
-        return self._held.get("default", "")
+        """The token for requests and registrations that do not supply one."""
+        return self._secrets.get("default", "")
 
     @property
     def agent(self) -> str:
-        """For what the agent asks and tells about its own node."""
-        return self._held.get("agent", "") or self.default
+        """The token for the agent's internal operations on its own node."""
+        return self._secrets.get("agent", "") or self.default
 
     @property
     def dns(self) -> str:
-        """For what DNS asks."""
-        return self._held.get("dns", "") or self.default
+        """The token for DNS lookups."""
+        return self._secrets.get("dns", "") or self.default
 
     @property
     def replication(self) -> str:
-        """For copying from the primary datacenter."""
-        return self._held.get("replication", "")
+        """The token for replication from the primary datacenter."""
+        return self._secrets.get("replication", "")
 
     def take(self, given: Mapping[str, str]) -> None:
-        """Use what the files say; only stored tokens stay (start and reload)."""
+        """Apply the configured tokens at start or reload; persisted tokens override
+        them.
+        """
         if self._file is None:
             self._set.clear()
         for kind in self._set.keys() & given.keys():
@@ -84,7 +86,7 @@ class AgentTokens:
         self._use({**given, **self._set})
 
     def set(self, kind: str, secret: str) -> None:
-        """Set a token by the API's name for it; empty removes it."""
+        """Set a token by its API name; an empty secret clears it."""
         name = _KINDS.get(kind)
         if name is None:
             raise NotFoundError(f'Token "{kind}" is unknown')
@@ -94,14 +96,14 @@ class AgentTokens:
             replace_file(
                 self._file, add_checksum(json.dumps(stored).encode()), mode=0o600
             )
-        self._use({**self._held, name: secret})
+        self._use({**self._secrets, name: secret})
 
-    def _use(self, held: dict[str, str]) -> None:
-        if held == self._held:
+    def _use(self, secrets: dict[str, str]) -> None:
+        if secrets == self._secrets:
             return
-        self._held = held
+        self._secrets = secrets
         self.known.clear()
-        if recovery := held.get("agent_recovery"):
+        if recovery := secrets.get("agent_recovery"):
             self.known[recovery] = self._recovery
         for changed in self.on_change:
             changed()
@@ -122,5 +124,5 @@ def _read(path: Path) -> dict[str, str]:
     given.pop("Checksum", None)
     for kind, secret in given.items():
         if not isinstance(secret, str):
-            raise StartError(f'cannot read {path}: "{kind}" has to be a text')
+            raise StartError(f'cannot read {path}: "{kind}" must be a string')
     return {_KINDS.get(kind, kind): str(secret) for kind, secret in given.items()}

@@ -1,1 +1,1 @@
-"""Where log lines go, and their forms."""
+"""Log formats and log destinations of the agent."""

@@ -1,10 +1,10 @@
-"""The forms of a log line: text, JSON, and bare for syslog.
+"""Log formatters for text, JSON and syslog.
 
-``<RFC 3339 UTC, ms> [LEVEL] <name>: <message>: k=v k=v``.
-What follows a message are fields when its template says so
-(``"Synced service: service=%s"``): in JSON they are keys of their own, in text
-those with blanks are quoted. Values come from whoever registers something, so
-none of them can begin a line of its own or reach a terminal's control codes.
+A text line is ``<RFC 3339 UTC, ms> [LEVEL] <name>: <message>: k=v k=v``. A message
+template that ends in ``key=%s`` pairs, such as ``"Synced service: service=%s"``,
+defines structured fields. They become separate keys in JSON, and in text they are
+quoted if they contain whitespace. Values can be user input, so they are escaped to
+prevent forged log lines and terminal control codes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 class _Template(NamedTuple):
     head: str
     fields: tuple[tuple[str, bool, str], ...]
-    """Name, whether the template quotes it, and the template of its value."""
+    """For each field: its name, whether it is quoted, and its value template."""
 
 
 @lru_cache(maxsize=1024)
@@ -54,7 +54,7 @@ def _template(text: str) -> _Template | None:
 
 
 def _parts(record: logging.LogRecord) -> tuple[str, list[tuple[str, bool, Any]]]:
-    """Return the message, and of its fields: name, whether quoted, value."""
+    """Split a record into its message and its ``(name, quoted, value)`` fields."""
     args: tuple[Any, ...] = (
         cast("tuple[Any, ...]", record.args) if isinstance(record.args, tuple) else ()
     )
@@ -73,15 +73,17 @@ def _parts(record: logging.LogRecord) -> tuple[str, list[tuple[str, bool, Any]]]
 
 
 def module_name(logger: str) -> str:
-    """Return the name shown: ``pyconsul.http.wire.server`` is ``agent.http``."""
+    """Return a logger's display name, such as ``agent.http`` for
+    ``pyconsul.http.x``.
+    """
     if not logger.startswith("pyconsul."):
         return logger
-    room = logger.split(".")[1]
-    return "agent" if room == "agent" else f"agent.{room}"
+    package = logger.split(".")[1]
+    return "agent" if package == "agent" else f"agent.{package}"
 
 
 def _text(record: logging.LogRecord) -> str:
-    """Return name, message, fields and traceback, on lines that are one entry."""
+    """Format a record's module name, message, fields and traceback as one log entry."""
     text, fields = _parts(record)
     shown: list[str] = []
     for name, quoted, value in fields:
@@ -103,20 +105,20 @@ def _text(record: logging.LogRecord) -> str:
 
 
 class LineFormatter(logging.Formatter):
-    """Consul's text lines."""
+    """Formats log records as text lines in Consul's format."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return one line; what continues it is indented, but for tracebacks."""
+        """Format a record; continuation lines are indented, except in tracebacks."""
         when = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         level = _SHOWN.get(record.levelno, f"[{record.levelname}]")
         return f"{when}.{int(record.msecs):03d}Z {level} {_text(record)}"
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line, as ``-log-json`` and ``logjson`` show."""
+    """Formats each record as one JSON line, for ``-log-json`` and ``logjson``."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return one line."""
+        """Format a record as a JSON object."""
         when = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         level = _SHOWN.get(record.levelno, "[INFO] ").strip("[] ").lower()
         text, fields = _parts(record)
@@ -135,8 +137,8 @@ class JsonFormatter(logging.Formatter):
 
 
 class BareFormatter(logging.Formatter):
-    """A line without time and level, which syslog has of its own."""
+    """Formats records without a time or level, which syslog adds itself."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return one message."""
+        """Format a record as a syslog message."""
         return _text(record)

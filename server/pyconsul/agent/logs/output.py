@@ -1,7 +1,7 @@
-"""Where log lines go: stdout, a file, syslog, and live streams.
+"""Log destinations: stdout, a file, syslog and live streams.
 
-Streams (``/v1/agent/monitor``) may ask for a lower level
-than the process writes; slow readers lose lines.
+A stream (``/v1/agent/monitor``) can use a more verbose level than the process log. Slow
+readers lose lines.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ SYSLOG_SEVERITIES = SEVERITIES | {
     logging.INFO: syslog.NOTICE,
     logging.DEBUG: syslog.INFO,
 }
-"""Consul's: one more quiet than usual."""
+"""Consul's mapping, which logs INFO and DEBUG one syslog severity higher than usual."""
 FOREIGN = frozenset(
     {"asyncio", "boto3", "botocore", "hpack", "httpcore", "httpx", "urllib3"}
 )
-"""Libraries that speak of every step they take; their warnings are shown."""
+"""Verbose third-party libraries, of which only warnings and errors are logged."""
 
 
 class Sink(Protocol):
-    """Where a stream of log lines goes."""
+    """The destination of a streamed response, such as a live log."""
 
     def write(self, data: bytes) -> None:
-        """Send a piece."""
+        """Send a chunk of data."""
         ...
 
     def close(self) -> None:
@@ -57,7 +57,7 @@ class Sink(Protocol):
         ...
 
     def on_close(self, callback: Callable[[], None]) -> None:
-        """Call back once when the reader has gone."""
+        """Register a callback that runs once when the reader disconnects."""
         ...
 
 
@@ -72,10 +72,10 @@ class _StreamHandler(logging.Handler):
 
 
 class LogOutput:
-    """The process's log: ``handlers``, and the streams.
+    """Manages the process's log handlers and live log streams.
 
-    Those without a formatter get one of text or JSON lines. ``accept``
-    chooses the records, where several agents share a process.
+    Handlers without a formatter get a text or JSON formatter. ``accept`` filters
+    records when several agents share a process.
     """
 
     def __init__(
@@ -96,54 +96,54 @@ class LogOutput:
         self.set_level(level)
 
     def _add(self, handler: logging.Handler) -> None:
-        handler.addFilter(_worth_it)
+        handler.addFilter(_is_relevant)
         if self._accept is not None:
             handler.addFilter(self._accept)
         self._root.addHandler(handler)
 
     def set_level(self, level: str) -> None:
-        """Change what the process writes."""
+        """Set the log level of the main handlers; streams keep their own levels."""
         for handler in self._main:
             handler.setLevel(LEVELS[level])
-        self._settle()
+        self._update_root_level()
 
     def reopen(self) -> None:
-        """Write to new files where the old ones were moved away."""
+        """Reopen the log files, for use after external log rotation."""
         for handler in self._main:
             if isinstance(handler, RotatingFile):
                 handler.reopen()
 
-    def _settle(self) -> None:
+    def _update_root_level(self) -> None:
         handlers = [*self._main, *self._streams]
         self._root.setLevel(min(handler.level for handler in handlers))
 
     def monitor(self, level: str, as_json: bool) -> Callable[[Sink], None]:
-        """Return what sends every line from ``level`` on to a sink."""
+        """Return a function that streams log lines at ``level`` and above to a sink."""
 
         def attach(sink: Sink) -> None:
             handler = _StreamHandler(sink, LEVELS[level], as_json)
             self._streams.append(handler)
             self._add(handler)
-            self._settle()
+            self._update_root_level()
 
             def detach() -> None:
                 self._streams.remove(handler)
                 self._root.removeHandler(handler)
-                self._settle()
+                self._update_root_level()
 
             sink.on_close(detach)
 
         return attach
 
     def close(self) -> None:
-        """End all output."""
+        """Remove and close all handlers and streams."""
         for handler in [*self._main, *self._streams]:
             self._root.removeHandler(handler)
             handler.close()
         self._streams.clear()
 
 
-def _worth_it(record: logging.LogRecord) -> bool:
+def _is_relevant(record: logging.LogRecord) -> bool:
     return (
         record.levelno >= logging.WARNING
         or record.name.partition(".")[0] not in FOREIGN
@@ -151,10 +151,10 @@ def _worth_it(record: logging.LogRecord) -> bool:
 
 
 def open_logs(config: AgentConfig, stdout: logging.Handler) -> LogOutput:
-    """Begin logging as configured, and to ``stdout``.
+    """Set up logging to ``stdout`` and to the configured syslog and log file.
 
-    Raises ``OSError`` for a file that cannot be opened, ``ValueError`` for an
-    unknown syslog facility.
+    Raises ``OSError`` if the file cannot be opened, and ``ValueError`` for an unknown
+    syslog facility.
     """
     handlers = [stdout]
     if config.enable_syslog:

@@ -1,1 +1,1 @@
-"""The agent's part in the mesh: certificates of the services here."""
+"""The agent's service mesh support: leaf certificates, intentions and proxy config."""

@@ -1,8 +1,8 @@
-"""Who may connect to the services of this agent, from its own copy of intentions.
+"""Authorization of mesh connections from a local cache of intentions.
 
-Proxies ask for every connection, so a client agent keeps the intentions of the
-services asked for and follows their changes; a server has the state itself. The copy
-serves on while no server can be reached.
+Proxies make a request for every connection, so a client agent caches each requested
+service's intentions and watches them. A server reads its own state. The cache keeps
+serving while no server is reachable.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from pyconsul.types.messages import Caller
 
 
 class Authorization:
-    """Decides about connections; ``stop`` ends what it follows."""
+    """Authorizes mesh connections using cached intentions."""
 
     def __init__(self, config: AgentConfig, caller: Caller) -> None:
         self._config = config
-        self._followed = QueryCache(caller, _now)
+        self._cache = QueryCache(caller, _now)
 
     async def decide(self, target: str, uri: str, token: str) -> Decision:
-        """Decide about the owner of a certificate that connects to a service.
+        """Decide whether the service with certificate URI ``uri`` may call ``target``.
 
-        Raises ``NotAServiceError`` for the certificate, or ``ConsulError``.
+        Raises ``NotAServiceError`` for an invalid URI, or ``ConsulError``.
         """
         config = self._config
         entry = IntentionMatchEntry(namespace=NAMESPACE, name=target)
@@ -42,7 +42,7 @@ class Authorization:
             match=IntentionQueryMatch(type="destination", entries=[entry]),
             allow_stale=True,
         )
-        reply = await self._followed.get("Intention.Match", args, 0)
+        reply = await self._cache.get("Intention.Match", args, 0)
         matches: list[list[Intention]] = reply.value
         default = Default(
             allows=config.acl_default_policy == "allow", has_acls=config.acl_enabled
@@ -50,8 +50,8 @@ class Authorization:
         return authorize(matches[0], uri, default)
 
     def stop(self) -> None:
-        """Follow nothing any more."""
-        self._followed.close()
+        """Stop watching intentions."""
+        self._cache.close()
 
 
 def _now() -> float:

@@ -1,4 +1,4 @@
-"""Which root is active in a datacenter: one waiting query for all who care."""
+"""Watching of a datacenter's active CA root with one shared blocking query."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from pyconsul.types.mesh import CARoots
 from pyconsul.types.messages import Caller, DCSpecificRequest, Reply
 
 _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
-_FOUNDING = 5 * SECOND
-"""How long a cluster may need to make its first root."""
+_CA_INIT_WAIT = 5 * SECOND
+"""How long to wait for a new cluster to create its first CA root."""
 
 
 class RootsFollower:
-    """Follows the roots from the first ``other_than`` on until ``stop``."""
+    """Watches the CA roots, from the first ``other_than`` call until ``stop``."""
 
     def __init__(self, caller: Caller, datacenter: str, random: Random) -> None:
         self._caller = caller
@@ -29,23 +29,25 @@ class RootsFollower:
         self._task: Task[None] | None = None
 
     async def ask(self) -> CARoots:
-        """Return the roots of now; raises ``ConsulError`` if there are none.
+        """Return the current CA roots; raise ``ConsulError`` if there are none.
 
-        Those of a new cluster are waited for: its first leader is making them.
+        In a new cluster, this waits briefly for the leader to initialize the CA.
         """
-        reply = await self._ask(0)
-        until = asyncio.get_running_loop().time() + _FOUNDING / SECOND
+        reply = await self._query(0)
+        until = asyncio.get_running_loop().time() + _CA_INIT_WAIT / SECOND
         while not reply.value.active_root_id:
             if asyncio.get_running_loop().time() >= until:
                 raise ConsulError("CA has not finished initializing")
-            reply = await self._ask(reply.index, _FOUNDING)
+            reply = await self._query(reply.index, _CA_INIT_WAIT)
         return reply.value
 
     async def other_than(self, root: str, wait_s: float) -> bool:
-        """Wait until another root is active; ``False``: none was in time."""
+        """Wait until a root other than ``root`` is active; return ``False`` on
+        timeout.
+        """
         loop = asyncio.get_running_loop()
         if self._task is None:
-            self._task = loop.create_task(self._follow())
+            self._task = loop.create_task(self._watch())
         until = loop.time() + wait_s
         while self._active in ("", root):
             changed: Future[None] = loop.create_future()
@@ -60,20 +62,20 @@ class RootsFollower:
         return True
 
     def stop(self) -> None:
-        """End the query."""
+        """Cancel the blocking query."""
         if self._task is not None:
             self._task.cancel()
 
-    async def _follow(self) -> None:
+    async def _watch(self) -> None:
         index, pause_s = 0, _RETRY_S
         while True:
             try:
-                reply = await self._ask(index)
-            except ConsulError:  # the servers' own log tells
+                reply = await self._query(index)
+            except ConsulError:  # the servers log the cause
                 await asyncio.sleep(self._random.uniform(pause_s / 2, pause_s))
                 index, pause_s = 0, min(2 * pause_s, _RETRY_S_MAX)
                 continue
-            # A restored cluster may count from less again.
+            # The index can go backwards after a snapshot restore.
             index, pause_s = (reply.index if reply.index >= index else 0), _RETRY_S
             roots: CARoots = reply.value
             if roots.active_root_id != self._active:
@@ -81,7 +83,7 @@ class RootsFollower:
                 for waiting in self._waiting:
                     succeed(waiting, None)
 
-    async def _ask(self, index: int, wait: int = 10 * MINUTE) -> Reply:
+    async def _query(self, index: int, wait: int = 10 * MINUTE) -> Reply:
         args = DCSpecificRequest(
             datacenter=self._datacenter,
             min_query_index=index,

@@ -1,9 +1,9 @@
-"""Certificates that services of this agent ask for, kept and renewed in time.
+"""Caching and renewal of the leaf certificates of local services.
 
-The private key is made here and never leaves, but to who may write the service. A
-certificate is renewed after two thirds of its time or more, and soon after another
-root has become the active one: each after a random delay, so that a cluster's
-agents do not all ask at once.
+The agent generates each private key and gives it only to callers with
+``service:write``. A certificate is renewed after at least two thirds of its lifetime,
+and soon after a CA rotation. Random delays keep a cluster's agents from renewing at the
+same time.
 """
 
 from __future__ import annotations
@@ -30,122 +30,134 @@ from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("agent.leaf-certs")
 KEPT_MAX = Limit(8192, "leaf_certificates")
-"""Certificates of services that an agent keeps; further services get a 429."""
+"""Leaf certificates that an agent caches. Requests for additional ones get a 429."""
 WAIT = 10 * MINUTE
-"""How long a blocking query without `wait` waits."""
+"""The timeout of a blocking query that does not set `wait`."""
 UNUSED_S = 3 * 24 * 3600.0
-"""A certificate that nobody has asked for since is not renewed again."""
+"""A certificate that was not requested for this many seconds is not renewed."""
 SPREAD_S = 20.0
-"""The longest delay after another root; the old one is still trusted meanwhile."""
+"""The maximum renewal delay after a CA rotation; the old root is still trusted."""
 _RETRY_S, _RETRY_S_MAX = 1.0, 300.0
-_RENEWED = (0.66, 0.9)
-"""The part of its time after which a certificate is renewed, at random."""
-_LOOK_S = 3600.0
-"""How often the clock is looked at: it may be set, and machines sleep."""
+_RENEW_FRACTION = (0.66, 0.9)
+"""The range of the lifetime fraction after which a certificate is renewed."""
+_CLOCK_CHECK_S = 3600.0
+"""Seconds between wall clock checks, because the clock can jump or the host sleep."""
 
 
 class LeafKey(NamedTuple):
-    """For whom a certificate is kept: rights may differ by token."""
+    """The cache key of a leaf certificate; it includes the token, as ACLs can
+    differ.
+    """
 
     service: str
     datacenter: str
     token: str
     dns_names: tuple[str, ...] = ()
-    """Further names, of gateways whose clients know them by DNS."""
+    """Additional DNS names, for gateways that clients reach by DNS."""
 
 
 @dataclass(slots=True, eq=False)
-class _Kept:
+class _CacheEntry:
     key: LeafKey
-    asked_at: float
+    last_used: float
     issued: IssuedCert | None = None
     waiting: set[Future[None]] = field(default_factory=set[Future[None]])
     task: Task[None] | None = None
 
 
 class LeafCertCache:
-    """Every certificate has a task, which ends when nobody asks for it any more."""
+    """Caches leaf certificates and renews each in a task for as long as it is used."""
 
     def __init__(self, caller: Caller, random: Random | None = None) -> None:
         self._caller = caller
         self._random = random or Random()
-        self._kept: dict[LeafKey, _Kept] = {}
+        self._entries: dict[LeafKey, _CacheEntry] = {}
         self._roots: dict[str, RootsFollower] = {}
 
     async def get(self, key: LeafKey, min_index: int = 0, wait: int = 0) -> IssuedCert:
-        """Return the certificate of a service, a later one than ``min_index``.
+        """Return a service's leaf certificate, waiting for an index above
+        ``min_index``.
 
-        After ``wait`` nanoseconds it is the same. Raises ``ConsulError``.
+        After ``wait`` nanoseconds, the current certificate is returned. Raises
+        ``ConsulError``.
         """
         loop = asyncio.get_running_loop()
-        kept = self._kept.get(key)
-        if kept is None:
-            if KEPT_MAX.is_full(len(self._kept)):
-                raise TooManyRequestsError("this agent keeps too many certificates")
-            kept = self._kept[key] = _Kept(key, loop.time())
-            kept.task = loop.create_task(self._keep(kept))
-            kept.task.add_done_callback(partial(self._forget, kept))
-        kept.asked_at = loop.time()
+        entry = self._entries.get(key)
+        if entry is None:
+            if KEPT_MAX.is_full(len(self._entries)):
+                raise TooManyRequestsError(
+                    "this agent has too many certificates in its cache"
+                )
+            entry = self._entries[key] = _CacheEntry(key, loop.time())
+            entry.task = loop.create_task(self._renew_loop(entry))
+            entry.task.add_done_callback(partial(self._forget, entry))
+        entry.last_used = loop.time()
         until = loop.time() + (wait or WAIT) / SECOND
-        while kept.issued is None or kept.issued.modify_index <= min_index:
+        while entry.issued is None or entry.issued.modify_index <= min_index:
             changed: Future[None] = loop.create_future()
-            kept.waiting.add(changed)
+            entry.waiting.add(changed)
             try:
                 async with asyncio.timeout_at(until):
                     await changed
             except TimeoutError:
-                if kept.issued is None:
+                if entry.issued is None:
                     raise ConsulError(
                         "the certificate was not signed in time"
                     ) from None
                 break
             finally:
-                kept.waiting.discard(changed)
-        return kept.issued
+                entry.waiting.discard(changed)
+        return entry.issued
 
     def stop(self) -> None:
-        """End all tasks; who waits is told."""
-        for kept in self._kept.values():
-            if kept.task is not None:
-                kept.task.cancel()
+        """Cancel all renewal tasks; waiting requests fail with an error."""
+        for entry in self._entries.values():
+            if entry.task is not None:
+                entry.task.cancel()
         for roots in self._roots.values():
             roots.stop()
 
-    def _forget(self, kept: _Kept, task: Task[None]) -> None:
-        """Keep a certificate no more, whatever has ended its task."""
-        del self._kept[kept.key]
+    def _forget(self, entry: _CacheEntry, task: Task[None]) -> None:
+        """Remove a cache entry whose task has ended, and fail its waiters."""
+        del self._entries[entry.key]
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConsulError):
-            _log.error("failed: service=%s", kept.key.service, exc_info=error)
-        for waiting in kept.waiting:
-            fail(waiting, error or ConsulError("the agent stops"))
+            _log.error(
+                "leaf certificate task failed: service=%s",
+                entry.key.service,
+                exc_info=error,
+            )
+        for waiting in entry.waiting:
+            fail(waiting, error or ConsulError("the agent is shutting down"))
 
     # -- one certificate
 
-    async def _keep(self, kept: _Kept) -> None:
-        """Have a certificate signed, and again whenever it is time.
+    async def _renew_loop(self, entry: _CacheEntry) -> None:
+        """Issue a certificate and keep renewing it while it is in use.
 
-        Raises ``ConsulError`` if there is none to begin with.
+        Raises ``ConsulError`` if the first certificate cannot be issued.
         """
         loop = asyncio.get_running_loop()
-        key, pause_s = kept.key, _RETRY_S
-        while loop.time() - kept.asked_at < UNUSED_S:
+        key, pause_s = entry.key, _RETRY_S
+        while loop.time() - entry.last_used < UNUSED_S:
             try:
-                kept.issued, root = await self._issue(key)
+                entry.issued, root = await self._issue(key)
             except ConsulError as error:
-                if kept.issued is None:
+                if entry.issued is None:
                     raise
                 _log.warning('failed to renew: service=%s error="%s"', key[0], error)
                 await asyncio.sleep(self._random.uniform(pause_s / 2, pause_s))
                 pause_s = min(2 * pause_s, _RETRY_S_MAX)
                 continue
             pause_s = _RETRY_S
-            for waiting in kept.waiting:
+            for waiting in entry.waiting:
                 succeed(waiting, None)
-            await self._until_due(key.datacenter, kept.issued, root)
+            await self._until_due(key.datacenter, entry.issued, root)
 
     async def _issue(self, key: LeafKey) -> tuple[IssuedCert, str]:
-        """Return a new certificate, with its key, and the id of the root."""
+        """Issue a certificate; return it with its private key, and the active root's
+        ID.
+        """
         roots = await self._roots_of(key.datacenter).ask()
         name = ServiceName(
             trust_domain=roots.trust_domain,
@@ -165,12 +177,12 @@ class LeafCertCache:
         return replace(issued, private_key_pem=private_key), roots.active_root_id
 
     async def _until_due(self, datacenter: str, issued: IssuedCert, root: str) -> None:
-        """Wait until a certificate has to be replaced, by its time or its root."""
+        """Wait until a certificate is due for renewal or the active root changes."""
         life = issued.valid_before - issued.valid_after
-        due = issued.valid_after + int(life * self._random.uniform(*_RENEWED))
+        due = issued.valid_after + int(life * self._random.uniform(*_RENEW_FRACTION))
         roots = self._roots_of(datacenter)
         while (left_s := (due - time.time_ns()) / SECOND) > 0:
-            if await roots.other_than(root, min(left_s, _LOOK_S)):
+            if await roots.other_than(root, min(left_s, _CLOCK_CHECK_S)):
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 return
 
@@ -183,7 +195,7 @@ class LeafCertCache:
 
 
 def _make_request(uri: str, dns_names: tuple[str, ...]) -> tuple[str, str]:
-    """Return a private key and the request for its certificate; in a thread."""
+    """Generate a private key and a CSR; this blocks, so it runs in a thread."""
     from pyconsul.mesh import certificates
     from pyconsul.mesh.settings import Settings
 

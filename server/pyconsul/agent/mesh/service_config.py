@@ -1,7 +1,7 @@
-"""What config entries say of the proxies here, followed while somebody cares.
+"""Watching of the central configuration of local proxies.
 
-A proxy is asked about from the first time that somebody wants to know how it is to
-work. As long as no server has answered, it works as it was registered.
+A watch starts when a proxy's configuration is first requested, and stops when it is
+unused. Until a server responds, the proxy uses only its registration.
 """
 
 from __future__ import annotations
@@ -26,113 +26,119 @@ from pyconsul.types.records import NodeService
 _log = logging.getLogger("agent.proxy-settings")
 _WAIT = 10 * MINUTE
 _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
-_PATIENCE_S = 2.0
-"""How long who asks first waits for the servers."""
+_FIRST_WAIT_S = 2.0
+"""Seconds that the first request waits for the servers."""
 _UNUSED_S = 3600.0
-"""After this long without a question a proxy is not followed any more."""
+"""A watch stops after this many seconds without a request."""
 
 
 @dataclass(slots=True, eq=False)
-class _Followed:
-    asks: ServiceConfigRequest
-    asked_at: float
+class _Watch:
+    request: ServiceConfigRequest
+    last_used: float
     first: Future[None]
-    """Done with the first answer, the first failure, or too late."""
+    """Completes on the first response, the first failure or a timeout."""
     config: ServiceConfig | None = None
     task: Task[None] | None = None
 
 
 class ProxySettings:
-    """Follows the settings of each proxy by one waiting query."""
+    """Watches each local proxy's central configuration with a blocking query."""
 
     def __init__(self, caller: Caller, datacenter: str, random: Random) -> None:
         self._caller = caller
         self._datacenter = datacenter
         self._random = random
-        self._followed: dict[str, _Followed] = {}
+        self._watches: dict[str, _Watch] = {}
         self.on_change: list[Callable[[], None]] = []
-        """Called when a proxy is to work otherwise than before."""
+        """Callbacks that run when a proxy's central configuration changes."""
 
     def configured(
         self, service: NodeService, token: str
     ) -> NodeService | Future[NodeService]:
-        """Return a service as it is to work; ``token`` reads the entries."""
-        found = self._follow(service, token)
+        """Return a service merged with its central configuration, read with ``token``.
+
+        The result is a future while the first response is pending.
+        """
+        found = self._ensure_watch(service, token)
         if found is None or found.first.done():
             return self.now(service, token)
         return then_shielded(found.first, lambda _: self.now(service, token))
 
     def now(self, service: NodeService, token: str) -> NodeService:
-        """Return a service as it is to work, by what is known here already."""
-        found = self._follow(service, token)
+        """Return a service merged with the central configuration cached so far."""
+        found = self._ensure_watch(service, token)
         if found is None or found.config is None:
             return service
         return configured(service, found.config)
 
     def said(self, service_id: str) -> ServiceConfig | None:
-        """Return what entries say of a proxy, the same object until that changes."""
-        found = self._followed.get(service_id)
+        """Return a proxy's cached central configuration, the same object until it
+        changes.
+        """
+        found = self._watches.get(service_id)
         return found.config if found is not None else None
 
     def stop(self) -> None:
-        """End all queries."""
-        for service_id in list(self._followed):
+        """Stop all watches."""
+        for service_id in list(self._watches):
             self._end(service_id)
 
-    def _follow(self, service: NodeService, token: str) -> _Followed | None:
-        asks = question(service)
-        if asks is None:
+    def _ensure_watch(self, service: NodeService, token: str) -> _Watch | None:
+        request = question(service)
+        if request is None:
             return None
-        asks = replace(asks, datacenter=self._datacenter, token=token)
+        request = replace(request, datacenter=self._datacenter, token=token)
         loop = asyncio.get_running_loop()
-        old = self._followed.get(service.id)
-        if old is not None and old.asks == asks:
-            old.asked_at = loop.time()
+        old = self._watches.get(service.id)
+        if old is not None and old.request == request:
+            old.last_used = loop.time()
             return old
         self._end(service.id)
-        found = _Followed(asks, loop.time(), loop.create_future())
-        if old is not None:  # better than nothing until the answer is there
+        found = _Watch(request, loop.time(), loop.create_future())
+        if old is not None:  # use the old configuration until the response arrives
             found.config = old.config
-        self._followed[service.id] = found
-        loop.call_later(_PATIENCE_S, succeed, found.first, None)
+        self._watches[service.id] = found
+        loop.call_later(_FIRST_WAIT_S, succeed, found.first, None)
         found.task = loop.create_task(self._run(service.id, found))
         return found
 
     def _end(self, service_id: str) -> None:
-        found = self._followed.pop(service_id, None)
+        found = self._watches.pop(service_id, None)
         if found is not None:
             succeed(found.first, None)
             if found.task is not None:
                 found.task.cancel()
 
-    async def _run(self, service_id: str, followed: _Followed) -> None:
+    async def _run(self, service_id: str, watch: _Watch) -> None:
         loop = asyncio.get_running_loop()
         index, pause_s = 0, _RETRY_S
-        while loop.time() - followed.asked_at < _UNUSED_S:
+        while loop.time() - watch.last_used < _UNUSED_S:
             try:
-                reply = await self._ask(followed.asks, index)
+                reply = await self._query(watch.request, index)
             except ConsulError as error:
                 _log.warning(
-                    'settings of a proxy not known: service=%s error="%s"',
+                    "cannot read the central configuration of a proxy: service=%s "
+                    'error="%s"',
                     service_id,
                     error,
                 )
-                succeed(followed.first, None)
+                succeed(watch.first, None)
                 await asyncio.sleep(self._random.uniform(pause_s / 2, pause_s))
                 index, pause_s = 0, min(2 * pause_s, _RETRY_S_MAX)
                 continue
-            # A restored cluster may count from less again.
+            # The index can go backwards after a snapshot restore.
             index, pause_s = (reply.index if reply.index >= index else 0), _RETRY_S
-            if reply.value != followed.config:
-                followed.config = reply.value
-                succeed(followed.first, None)
+            if reply.value != watch.config:
+                watch.config = reply.value
+                succeed(watch.first, None)
                 for changed in list(self.on_change):
                     changed()
-        self._followed.pop(service_id, None)
+        self._watches.pop(service_id, None)
 
-    async def _ask(self, asks: ServiceConfigRequest, index: int) -> Reply:
+    async def _query(self, request: ServiceConfigRequest, index: int) -> Reply:
         args = replace(
-            asks, min_query_index=index, max_query_time=_WAIT if index else 0
+            request, min_query_index=index, max_query_time=_WAIT if index else 0
         )
         reply = self._caller.call("ConfigEntry.ResolveServiceConfig", args)
         return await reply if isinstance(reply, Future) else reply

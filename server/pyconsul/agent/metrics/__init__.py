@@ -1,1 +1,1 @@
-"""Metrics: ``registry`` keeps, ``gauges`` asks, ``sinks`` sends, ``telemetry`` runs."""
+"""Agent metrics: the registry, collectors, sinks and exposition formats."""

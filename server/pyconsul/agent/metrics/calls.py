@@ -1,4 +1,4 @@
-"""What goes through a ``Caller``: how many calls, and how long writes take."""
+"""Metrics for RPC calls: call counts, failures and durations."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ TIMED = {
     "Txn.Apply": "txn.apply",
     "Txn.Read": "txn.read",
 }
-"""Methods whose time from call to answer is sampled, with the metric's name."""
+"""The RPC methods whose duration is sampled, with their metric names."""
 
 
 class MeteredCaller:
-    """A ``Caller`` that counts: all calls, the failed ones, times of writes."""
+    """Wraps a ``Caller`` to count all calls and to time the methods in ``TIMED``."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class MeteredCaller:
         }
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Answer ``method``; see ``types.messages.Caller``."""
+        """Forward an RPC call to the wrapped caller and record its metrics."""
         self._all.add()
         series = self._timed.get(method)
         if series is None:
@@ -65,7 +65,9 @@ class MeteredCaller:
         return reply
 
     def ended(self, series: Series, started: float, done: Future[Reply]) -> None:
-        """Take the end of a call that had to be waited for."""
+        """Record the duration or the failure of a call that completed
+        asynchronously.
+        """
         if done.cancelled() or done.exception() is not None:
             self._failed.add()
         else:

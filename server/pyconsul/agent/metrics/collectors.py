@@ -1,7 +1,7 @@
-"""What the rooms of an agent tell about themselves, once an interval.
+"""Metrics collectors for the gossip pools and the HTTP and DNS servers.
 
-``Collectors`` adds the collectors and the few callbacks of pools and faces to a
-``Telemetry``; a server's or client's half adds its own (``Side.measured``).
+``Collectors`` registers them with a ``Telemetry``, which polls them once per interval.
+Role-specific collectors come from ``AgentDelegate.measured``.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.types.messages import Caller
 
 ROUTES_MAX = 512
-"""Kinds of request that are told apart; further ones are counted together."""
+"""The maximum number of method and route pairs with their own series."""
 
 
 class Collectors:
-    """Adds to ``telemetry`` what each room has to tell."""
+    """Registers the metrics of an agent's components with its ``Telemetry``."""
 
     def __init__(self, telemetry: Telemetry) -> None:
         self.collectors = telemetry.collectors
-        """Asked once an interval."""
+        """The collectors, which are polled once per interval."""
         self.metrics = telemetry.metrics
         self._members = MemberCounts(telemetry.metrics)
         self.subscribers: Callable[[], int] = lambda: 0
-        """How many blocking queries wait along with an equal one."""
+        """Returns the number of blocking queries that share an identical query's
+        result.
+        """
 
     def metered(self, caller: Caller, name: str) -> Caller:
-        """Return a caller that counts what goes through it as ``name``."""
+        """Wrap a caller so that its calls are counted in the metric ``name``."""
         return MeteredCaller(caller, self.metrics, name, time.perf_counter)
 
     def add_pools(
@@ -50,7 +52,9 @@ class Collectors:
         pools: Mapping[str, GossipPool],
         members: Callable[[], Sequence[Member]],
     ) -> None:
-        """Add gossip pools by name, and the members of the datacenter."""
+        """Register gauges for the named gossip pools and the datacenter's member
+        counts.
+        """
         collectors = self.collectors
         for name, pool in pools.items():
             collectors.append(pool_gauges(name, pool, STREAMS_MAX))
@@ -61,11 +65,13 @@ class Collectors:
         collectors.append(member_gauges(tags))
 
     def on_lan(self, event: MemberEvent | UserEvent) -> None:
-        """Take an event of the LAN pool."""
+        """Count an event of the LAN pool."""
         self._members(event)
 
     def add_http(self, http: HttpServer) -> None:
-        """Add times of requests, connections and kept answers."""
+        """Register metrics for HTTP request times, connections and the response
+        cache.
+        """
         http.measure = RequestTimes(self.metrics)
         hot = http.app.hot
         self.subscribers = lambda: http.flights.subscribers
@@ -82,7 +88,9 @@ class Collectors:
         self.collectors.append(collect)
 
     def add_dns(self, dns: DnsServer, node: str) -> None:
-        """Add times of questions (milliseconds), what is under way and kept."""
+        """Register metrics for DNS query times, pending queries and the response
+        cache.
+        """
         labels = (("node", node),)
         names = self.metrics.samples("dns.domain_query", labels)
         reverse = self.metrics.samples("dns.ptr_query", labels)
@@ -101,7 +109,7 @@ class Collectors:
 
 
 class RequestTimes:
-    """Times of HTTP requests by method and route (``api.http``), milliseconds."""
+    """Records HTTP request durations by method and route (``api.http``), in ms."""
 
     def __init__(
         self, metrics: Metrics, clock: Callable[[], float] = time.perf_counter
@@ -111,11 +119,11 @@ class RequestTimes:
         self._series: dict[tuple[str, Route | None], Series] = {}
 
     def __call__(self, request: Request, began: float) -> None:
-        """Take a request that is answered now; ``began`` on the same clock."""
+        """Record the duration of a request that started at ``began`` and ends now."""
         self.tally(request).add((self._clock() - began) * 1000)
 
     def tally(self, request: Request) -> Series:
-        """Return what counts requests of this method and route."""
+        """Return the series for a request's method and route."""
         key = (request.method, request.route)
         series = self._series.get(key)
         return self._new(key, request) if series is None else series

@@ -1,4 +1,4 @@
-"""Intervals as the JSON of ``/v1/agent/metrics``, and as Prometheus' text."""
+"""Rendering of metrics as ``/v1/agent/metrics`` JSON and as Prometheus text."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ QUANTILES = (0.5, 0.9, 0.99)
 
 
 def json_view(interval: Interval) -> dict[str, Any]:
-    """Return the answer of ``/v1/agent/metrics``."""
+    """Return the response body of ``/v1/agent/metrics`` for an interval."""
     when = time.gmtime(interval.number * INTERVAL_S)
     return {
         "Timestamp": time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC", when),
@@ -58,10 +58,10 @@ def prometheus_text(
     samples: Iterable[tuple[Key, int, float]],
     recent: Iterable[Frozen],
 ) -> str:
-    """Return the text exposition.
+    """Render metrics in the Prometheus text format.
 
-    Counters and sums are of all time; ``recent`` are the measurements the
-    quantiles are of, ``NaN`` without any, as Prometheus' own summaries show.
+    Counters and sums are cumulative. Quantiles are computed from ``recent`` and are
+    ``NaN`` without samples, as in Prometheus summaries.
     """
     found = [
         Metric(name, kind, flat(name), value, labels)

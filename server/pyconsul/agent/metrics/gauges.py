@@ -1,4 +1,4 @@
-"""What is asked once an interval: the process, Raft, pools, checks, limits."""
+"""Gauges for the process, gossip pools and Raft, polled once per interval."""
 
 from __future__ import annotations
 
@@ -16,20 +16,22 @@ from pyconsul.serf.member import MemberEvent, UserEvent
 
 
 class PoolView(Protocol):
-    """What a gossip pool tells."""
+    """The parts of a gossip pool that its gauges read."""
 
     @property
     def incoming_streams(self) -> int:
-        """Exchanges of others that are being served."""
+        """The number of inbound gossip streams that are being served."""
         ...
 
     def stats(self) -> Mapping[str, str]:
-        """Numbers of the pool, as text."""
+        """Return the pool's statistics, with string values."""
         ...
 
 
 class Process:
-    """Memory, processor, collector and event loop of this process."""
+    """Collects this process's memory, CPU, garbage collection and event loop
+    metrics.
+    """
 
     def __init__(self, metrics: Metrics) -> None:
         self._pauses = metrics.samples("runtime.gc_pause_ns")
@@ -39,7 +41,7 @@ class Process:
         gc.callbacks.append(self._callback)
 
     def close(self) -> None:
-        """Watch the collector no longer."""
+        """Stop measuring garbage collection pauses."""
         if self._callback in gc.callbacks:
             gc.callbacks.remove(self._callback)
 
@@ -50,7 +52,7 @@ class Process:
             self._pauses.add(time.perf_counter_ns() - self._started)
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the gauges; measures how late the loop's next turn is."""
+        """Set the process gauges and sample the event loop lag."""
         usage = resource.getrusage(resource.RUSAGE_SELF)
         gauge = metrics.gauge
         gauge("runtime.alloc_bytes", resident_bytes())
@@ -70,7 +72,7 @@ class Process:
 
 
 def resident_bytes() -> int:
-    """Return the memory this process has at present."""
+    """Return this process's resident memory in bytes."""
     try:
         with open("/proc/self/statm", "rb") as file:
             return int(file.read().split()[1]) * resource.getpagesize()
@@ -86,7 +88,7 @@ def _open_files() -> int:
 
 
 def pool_gauges(name: str, pool: PoolView, streams_max: int) -> Collector:
-    """Return the gauges of a gossip pool (``lan`` or ``wan``)."""
+    """Return a collector for the gauges of the named gossip pool."""
     labels = (("network", name),)
 
     def collect(metrics: Metrics) -> None:
@@ -108,14 +110,14 @@ def pool_gauges(name: str, pool: PoolView, streams_max: int) -> Collector:
 
 
 class MemberCounts:
-    """Counts what happens to members and events of the LAN pool."""
+    """Counts the membership events and user events of the LAN pool."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
         self._events = metrics.counter("serf.events")
 
     def __call__(self, event: MemberEvent | UserEvent) -> None:
-        """Take an event of the pool."""
+        """Count one pool event."""
         if isinstance(event, UserEvent):
             self._events.add()
             return
@@ -125,7 +127,7 @@ class MemberCounts:
 
 
 class RaftGauges:
-    """Raft's place and progress, from the numbers ``consul info`` shows."""
+    """Collects Raft metrics from the statistics that ``pyconsul info`` shows."""
 
     def __init__(
         self,
@@ -139,7 +141,7 @@ class RaftGauges:
         self._applied = -1
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the gauges; entries applied since the last time are counted."""
+        """Set the Raft gauges and count the entries applied since the last call."""
         leads = self._is_leader()
         metrics.gauge("server.isLeader", int(leads))
         stats = self._stats()
@@ -162,14 +164,14 @@ class RaftGauges:
 
     @staticmethod
     def on_leader_change(metrics: Metrics) -> Callable[[bool], None]:
-        """Return what counts gained and lost leadership."""
+        """Return a callback that counts leadership gains and losses."""
         gained = metrics.counter("raft.state.leader")
         lost = metrics.counter("raft.state.follower")
         return lambda leads: (gained if leads else lost).add()
 
 
 def member_gauges(members: Callable[[], list[Mapping[str, str]]]) -> Collector:
-    """Return the counts of servers and clients, of the members' alive tags."""
+    """Return a collector that counts servers and clients from live members' tags."""
 
     def collect(metrics: Metrics) -> None:
         tags = members()

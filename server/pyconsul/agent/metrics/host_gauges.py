@@ -1,7 +1,7 @@
-"""Gauges of the machine (``telemetry.enable_host_metrics``): memory, CPU, disk.
+"""Host memory, CPU and disk gauges (``telemetry.enable_host_metrics``).
 
-From ``/proc`` and ``statvfs``; what a system does not tell is left out. CPU
-shares are percent of the time since the last look.
+Values come from ``/proc`` and ``statvfs``, and unavailable values are omitted. CPU
+usage is a percentage of the time since the previous collection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Times = dict[str, tuple[int, ...]]
 
 
 class HostGauges:
-    """A collector; ``folder`` is on the disk that is told of."""
+    """Collects host metrics; disk metrics are for the file system of ``folder``."""
 
     def __init__(
         self, folder: str, memory: Callable[[], Mapping[str, int]], proc: str = "/proc"
@@ -29,13 +29,13 @@ class HostGauges:
         self._before: Times = {}
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the gauges of now."""
-        self._tell_memory(metrics)
-        self._tell_cpus(metrics)
-        self._tell_disk(metrics)
+        """Set the host gauges to their current values."""
+        self._collect_memory(metrics)
+        self._collect_cpus(metrics)
+        self._collect_disk(metrics)
         metrics.gauge("host.uptime", int(time.clock_gettime(time.CLOCK_BOOTTIME)))
 
-    def _tell_memory(self, metrics: Metrics) -> None:
+    def _collect_memory(self, metrics: Metrics) -> None:
         found = self._memory()
         if not found.get("MemTotal"):
             return
@@ -46,7 +46,7 @@ class HostGauges:
         metrics.gauge("host.memory.used", total - available)
         metrics.gauge("host.memory.used_percent", 100 * (total - available) / total)
 
-    def _tell_cpus(self, metrics: Metrics) -> None:
+    def _collect_cpus(self, metrics: Metrics) -> None:
         try:
             lines = self._stat.read_text(encoding="ascii").splitlines()
         except OSError:
@@ -66,7 +66,7 @@ class HostGauges:
                 metrics.gauge(f"host.cpu.{state}", shares[state], labels)
             metrics.gauge("host.cpu.total", 100 - shares["idle"], labels)
 
-    def _tell_disk(self, metrics: Metrics) -> None:
+    def _collect_disk(self, metrics: Metrics) -> None:
         try:
             disk = os.statvfs(self._folder)
         except OSError:
@@ -94,6 +94,6 @@ def cpu_times(lines: Sequence[str]) -> Times:
         if not name.startswith("cpu") or name == "cpu" or len(numbers) < len(_STATES):
             continue
         if all(number.isdigit() for number in numbers):
-            # Guests are counted in user and nice already.
+            # Guest time is already included in user and nice.
             found[name] = tuple(int(number) for number in numbers[:8])
     return found

@@ -1,6 +1,6 @@
-"""Facts about the machine for ``/v1/agent/host``, named as Consul's clients read them.
+"""Host information for ``/v1/agent/host``, with Consul's field names.
 
-From ``/proc``; what a system does not tell is 0 or empty.
+Values come from ``/proc``. Unavailable values are 0 or empty.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _MEMORY = {
 
 
 def machine_view(folder: str, proc: Path = Path("/proc")) -> dict[str, Any]:
-    """Return what is true now; ``folder`` is on the disk that is told of."""
+    """Return the ``/v1/agent/host`` response, with disk usage for ``folder``."""
     return {
         "Memory": _memory(memory_sizes(proc)),
         "CPU": _processors(_lines(proc / "cpuinfo")),
@@ -98,26 +98,26 @@ def _processors(lines: list[str]) -> list[dict[str, Any]]:
             found.append({})
         if found:
             found[-1][name.strip()] = value.strip()
-    # Other architectures tell less, or in other words.
+    # Other architectures use a different or shorter /proc/cpuinfo format.
     found = found or [{} for _ in range(os.cpu_count() or 1)]
     return [_processor(number, one) for number, one in enumerate(found)]
 
 
-def _processor(number: int, told: dict[str, str]) -> dict[str, Any]:
+def _processor(number: int, fields: dict[str, str]) -> dict[str, Any]:
     return {
         "cpu": number,
-        "vendorId": told.get("vendor_id", ""),
-        "family": told.get("cpu family", ""),
-        "model": told.get("model", ""),
-        "stepping": int(_number(told.get("stepping", ""))),
-        "physicalId": told.get("physical id", ""),
-        "coreId": told.get("core id", ""),
+        "vendorId": fields.get("vendor_id", ""),
+        "family": fields.get("cpu family", ""),
+        "model": fields.get("model", ""),
+        "stepping": int(_number(fields.get("stepping", ""))),
+        "physicalId": fields.get("physical id", ""),
+        "coreId": fields.get("core id", ""),
         "cores": 1,
-        "modelName": told.get("model name", "") or platform.processor(),
-        "mhz": _number(told.get("cpu MHz", "")),
-        "cacheSize": int(_number(told.get("cache size", "").partition(" ")[0])),
-        "flags": told.get("flags", told.get("Features", "")).split(),
-        "microcode": told.get("microcode", ""),
+        "modelName": fields.get("model name", "") or platform.processor(),
+        "mhz": _number(fields.get("cpu MHz", "")),
+        "cacheSize": int(_number(fields.get("cache size", "").partition(" ")[0])),
+        "flags": fields.get("flags", fields.get("Features", "")).split(),
+        "microcode": fields.get("microcode", ""),
     }
 
 
@@ -155,7 +155,7 @@ def _disk(folder: str, mounts: list[str]) -> dict[str, Any]:
         "total": disk.f_blocks * disk.f_frsize,
         "free": free,
         "used": used,
-        # Of what those without privileges may use, as ``df`` says.
+        # Relative to the space available to unprivileged users, as in ``df``.
         "usedPercent": _percent(used, used + free),
         "inodesTotal": disk.f_files,
         "inodesUsed": inodes_used,
@@ -165,7 +165,7 @@ def _disk(folder: str, mounts: list[str]) -> dict[str, Any]:
 
 
 def _file_system(device: int, mounts: list[str]) -> str:
-    """Return the type of a device by ``/proc/self/mountinfo`` (``proc(5)``)."""
+    """Return a device's file system type from ``/proc/self/mountinfo`` lines."""
     wanted = f"{os.major(device)}:{os.minor(device)}"
     for line in mounts:
         mounted, _, rest = line.partition(" - ")

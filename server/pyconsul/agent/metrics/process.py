@@ -1,4 +1,4 @@
-"""The metrics that programs with Prometheus' own libraries have, on Linux."""
+"""The standard Prometheus ``process_*`` metrics, on Linux."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def process_metrics() -> list[Metric]:
-    """Return what ``/proc`` has of this process; nothing where there is none."""
+    """Return this process's metrics from ``/proc``, or none if it is unavailable."""
     try:
-        # By proc(5), from the state on, which follows the name in brackets.
+        # The fields after the parenthesized name, starting with the state (proc(5)).
         with open("/proc/self/stat", "rb") as file:
             numbers = file.read().rpartition(b")")[2].split()
         files = len(os.listdir("/proc/self/fd"))
@@ -28,11 +28,11 @@ def process_metrics() -> list[Metric]:
     worked_s = (int(numbers[11]) + int(numbers[12])) / _TICKS
     memory = int(numbers[21]) * resource.getpagesize()
     return [
-        Metric("process_cpu_seconds_total", "counter", "Processor time", worked_s),
-        Metric("process_max_fds", "gauge", "How many files may be open", most),
-        Metric("process_open_fds", "gauge", "How many files are open", files),
-        Metric("process_resident_memory_bytes", "gauge", "Memory in use", memory),
-        Metric("process_start_time_seconds", "gauge", "Start, since 1970", began_s),
+        Metric("process_cpu_seconds_total", "counter", "CPU time in seconds", worked_s),
+        Metric("process_max_fds", "gauge", "Maximum open file descriptors", most),
+        Metric("process_open_fds", "gauge", "Open file descriptors", files),
+        Metric("process_resident_memory_bytes", "gauge", "Resident memory", memory),
+        Metric("process_start_time_seconds", "gauge", "Unix start time", began_s),
     ]
 
 

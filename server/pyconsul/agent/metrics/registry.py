@@ -1,9 +1,8 @@
-"""Counters, gauges and samples, an interval of ten seconds at a time.
+"""The metrics registry: counters, gauges and samples in ten-second intervals.
 
-Names are dotted (``consul.http.request``), labels are name and value pairs,
-times are milliseconds. A ``Series`` is asked for once and then only added to,
-so that a measurement costs a few additions. No clock here: ``rotate`` ends an
-interval.
+Names are dotted (``consul.http.request``), labels are name-value pairs, and times are
+in milliseconds. Callers look up a ``Series`` once and keep it, so a measurement costs
+only a few additions. The registry has no clock; ``rotate`` ends an interval.
 """
 
 from __future__ import annotations
@@ -16,16 +15,16 @@ from pyconsul_client.limits import Limit
 
 INTERVAL_S = 10
 NAMES_MAX = Limit(4096, "metrics_series")
-"""Series of metrics; new ones are not kept."""
+"""Metric series. Additional series are not recorded."""
 KEPT = 64
-"""Values of a sample kept an interval, for quantiles and for statsd."""
+"""The number of values that a sample retains per interval, for quantiles and statsd."""
 
 Labels = tuple[tuple[str, str], ...]
 Key = tuple[str, Labels]
 
 
 class Series:
-    """A counter, or samples: sums of the interval, and of all time."""
+    """A counter or sample series, with per-interval and cumulative aggregates."""
 
     __slots__ = (
         "all_count",
@@ -51,7 +50,7 @@ class Series:
         self.clear()
 
     def clear(self) -> None:
-        """Begin an interval."""
+        """Reset the aggregates for a new interval."""
         self.count = 0
         self.total = 0.0
         self.squares = 0.0
@@ -60,7 +59,7 @@ class Series:
         self.kept: list[float] = []
 
     def add(self, value: float = 1.0) -> None:
-        """Add a count, or a measurement."""
+        """Add a counter increment or a sample value."""
         self.count += 1
         self.total += value
         self.squares += value * value
@@ -83,7 +82,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Frozen:
-    """What a series was in one interval."""
+    """An immutable snapshot of a series for one interval."""
 
     key: Key
     count: int
@@ -96,7 +95,9 @@ class Frozen:
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """One interval; ``number`` times ``INTERVAL_S`` is its Unix time."""
+    """All metrics of one interval, which starts at Unix time ``number *
+    INTERVAL_S``.
+    """
 
     number: int
     gauges: list[tuple[Key, float]]
@@ -105,7 +106,7 @@ class Interval:
 
 
 class Filter:
-    """Which names are kept: the longest prefix decides, else ``default``."""
+    """Filters metric names by the longest matching prefix rule, or else ``default``."""
 
     def __init__(
         self,
@@ -119,7 +120,7 @@ class Filter:
         self._default = default
 
     def allows(self, name: str) -> bool:
-        """Say whether a name (without host name) is kept."""
+        """Return whether a metric name, without the host name, passes the filter."""
         for prefix, verdict in self._rules:
             if name.startswith(prefix):
                 return verdict
@@ -127,7 +128,9 @@ class Filter:
 
 
 class Metrics:
-    """The registry. Gauges have ``host`` between prefix and name, if it is set."""
+    """The metrics registry; gauge names include ``host`` after the prefix if it is
+    set.
+    """
 
     def __init__(
         self,
@@ -146,26 +149,26 @@ class Metrics:
         return len(self._counters) + len(self._samples) + len(self._gauges)
 
     def set_filter(self, name_filter: Filter) -> None:
-        """Use other rules from now on."""
+        """Replace the name filter and apply it to the existing series."""
         self._filter = name_filter
         for table in (self._counters, self._samples):
             for (name, _), series in table.items():
                 series.shown = name_filter.allows(name)
 
     def gauge(self, name: str, value: float, labels: Labels = ()) -> None:
-        """Set a value of this interval."""
+        """Set a gauge's value for the current interval."""
         if not self._filter.allows(self._prefix + name):
             return
         key = (self._gauge_prefix + name, labels)
-        if key in self._gauges or self._room():
+        if key in self._gauges or self._has_capacity():
             self._gauges[key] = value
 
     def without_host(
         self, gauges: Iterable[tuple[Key, float]]
     ) -> Iterator[tuple[Key, float]]:
-        """Yield gauges by the names that do not tell the host.
+        """Yield copies of the gauges without the host name, if their names include it.
 
-        Consul declares these to Prometheus as well, and dashboards ask for them.
+        Consul also exposes these names to Prometheus, and dashboards use them.
         """
         if self._gauge_prefix != self._prefix:
             for (name, labels), value in gauges:
@@ -173,11 +176,11 @@ class Metrics:
                 yield (bare, labels), value
 
     def counter(self, name: str, labels: Labels = ()) -> Series:
-        """Return a counter to add to."""
+        """Return the counter with this name and labels, creating it if needed."""
         return self._series(self._counters, name, labels)
 
     def samples(self, name: str, labels: Labels = ()) -> Series:
-        """Return a series of measurements to add to."""
+        """Return the sample series with this name and labels, creating it if needed."""
         return self._series(self._samples, name, labels)
 
     def _series(self, table: dict[Key, Series], name: str, labels: Labels) -> Series:
@@ -186,15 +189,15 @@ class Metrics:
         if found is None:
             found = Series(key)
             found.shown = self._filter.allows(key[0])
-            if self._room():
+            if self._has_capacity():
                 table[key] = found
         return found
 
-    def _room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return not NAMES_MAX.is_full(len(self))
 
     def look(self, number: int) -> Interval:
-        """Return the interval as it is by now."""
+        """Return a snapshot of the current, unfinished interval."""
         return Interval(
             number,
             sorted(self._gauges.items()),
@@ -218,7 +221,9 @@ class Metrics:
     def totals(
         self, since: int
     ) -> tuple[list[tuple[Key, float]], list[tuple[Key, int, float]]]:
-        """Return counters and samples of all time, if updated ``since``."""
+        """Return the cumulative counters and samples updated since interval
+        ``since``.
+        """
 
         def recent(table: dict[Key, Series]) -> list[Series]:
             shown = [

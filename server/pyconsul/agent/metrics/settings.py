@@ -12,7 +12,7 @@ from pyconsul.types.durations import SECOND
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TelemetrySettings:
-    """Where metrics go and how they are named; addresses are ``host:port``."""
+    """Metric sinks, naming and filtering settings; addresses are ``host:port``."""
 
     prefix: str = "consul"
     disable_hostname: bool = False
@@ -24,11 +24,13 @@ class TelemetrySettings:
     dogstatsd_tags: tuple[str, ...] = ()
     host_metrics: bool = False
     retention_intervals: int = 0
-    """Intervals a series is shown to Prometheus without news; 0: not at all."""
+    """The number of intervals that Prometheus sees an idle series; 0 disables it."""
 
     @property
     def names_host(self) -> bool:
-        """Whether gauges carry the host's name: where many hosts' are gathered."""
+        """Whether gauge names include the host name, as they do with an external
+        sink.
+        """
         return not self.disable_hostname and bool(
             self.statsd_address
             or self.statsite_address
@@ -37,7 +39,9 @@ class TelemetrySettings:
         )
 
     def name_filter(self) -> tuple[Filter, list[str]]:
-        """Return the filter, and what is wrong with its rules."""
+        """Return the metric name filter and the errors in its ``prefix_filter``
+        rules.
+        """
         allowed: list[str] = []
         blocked: list[str] = []
         problems: list[str] = []
@@ -56,7 +60,7 @@ class TelemetrySettings:
 
 
 def telemetry_settings(raw: Mapping[str, Any], retention: int) -> TelemetrySettings:
-    """Build the settings of the merged keys; ``retention`` in nanoseconds."""
+    """Build the settings from the merged configuration; ``retention`` is in ns."""
     given = cast("Mapping[str, Any]", raw.get("telemetry") or {})
 
     def texts(name: str) -> tuple[str, ...]:

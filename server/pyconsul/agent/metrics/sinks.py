@@ -1,8 +1,8 @@
-"""Where metrics are sent: statsd and dogstatsd by UDP, statsite by TCP.
+"""Metric sinks: statsd and DogStatsD over UDP, and statsite over TCP.
 
-Once an interval, in datagrams of many lines. Of measurements a bounded choice
-is sent, with the share it is (``@0.1``). What cannot be sent is lost, as
-statsd's own clients do; the agent never waits for a sink.
+Metrics are sent once per interval, with many lines per datagram. For samples, a bounded
+subset is sent with its sample rate (``@0.1``). As in statsd's own clients, metrics that
+cannot be sent are lost. The agent never waits for a sink.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pyconsul_client.tool import statsd
 from pyconsul_client.tool.prometheus import number
 
 BACKLOG_BYTES = 1 << 20
-"""Bytes statsite may leave unread; further intervals are dropped."""
+"""The maximum unsent bytes for statsite; further intervals are dropped."""
 CONNECT_S = 5.0
 
 log = logging.getLogger("agent")
@@ -26,12 +26,12 @@ Line = Callable[[str, Labels, str], str]
 
 
 def statsd_line(name: str, labels: Labels, value: str) -> str:
-    """Return a line; statsd has no labels, their values end the name."""
+    """Format a statsd line; label values are appended to the name."""
     return f"{_clean('.'.join([name, *(label for _, label in labels)]))}:{value}"
 
 
 def dogstatsd_line(tags: Sequence[str]) -> Line:
-    """Return how lines with labels as tags, and ``tags`` on each, are made."""
+    """Return a DogStatsD line formatter that sends labels and ``tags`` as tags."""
 
     def line(name: str, labels: Labels, value: str) -> str:
         shown = [*tags, *(f"{_tag(key)}:{_tag(label)}" for key, label in labels)]
@@ -49,7 +49,7 @@ def _tag(text: str) -> str:
 
 
 def lines(interval: Interval, line: Line) -> Iterator[str]:
-    """Return what is to be said of an interval."""
+    """Yield the statsd lines for all metrics of an interval."""
     for (name, labels), value in interval.gauges:
         yield line(name, labels, f"{number(value)}|g")
     for one in interval.counters:
@@ -62,21 +62,21 @@ def lines(interval: Interval, line: Line) -> Iterator[str]:
 
 
 class Sink(Protocol):
-    """Takes intervals; ``address`` is where they go."""
+    """An external destination for metrics, located at ``address``."""
 
     address: str
 
     async def send(self, interval: Interval) -> None:
-        """Send; raises ``OSError``."""
+        """Send the metrics of an interval; raises ``OSError``."""
         ...
 
     def close(self) -> None:
-        """Send no more."""
+        """Close the sink's connection, if it has one."""
         ...
 
 
 class UdpSink:
-    """statsd, or dogstatsd with another kind of line."""
+    """Sends metrics over UDP to statsd, or to DogStatsD with a different formatter."""
 
     def __init__(self, address: str, line: Line = statsd_line) -> None:
         self.address = address
@@ -87,18 +87,20 @@ class UdpSink:
         await statsd.send(self.address, lines(interval, self._line))
 
     def close(self) -> None:
-        """Nothing is kept open."""
+        """Do nothing, because no socket stays open between sends."""
 
 
 class TcpSink:
-    """statsite: the same lines on a connection that is made again when lost."""
+    """Sends statsd lines to statsite over TCP, reconnecting as needed."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self._transport: asyncio.Transport | None = None
 
     async def send(self, interval: Interval) -> None:
-        """Send an interval; raises ``OSError`` when nobody listens."""
+        """Send the metrics of an interval; raises ``OSError`` if the connection
+        fails.
+        """
         if self._transport is None or self._transport.is_closing():
             loop = asyncio.get_running_loop()
             async with asyncio.timeout(CONNECT_S):

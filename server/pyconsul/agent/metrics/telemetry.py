@@ -1,8 +1,7 @@
-"""The agent's measuring: asks for gauges, ends intervals, sends them on.
+"""The telemetry loop, which polls collectors, rotates intervals and feeds sinks.
 
-Everything that can be asked for is asked once an interval (``collectors``);
-only what happens in between is counted where it happens. Intervals begin at
-full ten seconds of Unix time.
+Gauges are polled once per interval (``collectors``), and events are counted where they
+occur. Intervals start at multiples of ten seconds of Unix time.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from pyconsul.types.errors import os_reason
 from pyconsul_client.limits import Limit
 
 STREAMS_MAX = Limit(64, "metrics_streams")
-"""Streams of metrics at a time; a further one ends at once."""
+"""Concurrent metrics streams. Additional streams are closed immediately."""
 
 log = logging.getLogger("agent")
 
@@ -37,7 +36,7 @@ Collector = Callable[[Metrics], None]
 
 
 class Telemetry:
-    """Registry, collectors and sinks of one agent; ``clock`` gives Unix seconds."""
+    """An agent's metrics registry, collectors and sinks; ``clock`` is Unix time."""
 
     def __init__(
         self,
@@ -54,7 +53,7 @@ class Telemetry:
         elif host is None:
             host = socket.gethostname()
         self.metrics = Metrics(settings.prefix, host, name_filter)
-        self.collectors: list[Collector] = [self._own]
+        self.collectors: list[Collector] = [self._collect_limits]
         self._clock = clock
         self._number = self._now()
         self._last: Interval | None = None
@@ -62,18 +61,18 @@ class Telemetry:
         self._sending: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._streams: list[Stream] = []
-        self._told: set[tuple[str, str]] = set()
+        self._logged: set[tuple[str, str]] = set()
         self._reached = {name: one.times for name, one in Limit.known.items()}
 
-    # -- life -----------------------------------------------------------------
+    # -- lifecycle
 
     def start(self) -> None:
-        """End intervals from now on; needs a running loop."""
+        """Schedule the next interval rotation; requires a running event loop."""
         delay = INTERVAL_S - self._clock() % INTERVAL_S
         self._timer = asyncio.get_running_loop().call_later(delay, self._due)
 
     def stop(self) -> None:
-        """Measure and send no more."""
+        """Stop collecting metrics and close all sinks and streams."""
         if self._timer is not None:
             self._timer.cancel()
         if self._sending is not None:
@@ -84,7 +83,7 @@ class Telemetry:
             stream.close()
 
     def use_filter(self, settings: TelemetrySettings) -> None:
-        """Take the rules of a configuration that was read again."""
+        """Apply the metric name filter of a reloaded configuration."""
         name_filter, problems = settings.name_filter()
         _warn(problems)
         self.metrics.set_filter(name_filter)
@@ -94,7 +93,7 @@ class Telemetry:
         self.tick()
 
     def tick(self) -> Interval:
-        """End the interval, tell sinks and streams of it."""
+        """End the current interval and send it to the sinks and streams."""
         self._collect()
         ended = self._last = self.metrics.rotate(self._number)
         self._number = self._now()
@@ -112,12 +111,14 @@ class Telemetry:
             try:
                 await sink.send(interval)
             except (OSError, TimeoutError) as error:
-                # Said once for each reason: a sink may be away for days.
+                # Log each error once, because a sink can be down for days.
                 text = os_reason(error) or type(error).__name__
-                told = (sink.address, text)
-                if told not in self._told and len(self._told) < INTERVAL_S:
-                    self._told.add(told)
-                    log.warning('failed to send metrics: address=%s error="%s"', *told)
+                failure = (sink.address, text)
+                if failure not in self._logged and len(self._logged) < INTERVAL_S:
+                    self._logged.add(failure)
+                    log.warning(
+                        'failed to send metrics: address=%s error="%s"', *failure
+                    )
 
     def _now(self) -> int:
         return int(self._clock()) // INTERVAL_S
@@ -127,10 +128,10 @@ class Telemetry:
             try:
                 collect(self.metrics)
             except Exception as error:
-                # Measuring must never end what is measured.
-                log.error("a gauge failed", exc_info=error)
+                # A failing collector must not stop the agent.
+                log.error("a metrics collector failed", exc_info=error)
 
-    def _own(self, metrics: Metrics) -> None:
+    def _collect_limits(self, metrics: Metrics) -> None:
         limit(metrics, "metrics_series", len(metrics), NAMES_MAX)
         for name, one in Limit.known.items():
             if news := one.times - self._reached.get(name, 0):
@@ -138,10 +139,12 @@ class Telemetry:
                 reached = metrics.counter("limits.reached", (("limit", name),))
                 reached.add_many(news, 1.0)
 
-    # -- what is shown --------------------------------------------------------
+    # -- output
 
     def view(self) -> dict[str, Any]:
-        """Return the JSON of the last complete interval (the first: of now)."""
+        """Return the last complete interval as JSON, or the current one if none has
+        ended.
+        """
         shown = self._last
         if shown is None:
             self._collect()
@@ -149,7 +152,7 @@ class Telemetry:
         return json_view(shown)
 
     def prometheus(self) -> str | None:
-        """Return the text exposition, ``None`` while it is not enabled."""
+        """Return the metrics in Prometheus format, or ``None`` if that is disabled."""
         retention = self.settings.retention_intervals
         if retention <= 0:
             return None
@@ -163,7 +166,7 @@ class Telemetry:
         return prometheus_text(gauges, counters, samples, recent)
 
     def stream(self) -> Callable[[Stream], None]:
-        """Return what sends every interval to a sink, from the next on."""
+        """Return a function that subscribes a stream to all future intervals."""
 
         def attach(sink: Stream) -> None:
             if STREAMS_MAX.is_full(len(self._streams)):
@@ -176,10 +179,11 @@ class Telemetry:
 
 
 def limit(metrics: Metrics, name: str, used: float, most: float) -> None:
-    """Say how much of a limit is used; ``most`` 0 means that there is none."""
+    """Set the usage and maximum gauges of a limit; ``most`` is 0 if it is unlimited."""
     labels = (("limit", name),)
     metrics.gauge("limits.used", used, labels)
-    metrics.gauge("limits.max", +most, labels)  # a number: JSON knows no ``Limit``
+    # unary plus turns a Limit into a plain number for JSON
+    metrics.gauge("limits.max", +most, labels)
 
 
 def _sinks(settings: TelemetrySettings) -> list[Sink]:

@@ -1,1 +1,1 @@
-"""Watches of the configuration."""
+"""Watches that are defined in the agent configuration."""

@@ -1,4 +1,4 @@
-"""The agent as its own HTTP client, without a socket: for its watches."""
+"""An in-process HTTP transport through which the agent's watches call its own API."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from pyconsul_client.http import responses
 
 
 class InnerHttp:
-    """A client's transport that asks a face; limits of connections do not count.
+    """A client transport that calls the HTTP app directly, without a socket.
 
-    It is a lane for long polls as well: questions do not wait for each other.
+    Connection limits do not apply, and requests do not wait for each other, so it also
+    serves blocking queries.
     """
 
     surplus = False
@@ -32,7 +33,7 @@ class InnerHttp:
         headers: Mapping[str, str] | None = None,
         within: float = 0.0,
     ) -> responses.Response:
-        """Return the answer; errors of handlers are answers, too."""
+        """Handle a request in process; handler exceptions become error responses."""
         token = self._token()
         named = {b"x-consul-token": token.encode()} if token else {}
         request = self._app.open(method, target.encode(), named)
@@ -51,17 +52,19 @@ class InnerHttp:
         )
 
     async def fetch(self, target: str, within: float) -> responses.Response:
-        """Return the answer to ``GET target``."""
+        """Return the response to ``GET target``."""
         return await self.request("GET", target)
 
     get = fetch
 
     def lane(self) -> InnerHttp:
-        """Return itself."""
+        """Return this transport, which needs no separate connection for blocking
+        queries.
+        """
         return self
 
     async def aclose(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there is no connection to close."""
 
 
 def _headers(lines: bytes) -> dict[str, str]:

@@ -1,6 +1,6 @@
-"""Watches of the agent's configuration; the rules are those of the watch tool.
+"""Parsing of configured watches, with the same rules as ``pyconsul watch``.
 
-``runner.py`` runs what is read here.
+``runner.py`` runs the resulting plans.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pyconsul_client.watches.plans import WatchPlan, read_plans
 def read_watches(
     watches: Iterable[Mapping[str, Any]], warnings: list[str]
 ) -> list[WatchPlan]:
-    """Return the plans of a configuration; raises ``StartError``."""
+    """Parse watch definitions into plans; raises ``StartError``."""
     try:
         return read_plans(watches, warnings)
     except OptionsError as error:

@@ -1,6 +1,6 @@
-"""Watches of the configuration; the mechanism is that of ``pyconsul watch``.
+"""Execution of configured watches with the machinery of ``pyconsul watch``.
 
-They ask the agent's own HTTP face, and what they have to say is in its log.
+The watches call the agent's HTTP API in process and report to the agent's log.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ log = logging.getLogger("agent")
 
 
 class Logged:
-    """What a watch has to say, in the log."""
+    """Writes the handler results and errors of a watch to the agent's log."""
 
     def __init__(self, plan: WatchPlan) -> None:
         self._type = plan.type
         self._handler = "http" if plan.http is not None else " ".join(plan.argv)
 
     def handled(self, done: Done) -> None:
-        """Log the end of a call."""
+        """Log the error and the output of a finished handler."""
         if done.reason:
             text = "Failed to run watch handler: watch_handler=%s error=%s"
             log.error(text, self._handler, done.reason)
@@ -41,12 +41,12 @@ class Logged:
             log.debug(text, self._handler, done.output)
 
     def failed(self, error: ClientError, delay: float) -> None:
-        """Log why a question failed."""
+        """Log a failed watch query and its retry delay."""
         text = 'Watch errored: type=%s error="%s" retry=%.3gs'
         log.error(text, self._type, error, delay)
 
     def wrong(self, text: str) -> None:
-        """Log what else went wrong."""
+        """Log any other watch error."""
         log.error("watch: type=%s %s", self._type, text)
 
 
@@ -61,7 +61,9 @@ class ConfiguredWatches:
         self._watches: Watches | None = None
 
     def configure(self, plans: Sequence[WatchPlan]) -> None:
-        """Begin new watches and end old ones; equal ones go on."""
+        """Start new watches and stop removed watches; unchanged watches keep
+        running.
+        """
         self._plans = plans
         if plans:
             self._wanted.set()
@@ -69,8 +71,9 @@ class ConfiguredWatches:
             self._watches.configure(plans)
 
     async def run(self) -> None:
-        """Run them until cancelled; what their handlers run ends, too."""
-        # Most agents have none, and the first task group holds the loop for 40 ms.
+        """Run the watches until cancelled, which also stops their handlers."""
+        # Most agents have no watches, and the first task group blocks the loop for 40
+        # ms.
         await self._wanted.wait()
         async with anyio.create_task_group() as group:
             self._watches = Watches(group, _watcher, self._watch)
@@ -81,7 +84,7 @@ class ConfiguredWatches:
         http = InnerHttp(self._app, lambda: plan.token or self._default_token())
         try:
             await watcher.watch(Client(options=Options(), transport=http))
-        except Exception:  # One watch must not take the others with it.
+        except Exception:  # One failing watch must not stop the others.
             log.exception("watch failed: type=%s", plan.type)
 
 

@@ -1,7 +1,7 @@
-"""The port that Envoys are told by (xDS): gRPC, in a thread of its own.
+"""The xDS gRPC server that configures Envoy proxies.
 
-``server.py`` listens, and begins the thread when the first Envoy comes. There
-``streams.py`` puts configurations together and talks to the Envoys, while facts are
-followed on the agent's loop (``data_sources.py``, ``queries.py``), which is never held
-up by what thousands of proxies need.
+``server.py`` listens and starts a separate thread when the first Envoy connects. In
+that thread, ``streams.py`` builds configurations and serves the Envoys. The inputs are
+watched on the agent's event loop (``data_sources.py``, ``queries.py``), so thousands of
+proxies do not stall the agent.
 """

@@ -1,7 +1,7 @@
-"""Keeps facts fresh, on the agent's loop: one waiting query for each, whoever cares.
+"""Watches the inputs of Envoy configurations on the agent's event loop.
 
-``known`` is read in another thread. It is only ever told whole facts, and each change
-of one replaces it.
+Each input has one watch that all proxies share. The xDS thread reads ``known``, so
+values are always replaced whole and never mutated.
 """
 
 from __future__ import annotations
@@ -30,95 +30,99 @@ from pyconsul.types.records import NodeService
 _log = logging.getLogger("agent.envoy")
 _WAIT = 10 * MINUTE
 _PAUSE_S = 0.05
-"""Changes that come faster are told together."""
+"""Changes within this many seconds are batched."""
 _POLL_S = 10.0
-"""How often those are asked for that nobody can wait for."""
-_RIGHTS_S = 3.0
-"""How often it is looked at whether a token may still steer its proxy."""
-_ASK_AGAIN_S = 1200.0
-"""How long a proxy's settings are taken as they are, unless they change."""
+"""The polling interval for inputs that do not support blocking queries."""
+_PERMISSION_POLL_S = 3.0
+"""Seconds between checks that a token is still authorized for its proxy."""
+_REFRESH_S = 1200.0
+"""The maximum seconds between refreshes of a proxy's unchanged settings."""
 _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 
 _ANY = ("", "0.0.0.0", "::")
-"""Addresses that say nothing of where a proxy is."""
+"""Unspecified bind addresses, which do not locate a proxy."""
 
 Found = Callable[[InputKey, Any], None]
 ALLOWED, DENIED, NOT_FOUND = "", "permission denied", "ACL not found"
 
 
 class ExposedChecks(Protocol):
-    """Has checks ask through proxies."""
+    """Routes health checks through the proxies that expose them."""
 
     def expose(self, service_id: str, host: str) -> tuple[Exposed, ...]:
-        """Let those of a service through."""
+        """Route a service's checks through its proxy and return the exposed paths."""
         ...
 
     def hide(self, service_id: str) -> None:
-        """Let them through no more."""
+        """Stop routing a service's checks through its proxy."""
         ...
 
 
 class ProxyAgent(Protocol):
-    """What is needed of the agent."""
+    """The parts of the agent that the xDS server needs."""
 
     leaves: LeafCertCache
     proxy_settings: ProxySettings
 
     def service(self, service_id: str) -> NodeService | None:
-        """Return one of the local services."""
+        """Return the local service with this ID, or ``None``."""
         ...
 
     def configured(self, service: NodeService) -> NodeService | Future[NodeService]:
-        """Return a local service as it is to work."""
+        """Return a local service with its central configuration merged in."""
         ...
 
     def reads_as(self, service: NodeService) -> str:
-        """Return the token with which a service's settings are read."""
+        """Return the ACL token that is used to read a service's central
+        configuration.
+        """
         ...
 
     @property
     def exposed_checks(self) -> ExposedChecks:
-        """Has checks ask through proxies."""
+        """The component that routes health checks through proxies."""
         ...
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call back at every change of what ``configured`` returns."""
+        """Subscribe to local and central config changes; return the unsubscribe
+        function.
+        """
         ...
 
     def rights(self, token: str) -> Authorizer | Future[Authorizer]:
-        """Return what a token may do here; raises ``PermissionDeniedError``."""
+        """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         ...
 
 
-class _Followed(Protocol):
+class _Watch(Protocol):
     def stop(self) -> None: ...
 
 
 class _Query:
-    """One fact of the servers."""
+    """Keeps one input up to date with a blocking or polling RPC query."""
 
     __slots__ = (
-        "_ask",
         "_caller",
         "_found",
         "_future",
         "_index",
+        "_key",
         "_pause_s",
-        "_question",
+        "_query",
         "_random",
         "_timer",
     )
 
     def __init__(
         self,
-        ask: InputKey,
-        asked: InputQuery,
+        input_key: InputKey,
+        query: InputQuery,
         caller: Caller,
         random: Random,
         found: Found,
     ) -> None:
-        self._ask = ask
-        self._question = asked
+        self._key = input_key
+        self._query = query
         self._caller = caller
         self._random = random
         self._found = found
@@ -129,7 +133,7 @@ class _Query:
         self._call()
 
     def stop(self) -> None:
-        """Ask no more."""
+        """Cancel the query and its timer."""
         if self._timer is not None:
             self._timer.cancel()
         future, self._future = self._future, None
@@ -137,54 +141,54 @@ class _Query:
             future.cancel()
 
     def _call(self) -> None:
-        args = self._question.args
+        args = self._query.args
         if self._index:
             args = replace(args, min_query_index=self._index, max_query_time=_WAIT)
         try:
-            answer = self._caller.call(self._question.method, args)
+            result = self._caller.call(self._query.method, args)
         except ConsulError as error:
             self._failed(error)
             return
-        if isinstance(answer, Future):
-            self._future = answer
-            answer.add_done_callback(self._done)
+        if isinstance(result, Future):
+            self._future = result
+            result.add_done_callback(self._done)
         else:
-            self._take(answer)
+            self._take(result)
 
-    def _done(self, answer: Future[Reply]) -> None:
-        if answer is not self._future:
+    def _done(self, result: Future[Reply]) -> None:
+        if result is not self._future:
             return
         self._future = None
-        if answer.cancelled():
+        if result.cancelled():
             self._later(_RETRY_S)
             return
-        error = answer.exception()
+        error = result.exception()
         if error is None:
-            self._take(answer.result())
+            self._take(result.result())
         elif isinstance(error, ConsulError):
             self._failed(error)
         else:
-            _log.error("cannot follow: %s", self._ask[:3], exc_info=error)
+            _log.error("watch failed: %s", self._key[:3], exc_info=error)
             self._later(_RETRY_S_MAX)
 
     def _take(self, reply: Reply) -> None:
-        # A restored cluster may count from less again.
+        # The index can go backwards after a snapshot restore.
         self._index = reply.index if reply.index >= self._index else 0
         self._pause_s = _RETRY_S
-        fact = self._question.read(reply.value)
-        if fact is not None or not self._question.blocks:
-            self._found(self._ask, fact)
-        if not self._question.blocks:
+        data = self._query.read(reply.value)
+        if data is not None or not self._query.blocks:
+            self._found(self._key, data)
+        if not self._query.blocks:
             self._index = 0
             self._later(self._random.uniform(_POLL_S / 2, _POLL_S))
         else:
             self._later(_PAUSE_S)
 
     def _failed(self, error: ConsulError) -> None:
-        otherwise = self._question.otherwise
+        otherwise = self._query.otherwise
         if otherwise is not None and not self._index:
-            self._found(self._ask, otherwise(str(error)))
-        _log.debug('not known: what=%s error="%s"', self._ask[:3], error)
+            self._found(self._key, otherwise(str(error)))
+        _log.debug('query failed: input=%s error="%s"', self._key[:3], error)
         self._index = 0
         self._later(self._random.uniform(self._pause_s / 2, self._pause_s))
         self._pause_s = min(2 * self._pause_s, _RETRY_S_MAX)
@@ -194,7 +198,7 @@ class _Query:
 
 
 class DataSources:
-    """Follows facts while somebody uses them; ``changed`` hears which are new."""
+    """Watches inputs while they are in use and passes changed keys to ``changed``."""
 
     def __init__(
         self,
@@ -210,115 +214,120 @@ class DataSources:
         self._changed = changed
         self._random = Random()
         self._users: dict[InputKey, int] = {}
-        self._followed: dict[InputKey, _Followed] = {}
-        self._news: dict[InputKey, None] = {}
+        self._watches: dict[InputKey, _Watch] = {}
+        self._changed_keys: dict[InputKey, None] = {}
         self._proxies: dict[
             str, tuple[NodeService | None, ServiceConfig | None, float]
         ] = {}
-        """Those asked for, as they were when looked at, and until when that holds."""
-        self._looks: TimerHandle | None = None
+        """For each watched proxy: its last service, central config and refresh time."""
+        self._refresh_timer: TimerHandle | None = None
         self._exposing: dict[str, str] = {}
-        """Services whose checks ask through their proxies, by these."""
-        self._unsubscribe = agent.on_service_change(self._look_soon)
+        """The service whose checks each proxy exposes, by proxy ID."""
+        self._unsubscribe = agent.on_service_change(self._schedule_refresh)
 
     def use(self, added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:
-        """Follow some facts, and others no more unless somebody else uses them."""
-        for ask in added:
-            users = self._users[ask] = self._users.get(ask, 0) + 1
+        """Add and release references to inputs, starting and stopping their watches."""
+        for input_key in added:
+            users = self._users[input_key] = self._users.get(input_key, 0) + 1
             if users == 1:
-                self._followed[ask] = self._follow(ask)
-        for ask in dropped:
-            self._users[ask] -= 1
-            if not self._users[ask]:
-                del self._users[ask]
-                self._followed.pop(ask).stop()
-                self.known.pop(ask, None)
+                self._watches[input_key] = self._start_watch(input_key)
+        for input_key in dropped:
+            self._users[input_key] -= 1
+            if not self._users[input_key]:
+                del self._users[input_key]
+                self._watches.pop(input_key).stop()
+                self.known.pop(input_key, None)
 
     def stop(self) -> None:
-        """Follow nothing any more."""
+        """Stop all watches."""
         self._unsubscribe()
-        if self._looks is not None:
-            self._looks.cancel()
-        for one in self._followed.values():
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+        for one in self._watches.values():
             one.stop()
-        self._followed.clear()
+        self._watches.clear()
 
-    def _follow(self, ask: InputKey) -> _Followed:
-        match ask.what:
+    def _start_watch(self, input_key: InputKey) -> _Watch:
+        match input_key.what:
             case "proxy":
-                return _LocalProxy(self, ask.name)
+                return _LocalProxy(self, input_key.name)
             case "leaf":
-                return _Leaf(self._agent.leaves, ask, self._datacenter, self._found)
+                return _Leaf(
+                    self._agent.leaves, input_key, self._datacenter, self._found
+                )
             case "may":
-                return _Rights(self._agent, ask, self._found)
+                return _PermissionWatch(self._agent, input_key, self._found)
             case _:
-                asked = question(ask, self._datacenter)
-                return _Query(ask, asked, self._caller, self._random, self._found)
+                query = question(input_key, self._datacenter)
+                return _Query(input_key, query, self._caller, self._random, self._found)
 
-    def _found(self, ask: InputKey, fact: Any) -> None:
-        old = self.known.get(ask)
-        if ask not in self._users or (old is not None and old[0] == fact):
+    def _found(self, input_key: InputKey, data: Any) -> None:
+        old = self.known.get(input_key)
+        if input_key not in self._users or (old is not None and old[0] == data):
             return
-        self.known[ask] = (fact,)
-        if not self._news:
-            asyncio.get_running_loop().call_soon(self._tell)
-        self._news[ask] = None
+        self.known[input_key] = (data,)
+        if not self._changed_keys:
+            asyncio.get_running_loop().call_soon(self._notify)
+        self._changed_keys[input_key] = None
 
-    def _tell(self) -> None:
-        news, self._news = list(self._news), {}
-        self._changed(news)
+    def _notify(self) -> None:
+        keys, self._changed_keys = list(self._changed_keys), {}
+        self._changed(keys)
 
     # -- proxies of this agent
 
     def add_proxy(self, service_id: str) -> None:
-        """Follow a service of this agent."""
+        """Start watching a local proxy service."""
         self._proxies[service_id] = (None, None, 0.0)
-        self._look_at(service_id)
+        self._refresh_proxy(service_id)
 
     def drop_proxy(self, service_id: str) -> None:
-        """Follow it no more."""
+        """Stop watching a local proxy service."""
         self._proxies.pop(service_id, None)
         if self._agent.service(service_id) is None:
             self._hide_checks(service_id)
 
-    def _look_soon(self) -> None:
-        if self._looks is None:
+    def _schedule_refresh(self) -> None:
+        if self._refresh_timer is None:
             loop = asyncio.get_running_loop()
-            self._looks = loop.call_later(_PAUSE_S, self._look)
+            self._refresh_timer = loop.call_later(_PAUSE_S, self._refresh)
 
-    def _look(self) -> None:
-        self._looks = None
+    def _refresh(self) -> None:
+        self._refresh_timer = None
         for service_id in list(self._proxies):
-            self._look_at(service_id)
+            self._refresh_proxy(service_id)
 
-    def _look_at(self, service_id: str) -> None:
-        """Tell a proxy's settings, if they are not what they were.
+    def _refresh_proxy(self, service_id: str) -> None:
+        """Publish a proxy's settings if they have changed.
 
-        One that is not registered keeps what it has until it is there again.
+        A deregistered proxy keeps its last settings until it is registered again.
         """
         agent, now = self._agent, asyncio.get_running_loop().time()
         service = agent.service(service_id)
         before, said, until = self._proxies[service_id]
         if service is None or (
             service is before
-            and service_id not in self._exposing  # there may be other checks
+            and service_id not in self._exposing  # its checks might have changed
             and agent.proxy_settings.said(service_id) is said
             and now < until
         ):
             return
         configured = agent.configured(service)
-        if isinstance(configured, Future):  # entries may say more, known in a moment
-            configured.add_done_callback(lambda _: self._look_soon())
+        # the central configuration is still being fetched
+        if isinstance(configured, Future):
+            configured.add_done_callback(lambda _: self._schedule_refresh())
             return
         said = agent.proxy_settings.said(service_id)
-        # Who is never asked about is followed no more.
-        until = now + self._random.uniform(_ASK_AGAIN_S / 2, _ASK_AGAIN_S)
+        # Refresh periodically, because an unused central config watch stops.
+        until = now + self._random.uniform(_REFRESH_S / 2, _REFRESH_S)
         self._proxies[service_id] = (service, said, until)
-        fact = Proxy(configured, agent.reads_as(service), self._checked(configured))
-        self._found(InputKey("proxy", service_id), fact)
+        data = Proxy(configured, agent.reads_as(service), self._checked(configured))
+        self._found(InputKey("proxy", service_id), data)
 
     def _checked(self, proxy: NodeService) -> tuple[Exposed, ...]:
-        """Return the paths that checks ask for, if the proxy lets them through."""
+        """Expose or unexpose a proxy's checks as configured; return the exposed
+        paths.
+        """
         settings = proxy.proxy or {}
         owner = text(settings, "DestinationServiceID")
         if not (owner and inner(settings, "Expose").get("Checks")):
@@ -347,80 +356,84 @@ class _LocalProxy:
 
 
 class _Leaf:
-    """A certificate, from the one keeper that the agent has."""
+    """Keeps a leaf certificate input up to date from the agent's ``LeafCertCache``."""
 
     __slots__ = ("_task",)
 
     def __init__(
-        self, leaves: LeafCertCache, ask: InputKey, datacenter: str, found: Found
+        self, leaves: LeafCertCache, input_key: InputKey, datacenter: str, found: Found
     ) -> None:
-        keeping = self._keep(leaves, ask, datacenter, found)
+        keeping = self._keep(leaves, input_key, datacenter, found)
         self._task = asyncio.get_running_loop().create_task(keeping)
 
     def stop(self) -> None:
         self._task.cancel()
 
     async def _keep(
-        self, leaves: LeafCertCache, ask: InputKey, datacenter: str, found: Found
+        self, leaves: LeafCertCache, input_key: InputKey, datacenter: str, found: Found
     ) -> None:
-        key = LeafKey(ask.name, datacenter, ask.token, ask.detail)
+        key = LeafKey(input_key.name, datacenter, input_key.token, input_key.detail)
         index, pause_s = 0, _RETRY_S
         while True:
             try:
                 issued = await leaves.get(key, index, _WAIT)
             except ConsulError as error:
-                _log.warning('no certificate: service=%s error="%s"', ask.name, error)
+                _log.warning(
+                    'no certificate: service=%s error="%s"', input_key.name, error
+                )
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _RETRY_S_MAX)
                 continue
             index, pause_s = issued.modify_index, _RETRY_S
-            found(ask, issued)
+            found(input_key, issued)
 
 
-class _Rights:
+class _PermissionWatch:
     """Polls whether a token has ``service:write`` on the proxied service."""
 
-    __slots__ = ("_agent", "_ask", "_found", "_timer")
+    __slots__ = ("_agent", "_found", "_key", "_timer")
 
-    def __init__(self, agent: ProxyAgent, ask: InputKey, found: Found) -> None:
+    def __init__(self, agent: ProxyAgent, input_key: InputKey, found: Found) -> None:
         self._agent = agent
-        self._ask = ask
+        self._key = input_key
         self._found = found
         self._timer: TimerHandle | None = None
-        self._look()
+        self._refresh()
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
 
-    def _look(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(_RIGHTS_S, self._look)
+    def _refresh(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(
+            _PERMISSION_POLL_S, self._refresh
+        )
         try:
-            who = self._agent.rights(self._ask.token)
+            authorizer = self._agent.rights(self._key.token)
         except ConsulError as error:
-            self._refuse(error)
+            self._deny(error)
             return
-        if isinstance(who, Future):
-            who.add_done_callback(self._known)
+        if isinstance(authorizer, Future):
+            authorizer.add_done_callback(self._known)
         else:
-            self._judge(who)
+            self._check(authorizer)
 
-    def _known(self, who: Future[Authorizer]) -> None:
-        if who.cancelled() or self._timer is None:
+    def _known(self, authorizer: Future[Authorizer]) -> None:
+        if authorizer.cancelled() or self._timer is None:
             return
-        error = who.exception()
+        error = authorizer.exception()
         if error is None:
-            self._judge(who.result())
+            self._check(authorizer.result())
         elif isinstance(error, ConsulError):
-            self._refuse(error)
+            self._deny(error)
 
-    def _judge(self, who: Authorizer) -> None:
-        allowed = who.service_write(self._ask.name)
-        self._found(self._ask, ALLOWED if allowed else DENIED)
+    def _check(self, authorizer: Authorizer) -> None:
+        allowed = authorizer.service_write(self._key.name)
+        self._found(self._key, ALLOWED if allowed else DENIED)
 
-    def _refuse(self, error: ConsulError) -> None:
+    def _deny(self, error: ConsulError) -> None:
         if isinstance(error, AclNotFoundError):
-            self._found(self._ask, NOT_FOUND)
+            self._found(self._key, NOT_FOUND)
         elif isinstance(error, PermissionDeniedError):
-            self._found(self._ask, DENIED)
+            self._found(self._key, DENIED)

@@ -1,4 +1,4 @@
-"""Messages of xDS to bytes and back; imported once the first Envoy is there."""
+"""Encoding and decoding of xDS messages; imported when the first Envoy connects."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from pyconsul.mesh.envoy.delta import Request, Response
 from pyconsul.mesh.envoy.inputs import Plain
 
-with warnings.catch_warnings():  # generated code a little older than the library
+with warnings.catch_warnings():  # the generated code is older than the library
     warnings.simplefilter("ignore")
-    # Their classes are made at run time, so that no type is known of them.
+    # These classes are created at run time and have no static types.
     _messages: Any = importlib.import_module("envoy.service.discovery.v3.discovery_pb2")
     _json: Any = importlib.import_module("google.protobuf.json_format")
     _MESSAGES = (
@@ -33,37 +33,37 @@ with warnings.catch_warnings():  # generated code a little older than the librar
         "extensions.transport_sockets.tls.v3.tls",
         "extensions.upstreams.http.v3.http_protocol_options",
     )
-    for _message in _MESSAGES:  # what stands inside of others is found by its name
+    for _message in _MESSAGES:  # Any fields are resolved by type name
         importlib.import_module(f"envoy.{_message}_pb2")
 
 
 class Node(NamedTuple):
-    """Who asks."""
+    """The proxy ID and version of a connected Envoy."""
 
     id: str
     version: tuple[int, int, int]
 
 
 _CONTENT = re.compile(r"goo\.gle/debug.*?(?=\n *: |\Z)", re.DOTALL)
-"""What was refused, as text; a reason may follow."""
+"""Matches the dump of a rejected resource in an Envoy error, up to the reason."""
 _KEY = re.compile(r"-+BEGIN [A-Z ]*PRIVATE KEY.*?(-+END [A-Z ]*KEY-+|\Z)", re.DOTALL)
 
 
 class Received(NamedTuple):
-    """A message of Envoy."""
+    """A decoded delta discovery request from Envoy."""
 
     request: Request
     node: Node | None
     refusal: str
-    """Why it did not take what it was told last."""
+    """Envoy's reason for rejecting the previous response, or ``""``."""
 
 
 def read(data: bytes) -> Received:
-    """Return a request; raises ``ValueError``."""
+    """Decode a ``DeltaDiscoveryRequest``; raises ``ValueError``."""
     try:
         message = _messages.DeltaDiscoveryRequest.FromString(data)
-    except Exception as error:  # the library's own, of no common kind
-        raise ValueError(f"no DeltaDiscoveryRequest: {error}") from None
+    except Exception as error:  # protobuf's exceptions have no common base class
+        raise ValueError(f"invalid DeltaDiscoveryRequest: {error}") from None
     request = Request(
         message.type_url,
         tuple(message.resource_names_subscribe),
@@ -81,16 +81,16 @@ def read(data: bytes) -> Received:
 
 
 def _reason(refusal: str) -> str:
-    """Return why Envoy refuses something, in one line and without the thing itself.
+    """Return Envoy's rejection reason on one line, without the rejected resource.
 
-    That can have private keys, which may not get into logs.
+    The resource can contain private keys, which must not be logged.
     """
     reason = " ".join(_CONTENT.sub("", refusal).split()).strip(" :")
     return _KEY.sub("<hidden>", reason)
 
 
 def resource(name: str, version: str, content: Plain) -> bytes:
-    """Return a resource as a part of a response; raises ``ValueError``."""
+    """Encode a resource as a fragment of a delta response; raises ``ValueError``."""
     try:
         item: Plain = {"name": name, "version": version, "resource": content}
         message = _messages.DeltaDiscoveryResponse()
@@ -100,9 +100,9 @@ def resource(name: str, version: str, content: Plain) -> bytes:
     return message.SerializeToString()
 
 
-def response(told: Response) -> bytes:
-    """Return a response. Parts of a message make the whole by standing together."""
+def response(delta: Response) -> bytes:
+    """Encode a delta response by concatenating its header and encoded resources."""
     frame = _messages.DeltaDiscoveryResponse(
-        type_url=told.kind, removed_resources=told.removed, nonce=told.nonce
+        type_url=delta.kind, removed_resources=delta.removed, nonce=delta.nonce
     )
-    return b"".join([frame.SerializeToString(), *(one.data for one in told.resources)])
+    return b"".join([frame.SerializeToString(), *(one.data for one in delta.resources)])

@@ -1,4 +1,4 @@
-"""Which call tells each fact that proxies are made of."""
+"""The RPC query that supplies each type of Envoy configuration input."""
 
 from __future__ import annotations
 
@@ -29,77 +29,77 @@ from pyconsul.types.prepared_queries import PreparedQueryExecuteRequest
 
 
 class InputQuery(NamedTuple):
-    """A call, and how its answer becomes the fact."""
+    """An RPC call and the function that converts its result to an input value."""
 
     method: str
     args: QueryOptions
     read: Callable[[Any], Any]
-    """Returns the fact, ``None`` while there is none to be had."""
+    """Converts the result to the input value, or to ``None`` if it is not ready."""
     blocks: bool = True
-    """Whether an answer can be waited for; others are asked for now and then."""
+    """Whether the method supports blocking queries; otherwise it is polled."""
     otherwise: Callable[[str], Any] | None = None
-    """Makes the fact of an error, where a proxy can do without it."""
+    """Converts an error message to a fallback value, for inputs that are optional."""
 
 
-def question(ask: InputKey, datacenter: str) -> InputQuery:
-    """Return what to ask for a fact."""
-    return _QUESTIONS[ask.what](ask, ask.datacenter or datacenter)
+def question(key: InputKey, datacenter: str) -> InputQuery:
+    """Return the RPC query that fetches an input."""
+    return _QUERIES[key.what](key, key.datacenter or datacenter)
 
 
-def _trust(ask: InputKey, datacenter: str) -> InputQuery:
+def _trust(key: InputKey, datacenter: str) -> InputQuery:
     def read(roots: CARoots) -> Trust | None:
         return Trust(roots.trust_domain, roots_of(roots)) if roots.roots else None
 
     return InputQuery("ConnectCA.Roots", DCSpecificRequest(datacenter=datacenter), read)
 
 
-def _chain(ask: InputKey, datacenter: str) -> InputQuery:
-    protocol, timeout, gateway = ask.detail
+def _chain(key: InputKey, datacenter: str) -> InputQuery:
+    protocol, timeout, gateway = key.detail
     args = DiscoveryChainRequest(
-        name=ask.name,
+        name=key.name,
         evaluate_in_datacenter=datacenter,
         evaluate_in_namespace=NAMESPACE,
         override_protocol=protocol,
         override_connect_timeout=timeout,
         override_mesh_gateway=MeshGatewayConfig(mode=gateway),
-        token=ask.token,
+        token=key.token,
     )
 
     def read(found: DiscoveryChain) -> Any:
         chain = found.chain
-        # Without a trust domain the authority is only being founded.
+        # An empty trust domain means that the CA is still initializing.
         targets = list((chain.targets or {}).values()) if chain else []
         return None if any(one.name.endswith(".") for one in targets) else chain
 
     return InputQuery("DiscoveryChain.Get", args, read, otherwise=InputUnavailableError)
 
 
-def _instances(ask: InputKey, datacenter: str) -> InputQuery:
-    expression, connect = ask.detail
+def _instances(key: InputKey, datacenter: str) -> InputQuery:
+    expression, connect = key.detail
     args = ServiceSpecificRequest(
         datacenter=datacenter,
-        service_name=ask.name,
+        service_name=key.name,
         connect=connect,
         filter=expression,
-        token=ask.token,
+        token=key.token,
     )
     return InputQuery("Health.ServiceNodes", args, _records, otherwise=_none)
 
 
-def _query(ask: InputKey, datacenter: str) -> InputQuery:
+def _query(key: InputKey, datacenter: str) -> InputQuery:
     args = PreparedQueryExecuteRequest(
-        datacenter=datacenter, query_id_or_name=ask.name, connect=True, token=ask.token
+        datacenter=datacenter, query_id_or_name=key.name, connect=True, token=key.token
     )
-    read = _as_it_is
+    read = _identity
     return InputQuery(
         "PreparedQuery.Execute", args, read, blocks=False, otherwise=_none
     )
 
 
-def _intentions(ask: InputKey, datacenter: str) -> InputQuery:
-    entry = IntentionMatchEntry(namespace=NAMESPACE, name=ask.name)
+def _intentions(key: InputKey, datacenter: str) -> InputQuery:
+    entry = IntentionMatchEntry(namespace=NAMESPACE, name=key.name)
     match = IntentionQueryMatch(type="destination", entries=[entry])
-    args = IntentionQueryRequest(datacenter=datacenter, token=ask.token, match=match)
+    args = IntentionQueryRequest(datacenter=datacenter, token=key.token, match=match)
 
     def read(matches: list[list[Intention]]) -> list[Intention]:
         return matches[0]
@@ -107,16 +107,16 @@ def _intentions(ask: InputKey, datacenter: str) -> InputQuery:
     return InputQuery("Intention.Match", args, read)
 
 
-def _reachable(ask: InputKey, datacenter: str) -> InputQuery:
+def _reachable(key: InputKey, datacenter: str) -> InputQuery:
     args = ServiceSpecificRequest(
-        datacenter=datacenter, service_name=ask.name, token=ask.token
+        datacenter=datacenter, service_name=key.name, token=key.token
     )
-    return InputQuery("Internal.IntentionUpstreams", args, _as_it_is)
+    return InputQuery("Internal.IntentionUpstreams", args, _identity)
 
 
-def _entry(ask: InputKey, datacenter: str) -> InputQuery:
+def _entry(key: InputKey, datacenter: str) -> InputQuery:
     args = ConfigEntryQuery(
-        datacenter=datacenter, kind=ask.detail[0], name=ask.name, token=ask.token
+        datacenter=datacenter, kind=key.detail[0], name=key.name, token=key.token
     )
 
     def read(found: Any) -> Any:
@@ -125,21 +125,21 @@ def _entry(ask: InputKey, datacenter: str) -> InputQuery:
     return InputQuery("ConfigEntry.Get", args, read)
 
 
-def _served(ask: InputKey, datacenter: str) -> InputQuery:
+def _served(key: InputKey, datacenter: str) -> InputQuery:
     args = ServiceSpecificRequest(
-        datacenter=datacenter, service_name=ask.name, token=ask.token
+        datacenter=datacenter, service_name=key.name, token=key.token
     )
-    return InputQuery("Catalog.GatewayServices", args, _as_it_is)
+    return InputQuery("Catalog.GatewayServices", args, _identity)
 
 
-def _services(ask: InputKey, datacenter: str) -> InputQuery:
-    args = DCSpecificRequest(datacenter=datacenter, token=ask.token)
+def _services(key: InputKey, datacenter: str) -> InputQuery:
+    args = DCSpecificRequest(datacenter=datacenter, token=key.token)
     return InputQuery("Catalog.ListServices", args, sorted)
 
 
-def _gateways(ask: InputKey, datacenter: str) -> InputQuery:
+def _gateways(key: InputKey, datacenter: str) -> InputQuery:
     expression = 'Service.Kind == "mesh-gateway"'
-    args = DCSpecificRequest(datacenter=datacenter, token=ask.token, filter=expression)
+    args = DCSpecificRequest(datacenter=datacenter, token=key.token, filter=expression)
 
     def read(dump: ServiceDump) -> Any:
         return _records(dump.rows)
@@ -147,12 +147,12 @@ def _gateways(ask: InputKey, datacenter: str) -> InputQuery:
     return InputQuery("Internal.ServiceDump", args, read, otherwise=_none)
 
 
-def _datacenters(ask: InputKey, datacenter: str) -> InputQuery:
-    args = EmptyRequest(datacenter=datacenter, token=ask.token)
-    return InputQuery("Catalog.ListDatacenters", args, _as_it_is, blocks=False)
+def _datacenters(key: InputKey, datacenter: str) -> InputQuery:
+    args = EmptyRequest(datacenter=datacenter, token=key.token)
+    return InputQuery("Catalog.ListDatacenters", args, _identity, blocks=False)
 
 
-def _as_it_is(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -168,7 +168,7 @@ def _records(rows: Iterable[Any]) -> list[Any]:
     return [_record(row) for row in rows]
 
 
-_QUESTIONS: dict[str, Callable[[InputKey, str], InputQuery]] = {
+_QUERIES: dict[str, Callable[[InputKey, str], InputQuery]] = {
     "trust": _trust,
     "chain": _chain,
     "instances": _instances,

@@ -1,6 +1,7 @@
-"""The gRPC ports: they listen, and begin their thread when the first Envoy comes.
+"""The gRPC listeners of the xDS server.
 
-An agent without one pays nothing for them, neither time at its start nor memory.
+The serving thread starts when the first Envoy connects, so agents without Envoys spend
+no startup time or memory on it.
 """
 
 from __future__ import annotations
@@ -33,14 +34,17 @@ _PATH = (
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
 )
 ENVOYS = ("1.40.2", "1.39.3", "1.38.3", "1.37.0", "1.36.4")
-"""Tried with the mesh, the best first. Nomad fetches the image of one of them, and
-starts no sidecar where an agent names none."""
+"""The tested Envoy versions, preferred first.
+
+Nomad pulls the image of one of these versions, and starts no sidecar if the agent lists
+none.
+"""
 _BACKLOG = 1024
 _END_S = 5.0
 
 
 def is_installed() -> bool:
-    """Tell whether what the port needs is there."""
+    """Return whether the optional packages for the xDS server are installed."""
     try:
         return find_spec("envoy.service.discovery.v3") is not None
     except ModuleNotFoundError:
@@ -48,7 +52,9 @@ def is_installed() -> bool:
 
 
 def envoys_view(config: AgentConfig) -> dict[str, Any]:
-    """Return what ``agent/self`` says for Envoys: nothing if none is served."""
+    """Return the ``xDS`` section of ``/v1/agent/self``, or ``{}`` if xDS is
+    disabled.
+    """
     ports = config.ports
     if max(ports.grpc, ports.grpc_tls) <= 0 or not is_installed():
         return {}
@@ -62,11 +68,11 @@ def envoys_view(config: AgentConfig) -> dict[str, Any]:
 
 
 _Listening = tuple[socket.socket, TlsMode | None]
-"""Without a door there is no TLS."""
+"""A listening socket and its TLS mode, which is ``None`` for plaintext."""
 
 
 class XdsServer:
-    """Listens for Envoys until ``stop``."""
+    """The gRPC server that delivers configuration to Envoy proxies."""
 
     def __init__(
         self, config: AgentConfig, agent: ProxyAgent, caller: Caller, tls: GrpcTls
@@ -76,24 +82,26 @@ class XdsServer:
         self._caller = caller
         self._tls = tls
         self._waiting: list[_Listening] = []
-        self._following: DataSources | None = None
+        self._sources: DataSources | None = None
         self._thread: _Thread | None = None
 
     def start(self) -> None:
-        """Listen where the configuration says; raises ``StartError``."""
+        """Open the configured gRPC ports; raises ``StartError``."""
         config, ports = self._config, self._config.ports
-        # Who opens a port for TLS alone has the other one for Envoys without it.
+        # If a dedicated TLS port is configured, the main gRPC port stays plaintext.
         secured = ports.https > 0 and ports.grpc_tls <= 0
-        door = TlsMode(self._tls, plain_here=True) if secured else None
-        self._start(ports.grpc, config.grpc_addrs, door)
-        door = TlsMode(self._tls, plain_here=False)
-        self._start(ports.grpc_tls, config.grpc_tls_addrs, door)
+        tls_mode = TlsMode(self._tls, plain_here=True) if secured else None
+        self._start(ports.grpc, config.grpc_addrs, tls_mode)
+        tls_mode = TlsMode(self._tls, plain_here=False)
+        self._start(ports.grpc_tls, config.grpc_tls_addrs, tls_mode)
 
-    def _start(self, port: int, addresses: Iterable[str], door: TlsMode | None) -> None:
+    def _start(
+        self, port: int, addresses: Iterable[str], tls_mode: TlsMode | None
+    ) -> None:
         config = self._config
         if port <= 0:
             return
-        # Nobody may have asked for it: `-dev` opens the port by itself.
+        # `-dev` enables the port by default, so the user might not need it.
         log = _log.info if config.dev_mode else _log.warning
         if not is_installed():
             log("Envoys are not served on port %d: that needs %s", port, EXTRA)
@@ -102,7 +110,7 @@ class XdsServer:
             host = address.strip("[]")
             try:
                 with listening("tcp", host, port):
-                    self._listen(host, port, door)
+                    self._listen(host, port, tls_mode)
             except StartError as error:
                 if not config.dev_mode:
                     raise
@@ -110,18 +118,18 @@ class XdsServer:
                 continue
             _log.info(
                 "Started gRPC server: address=%s:%d network=tcp tls=%s",
-                *(address, port, str(door is not None).lower()),
+                *(address, port, str(tls_mode is not None).lower()),
             )
 
-    def _listen(self, host: str, port: int, door: TlsMode | None) -> None:
+    def _listen(self, host: str, port: int, tls_mode: TlsMode | None) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         one = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         one.setblocking(False)
-        self._waiting.append((one, door))
+        self._waiting.append((one, tls_mode))
         asyncio.get_running_loop().add_reader(one, self._begin)
 
     def _begin(self) -> None:
-        """Somebody is there: have the thread serve all who come."""
+        """Start the xDS thread on the first connection and give it the listeners."""
         loop = asyncio.get_running_loop()
         for one, _ in self._waiting:
             loop.remove_reader(one)
@@ -133,46 +141,46 @@ class XdsServer:
             or config.acl_default_policy == "allow",
             dns_domain=config.domain,
         )
-        following = self._following = DataSources(
+        sources = self._sources = DataSources(
             self._agent,
             self._caller,
             config.datacenter,
-            lambda facts: thread.changed(facts),
+            lambda keys: thread.changed(keys),
         )
 
         def use(added: Iterable[InputKey], dropped: Iterable[InputKey]) -> None:
-            with contextlib.suppress(RuntimeError):  # the agent has ended
-                loop.call_soon_threadsafe(following.use, added, dropped)
+            with contextlib.suppress(RuntimeError):  # the agent's loop is closed
+                loop.call_soon_threadsafe(sources.use, added, dropped)
 
         thread = self._thread = _Thread(type(loop)(), self._waiting)
-        make = partial(_make_proxies, following, settings, use)
+        make = partial(_make_proxies, sources, settings, use)
         thread.start(make)
         self._waiting = []
 
     async def stop(self) -> None:
-        """End all connections and the thread."""
+        """Close all connections and stop the xDS thread."""
         loop = asyncio.get_running_loop()
         for one, _ in self._waiting:
             loop.remove_reader(one)
             one.close()
         if self._thread is not None:
             await asyncio.to_thread(self._thread.stop)
-        if self._following is not None:
-            self._following.stop()
+        if self._sources is not None:
+            self._sources.stop()
 
 
 def _make_proxies(
-    following: DataSources,
+    sources: DataSources,
     settings: Settings,
     use: Callable[[Iterable[InputKey], Iterable[InputKey]], None],
 ) -> Proxies:
     from pyconsul.agent.xds.streams import Proxies
 
-    return Proxies(following.known, settings, use)
+    return Proxies(sources.known, settings, use)
 
 
 class _Thread:
-    """A loop of its own for connections, gRPC and the making of configurations."""
+    """A thread with its own event loop that serves gRPC and builds configurations."""
 
     def __init__(
         self,
@@ -197,39 +205,39 @@ class _Thread:
         if self._thread is not None:
             self._thread.join(_END_S)
 
-    def changed(self, facts: list[InputKey]) -> None:
-        """Hand on news of the agent's loop."""
+    def changed(self, keys: list[InputKey]) -> None:
+        """Pass changed input keys from the agent's loop to the xDS thread."""
 
-        def tell() -> None:
+        def notify() -> None:
             if self._proxies is not None:
-                self._proxies.changed(facts)
+                self._proxies.changed(keys)
 
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(tell)
+            self._loop.call_soon_threadsafe(notify)
 
     def _run(self, make: Callable[[], Proxies]) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             try:
                 runner.run(self._serve(make))
             except Exception:
-                _log.exception("the port for Envoys has ended")
+                _log.exception("the xDS server has stopped")
 
     async def _serve(self, make: Callable[[], Proxies]) -> None:
         from pyconsul.agent.xds.streams import Stream
         from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
 
         proxies = self._proxies = make()
-        talks = {_PATH: partial(Stream, proxies)}
+        handlers = {_PATH: partial(Stream, proxies)}
 
         async def serve(
             reader: asyncio.StreamReader, writer: asyncio.StreamWriter
         ) -> None:
             try:
-                await GrpcConnection({}, reader, writer, talks).serve()
+                await GrpcConnection({}, reader, writer, handlers).serve()
             except OSError:
                 pass
             except asyncio.CancelledError:
-                # The agent ends, and the loop with it. asyncio would log the error.
+                # The agent is stopping. Re-raising would make asyncio log an error.
                 writer.transport.abort()
                 return
             writer.close()
@@ -237,17 +245,17 @@ class _Thread:
         def connection() -> asyncio.Protocol:
             return asyncio.StreamReaderProtocol(asyncio.StreamReader(), serve)
 
-        def greeting(door: TlsMode) -> asyncio.Protocol:
-            return TlsDetector(door, connection)
+        def detect_tls(tls_mode: TlsMode) -> asyncio.Protocol:
+            return TlsDetector(tls_mode, connection)
 
         loop = asyncio.get_running_loop()
         servers = [
             await loop.create_server(
-                partial(greeting, door) if door else connection,
+                partial(detect_tls, tls_mode) if tls_mode else connection,
                 sock=one,
                 backlog=_BACKLOG,
             )
-            for one, door in self._listening
+            for one, tls_mode in self._listening
         ]
         await self._end.wait()
         for server in servers:

@@ -1,7 +1,7 @@
-"""Tells every Envoy what its proxy is to do, in a thread of its own.
+"""The xDS streams that send each Envoy its configuration, in the xDS thread.
 
-A change of a fact makes the proxies due that it concerns. They are looked at in turn,
-one by one, so that their number holds nobody up.
+When an input changes, the affected proxies are queued. They are updated one per loop
+iteration, so a large number of proxies does not block the streams.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("agent.envoy")
 STREAMS_MAX = Limit(10_000, "envoy_streams")
-"""Envoys that an agent tells what to do; others have to ask again."""
+"""Concurrent Envoy xDS streams on an agent. Additional Envoys must retry."""
 _OLDEST = (1, 15, 0)
 _TOKEN = b"x-consul-token"
 
 Use = Callable[[Iterable[InputKey], Iterable[InputKey]], None]
-"""Has facts followed, and others no more."""
+"""A function that starts watching some inputs and releases others."""
 
 
-class _Steered:
-    """A proxy with the Envoys that are told of it: one, but for a moment."""
+class _ProxyState:
+    """A proxy's configuration and streams; it has several streams only briefly."""
 
     __slots__ = ("asks", "configuration", "id", "streams")
 
@@ -43,40 +43,40 @@ class _Steered:
 
 
 class Proxies:
-    """All proxies of an agent that an Envoy has asked for."""
+    """Tracks the proxies that have a connected Envoy and keeps them up to date."""
 
     def __init__(
         self, known: Mapping[InputKey, tuple[Any]], settings: Settings, use: Use
     ) -> None:
         self._known = known
-        self._assembly = ConfigBuilder(known, settings, protobuf.resource)
+        self._builder = ConfigBuilder(known, settings, protobuf.resource)
         self._use = use
-        self._steered: dict[str, _Steered] = {}
-        self._concerned: dict[InputKey, set[_Steered]] = {}
-        self._due: dict[_Steered, None] = {}
+        self._states: dict[str, _ProxyState] = {}
+        self._dependents: dict[InputKey, set[_ProxyState]] = {}
+        self._due: dict[_ProxyState, None] = {}
         self._working = False
         self.streams = 0
 
-    def changed(self, facts: Iterable[InputKey]) -> None:
-        """Some facts are others now."""
-        for fact in facts:
-            self._assembly.changed(fact)
-            for one in self._concerned.get(fact, ()):
+    def changed(self, keys: Iterable[InputKey]) -> None:
+        """Queue an update for every proxy that depends on the changed inputs."""
+        for changed_key in keys:
+            self._builder.changed(changed_key)
+            for one in self._dependents.get(changed_key, ()):
                 self._due[one] = None
         self._work_soon()
 
     def add(self, stream: Stream, proxy_id: str) -> None:
-        """Tell a stream of a proxy from now on."""
-        one = self._steered.get(proxy_id)
+        """Subscribe a stream to a proxy's configuration."""
+        one = self._states.get(proxy_id)
         if one is None:
-            one = self._steered[proxy_id] = _Steered(proxy_id)
+            one = self._states[proxy_id] = _ProxyState(proxy_id)
         one.streams.add(stream)
         self._due[one] = None
         self._work_soon()
 
     def drop(self, stream: Stream, proxy_id: str) -> None:
-        """An Envoy has gone."""
-        one = self._steered.get(proxy_id)
+        """Unsubscribe a stream; a proxy without streams releases its inputs."""
+        one = self._states.get(proxy_id)
         if one is None:
             return
         one.streams.discard(stream)
@@ -84,9 +84,9 @@ class Proxies:
             self._due[one] = None
             self._work_soon()
         else:
-            del self._steered[proxy_id]
+            del self._states[proxy_id]
             self._due.pop(one, None)
-            self._follow(one, set())
+            self._set_inputs(one, set())
 
     def _work_soon(self) -> None:
         if self._due and not self._working:
@@ -94,19 +94,19 @@ class Proxies:
             asyncio.get_running_loop().call_soon(self._work)
 
     def _work(self) -> None:
-        """Look at one proxy; the others are next."""
+        """Update one queued proxy and schedule the next."""
         self._working = False
         one = next(iter(self._due), None)
         if one is None:
             return
         del self._due[one]
         try:
-            self._look_at(one)
+            self._update(one)
         except Exception:
             _log.exception("cannot configure: proxy=%s", one.id)
         self._work_soon()
 
-    def _look_at(self, one: _Steered) -> None:
+    def _update(self, one: _ProxyState) -> None:
         about = InputKey("proxy", one.id)
         asks = {about}
         found = self._known.get(about)
@@ -114,47 +114,51 @@ class Proxies:
             proxy: Proxy = found[0]
             allowed: list[Stream] = []
             for stream in list(one.streams):
-                ask = stream.may(proxy)
-                asks.add(ask)
-                said = self._known.get(ask)
-                if said is not None and said[0] != ALLOWED:
-                    stream.refuse(said[0])
-                elif said is not None:
+                key = stream.may(proxy)
+                asks.add(key)
+                verdict = self._known.get(key)
+                if verdict is not None and verdict[0] != ALLOWED:
+                    stream.refuse(verdict[0])
+                elif verdict is not None:
                     allowed.append(stream)
             if allowed:
                 before = one.configuration
-                now = one.configuration = self._assembly.configure(proxy, before)
+                now = one.configuration = self._builder.configure(proxy, before)
                 asks |= now.asks
-                self._complain(one.id, before, now)
+                self._log_problems(one.id, before, now)
                 for stream in allowed:
                     stream.tell(now)
-        self._follow(one, asks)
+        self._set_inputs(one, asks)
 
-    def _complain(
+    def _log_problems(
         self, proxy_id: str, before: Configuration | None, now: Configuration
     ) -> None:
         if now is not before and now.problems != (before.problems if before else []):
             for problem in now.problems:
-                _log.warning('left out: proxy=%s error="%s"', proxy_id, problem)
+                _log.warning(
+                    'omitted part of the proxy configuration: proxy=%s error="%s"',
+                    proxy_id,
+                    problem,
+                )
 
-    def _follow(self, one: _Steered, asks: set[InputKey]) -> None:
+    def _set_inputs(self, one: _ProxyState, asks: set[InputKey]) -> None:
         if one.asks == asks:
             return
         added, dropped = asks - one.asks, one.asks - asks
         one.asks = asks
-        for ask in added:
-            self._concerned.setdefault(ask, set()).add(one)
-        for ask in dropped:
-            concerned = self._concerned[ask]
-            concerned.discard(one)
-            if not concerned:
-                del self._concerned[ask]
-                self._assembly.forget(ask)
+        for key in added:
+            self._dependents.setdefault(key, set()).add(one)
+        for key in dropped:
+            dependents = self._dependents[key]
+            dependents.discard(one)
+            if not dependents:
+                del self._dependents[key]
+                self._builder.forget(key)
         self._use(added, dropped)
 
 
 class Stream:
-    """One Envoy; a ``BidiHandler`` of gRPC."""
+    """The delta xDS stream of one Envoy; implements ``BidiHandler``."""
 
     __slots__ = ("_call", "_delta", "_is_over", "_proxies", "_proxy_id", "_token")
 
@@ -168,7 +172,7 @@ class Stream:
         proxies.streams += 1
 
     def receive(self, message: bytes) -> None:
-        """Take a request."""
+        """Handle an encoded discovery request from Envoy."""
         received = protobuf.read(message)
         if self._proxy_id is None:
             self._begin(received.node)
@@ -179,11 +183,11 @@ class Stream:
                 received.request.kind.rpartition(".")[2],
                 received.refusal,
             )
-        self._say(self._delta.take(received.request))
+        self._send(self._delta.take(received.request))
 
     def _begin(self, node: protobuf.Node | None) -> None:
         if STREAMS_MAX.is_below(self._proxies.streams):
-            text = f"this agent serves {STREAMS_MAX:d} Envoys, no more"
+            text = f"this agent has reached its limit of {STREAMS_MAX:d} Envoys"
             raise StatusError(Status.RESOURCE_EXHAUSTED, text)
         if node is None:
             text = "the first request names no node"
@@ -196,25 +200,27 @@ class Stream:
         self._proxies.add(self, node.id)
 
     def may(self, proxy: Proxy) -> InputKey:
-        """Return the question whether it may know all of a proxy."""
+        """Return the input key that says whether this stream's token may use a
+        proxy.
+        """
         settings = proxy.service.proxy or {}
         service = settings.get("DestinationServiceName") or proxy.service.service
         return InputKey("may", service, token=self._token)
 
     def refuse(self, reason: str) -> None:
-        """End it: its token has no right, or no longer."""
+        """End the stream because its ACL token is unknown or lacks permission."""
         if reason == NOT_FOUND:
             self._call.end(Status.UNAUTHENTICATED, f"unauthenticated: {reason}")
         else:
             self._call.end(Status.PERMISSION_DENIED, reason)
 
     def tell(self, configuration: Configuration) -> None:
-        """Send what is new."""
+        """Send Envoy the resources that have changed."""
         whole = configuration.is_whole
-        self._say(self._delta.tell(configuration.resources, is_whole=whole))
+        self._send(self._delta.tell(configuration.resources, is_whole=whole))
 
     def close(self) -> None:
-        """It is over."""
+        """Unsubscribe the stream after its call has ended."""
         if self._is_over:
             return
         self._is_over = True
@@ -222,6 +228,6 @@ class Stream:
         if self._proxy_id is not None:
             self._proxies.drop(self, self._proxy_id)
 
-    def _say(self, told: Iterable[Any]) -> None:
-        for one in told:
+    def _send(self, responses: Iterable[Any]) -> None:
+        for one in responses:
             self._call.send(protobuf.response(one))

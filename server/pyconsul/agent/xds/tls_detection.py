@@ -1,6 +1,7 @@
-"""The first byte of an Envoy's connection: a handshake of TLS, or gRPC at once.
+"""Detection of TLS or plaintext gRPC from the first byte of a connection.
 
-Each connection gets the certificates of its moment, so that new ones end none.
+Each connection uses the certificates that are current when it starts, so a reload does
+not close connections.
 """
 
 from __future__ import annotations
@@ -18,33 +19,33 @@ from pyconsul_client.system.listen import peer_address
 
 _log = logging.getLogger("agent.envoy")
 _HANDSHAKE = 0x16
-_PATIENCE_S = 10.0
-"""How long a connection may take until it is secured."""
+_HANDSHAKE_TIMEOUT_S = 10.0
+"""The timeout in seconds for the first byte and the TLS handshake."""
 
 
 class GrpcTls(Protocol):
-    """The agent's certificates, as the gRPC ports need them; asked in any thread."""
+    """The agent's TLS settings for the gRPC ports; safe to use from any thread."""
 
     def grpc_context(self) -> ssl.SSLContext:
-        """Return what handshakes are made with."""
+        """Return the current server context for gRPC."""
         ...
 
     @property
     def grpc_asks(self) -> bool:
-        """Whether Envoys have to show a certificate."""
+        """Whether gRPC clients must present a certificate."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class TlsMode:
-    """How a port with TLS lets Envoys in."""
+    """The TLS policy of a gRPC port."""
 
     tls: GrpcTls
     plain_here: bool
-    """Whether those of this machine may come without: nobody can read along."""
+    """Whether loopback clients may use plaintext, since their traffic stays local."""
 
     def takes_plain(self, address: str) -> bool:
-        """Tell whether who comes from an address may do without TLS."""
+        """Return whether a client at ``address`` may connect without TLS."""
         return (
             self.plain_here
             and not self.tls.grpc_asks
@@ -53,35 +54,35 @@ class TlsMode:
 
 
 class TlsDetector(asyncio.Protocol):
-    """Waits for the first byte, then hands the connection to what it is for."""
+    """Reads the first byte and passes the connection to a TLS or plaintext protocol."""
 
-    __slots__ = ("_door", "_make", "_remote", "_timer", "_transport")
+    __slots__ = ("_make", "_mode", "_remote", "_timer", "_transport")
 
-    def __init__(self, door: TlsMode, make: Callable[[], asyncio.Protocol]) -> None:
-        """``make`` returns the protocol of what is inside."""
-        self._door = door
+    def __init__(self, mode: TlsMode, make: Callable[[], asyncio.Protocol]) -> None:
+        """``make`` creates the application protocol for the connection."""
+        self._mode = mode
         self._make = make
         self._remote = ""
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the connection."""
+        """Start the timeout for a new connection."""
         self._transport = cast("asyncio.Transport", transport)
         self._remote = peer_address(transport.get_extra_info("peername"))
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(_PATIENCE_S, self._transport.abort)
+        self._timer = loop.call_later(_HANDSHAKE_TIMEOUT_S, self._transport.abort)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Nothing came."""
+        """Cancel the timeout of a connection that closed before sending data."""
         self._stop_waiting()
 
     def data_received(self, data: bytes) -> None:
-        """Look at the first byte."""
+        """Select TLS or plaintext by the first byte, or reject the connection."""
         if data[0] == _HANDSHAKE:
-            inside = secured = TlsConnection(self._door.tls.grpc_context(), self._make)
-            secured.ready.add_done_callback(self._greeted)
-        elif self._door.takes_plain(self._remote):
+            inside = secured = TlsConnection(self._mode.tls.grpc_context(), self._make)
+            secured.ready.add_done_callback(self._on_handshake)
+        elif self._mode.takes_plain(self._remote):
             self._stop_waiting()
             inside = self._make()
         else:
@@ -92,7 +93,7 @@ class TlsDetector(asyncio.Protocol):
         inside.connection_made(self._transport)
         inside.data_received(data)
 
-    def _greeted(self, ready: asyncio.Future[None]) -> None:
+    def _on_handshake(self, ready: asyncio.Future[None]) -> None:
         self._stop_waiting()
         if not ready.cancelled() and isinstance(error := ready.exception(), OSError):
             reason = describe_handshake_error(error)

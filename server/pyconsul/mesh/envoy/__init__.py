@@ -1,10 +1,11 @@
-"""What Envoy is told of a proxy, as JSON of its own messages.
+"""Generation of Envoy xDS resources, as the JSON form of Envoy's messages.
 
-``sidecar.py`` and ``gateways.py`` list the parts of a proxy's configuration; the other
-files make them. All are functions of ``Facts``, which note what they were made of, so
-that ``builder.py`` makes a part again only when that has changed, and once for all
-proxies that have it in common. ``delta.py`` is the talk with one Envoy.
+``sidecar.py`` and ``gateways.py`` list the fragments of a proxy's configuration, and
+the other modules build them. Each fragment is a function of ``Inputs``, which records
+the data that was read. ``builder.py`` uses that record to share fragments between
+proxies and to rebuild them only after a change. ``delta.py`` implements the incremental
+xDS protocol.
 
-Every filter has a typed configuration, and no message a deprecated field: current
-Envoys refuse the one and warn of the other.
+Every filter has a typed configuration, which current Envoy versions require. No message
+uses a deprecated field.
 """

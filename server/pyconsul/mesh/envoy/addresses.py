@@ -1,4 +1,4 @@
-"""Addresses as Envoy has them, and those that instances are reached at."""
+"""Envoy address messages and the selection of a service instance's address."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def pipe(path: str) -> Plain:
 
 
 def reached_at(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
-    """Return where an instance is reached, from its own or another datacenter."""
+    """Return an instance's host and port, preferring its WAN address if ``wan``."""
     node, service = instance.node, instance.service
     host, port = service.address or node.address, service.port
     if not wan:
@@ -31,7 +31,7 @@ def reached_at(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
 
 
 def prefix(host: str, length: int = 0) -> Plain:
-    """Return an address alone as a range, or one of a length."""
+    """Return a CIDR range; without ``length``, it covers only ``host``."""
     return {
         "address_prefix": host,
         "prefix_len": length or (128 if ":" in host else 32),

@@ -1,7 +1,7 @@
-"""All resources of a proxy, put together of parts that proxies share.
+"""Assembly of a proxy's xDS resources from fragments that proxies share.
 
-A part is made again only when a fact that it read is another one. It is kept as long as
-a proxy has it.
+A fragment is rebuilt only when one of its inputs has changed. It stays cached for as
+long as any proxy uses it.
 """
 
 from __future__ import annotations
@@ -39,17 +39,17 @@ _KINDS = {
 
 
 class Resource(NamedTuple):
-    """A resource as Envoy gets it."""
+    """An encoded xDS resource."""
 
     kind: str
     name: str
     version: str
-    """Equal for equal content, on every stream."""
+    """A hash of the content, so it is the same on every stream."""
     data: bytes
 
 
 Encode = Callable[[str, str, Plain], bytes]
-"""Returns the bytes of a resource with a name, a version and this content."""
+"""A function that encodes a resource, given its name, version and content."""
 
 
 class BuiltFragment:
@@ -64,27 +64,27 @@ class BuiltFragment:
         self.resources = resources
         self.problem = problem
         self.is_stale = False
-        """Whether a fact that it read is another one by now."""
+        """Whether one of the inputs has changed since the fragment was built."""
 
 
 class Configuration(NamedTuple):
-    """What a proxy is to be told."""
+    """The complete set of xDS resources for one proxy."""
 
     proxy: Proxy
     resources: dict[str, dict[str, Resource]]
-    """By kind and name."""
+    """The resources by type URL and name."""
     listed: BuiltFragment
-    """What says which parts there are."""
+    """The inputs that determined the list of fragments."""
     parts: list[tuple[Fragment, BuiltFragment]]
     asks: set[InputKey]
-    """All facts that it is made of."""
+    """The keys of all inputs that the configuration depends on."""
     is_whole: bool
-    """Whether none of them is missing."""
+    """Whether all inputs were available."""
     problems: list[str]
 
 
 class ConfigBuilder:
-    """Makes configurations of ``known`` facts, which others change."""
+    """Builds proxy configurations from ``known``, a mapping that the caller updates."""
 
     def __init__(
         self, known: Mapping[InputKey, Any], settings: Settings, encode: Encode
@@ -92,96 +92,97 @@ class ConfigBuilder:
         self.settings = settings
         self._known = known
         self._encode = encode
-        self._made: WeakValueDictionary[tuple[Fragment, str], BuiltFragment] = (
+        self._built: WeakValueDictionary[tuple[Fragment, str], BuiltFragment] = (
             WeakValueDictionary()
         )
         self._readers: dict[InputKey, WeakSet[BuiltFragment]] = {}
 
-    def changed(self, fact: InputKey) -> None:
-        """Make what read a fact again when it is asked for."""
-        for made in self._readers.pop(fact, ()):
-            made.is_stale = True
+    def changed(self, input_key: InputKey) -> None:
+        """Mark all fragments that read an input as stale."""
+        for built in self._readers.pop(input_key, ()):
+            built.is_stale = True
 
-    def forget(self, fact: InputKey) -> None:
-        """No proxy needs a fact any more."""
-        self._readers.pop(fact, None)
+    def forget(self, input_key: InputKey) -> None:
+        """Stop tracking an input that no proxy needs any more."""
+        self._readers.pop(input_key, None)
 
     def configure(
         self, proxy: Proxy, before: Configuration | None = None
     ) -> Configuration:
-        """Return what a proxy is to be told, as far as it is known.
+        """Build a proxy's configuration from the inputs that are available.
 
-        It is ``before``, or what of it still holds, if that was of the same proxy.
+        If ``before`` belongs to the same proxy, its unchanged fragments are reused. If
+        nothing has changed, ``before`` itself is returned.
         """
         if before is None or before.proxy is not proxy or before.listed.is_stale:
             listed, parts = self._list(proxy)
-            made = [(part, self._make(part, proxy.token)) for part in parts]
+            built = [(part, self._make(part, proxy.token)) for part in parts]
         else:
             listed = before.listed
             if not any(one.is_stale for _, one in before.parts):
                 return before
-            made = [
+            built = [
                 (part, self._make(part, proxy.token) if one.is_stale else one)
                 for part, one in before.parts
             ]
-            if (mended := _mended(before, made)) is not None:
-                return mended
+            if (patched := _patched(before, built)) is not None:
+                return patched
         found: dict[str, dict[str, Resource]] = {
             kind: {} for kind in (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
         }
         asks: set[InputKey] = set()
         problems: list[str] = []
         is_whole = True
-        for one in (listed, *(one for _, one in made)):
+        for one in (listed, *(one for _, one in built)):
             asks.update(one.read)
             is_whole = is_whole and None not in one.read.values()
             if one.problem:
                 problems.append(one.problem)
             for resource in one.resources:
                 found[resource.kind][resource.name] = resource
-        return Configuration(proxy, found, listed, made, asks, is_whole, problems)
+        return Configuration(proxy, found, listed, built, asks, is_whole, problems)
 
     def _list(self, proxy: Proxy) -> tuple[BuiltFragment, list[Fragment]]:
-        """Return the parts of a proxy, and what that was made of."""
+        """Return the inputs that determine a proxy's fragments, and the fragments."""
         parts: list[Fragment] = []
         problem = ""
-        facts = Inputs(self._known, self.settings, proxy.token)
+        inputs = Inputs(self._known, self.settings, proxy.token)
         try:
-            parts = _KINDS[proxy.service.kind](facts, proxy)
+            parts = _KINDS[proxy.service.kind](inputs, proxy)
         except MissingError:
             pass
         except KeyError:
-            problem = f"service {proxy.service.id} is no proxy"
+            problem = f"service {proxy.service.id} is not a proxy"
         except InputUnavailableError as error:
             problem = str(error)
-        return self._kept(BuiltFragment(facts.read, (), problem)), parts
+        return self._track(BuiltFragment(inputs.read, (), problem)), parts
 
     def _make(self, part: Fragment, token: str) -> BuiltFragment:
         key = (part, token)
-        made = self._made.get(key)
-        if made is not None and not made.is_stale:
-            return made
-        facts = Inputs(self._known, self.settings, token)
+        built = self._built.get(key)
+        if built is not None and not built.is_stale:
+            return built
+        inputs = Inputs(self._known, self.settings, token)
         resources: tuple[Resource, ...] = ()
         problem = ""
         try:
-            resources = tuple(map(self._resource, part.make(facts, *part.args)))
+            resources = tuple(map(self._resource, part.make(inputs, *part.args)))
         except MissingError:
             pass
         except (InputUnavailableError, ValueError) as error:
             problem = str(error)
-        made = self._made[key] = self._kept(
-            BuiltFragment(facts.read, resources, problem)
+        built = self._built[key] = self._track(
+            BuiltFragment(inputs.read, resources, problem)
         )
-        return made
+        return built
 
-    def _kept(self, made: BuiltFragment) -> BuiltFragment:
-        for ask in made.read:
+    def _track(self, built: BuiltFragment) -> BuiltFragment:
+        for ask in built.read:
             readers = self._readers.get(ask)
             if readers is None:
                 readers = self._readers[ask] = WeakSet()
-            readers.add(made)
-        return made
+            readers.add(built)
+        return built
 
     def _resource(self, content: Plain) -> Resource:
         kind: str = content["@type"]
@@ -191,16 +192,16 @@ class ConfigBuilder:
         return Resource(kind, name, version, self._encode(name, version, content))
 
 
-def _mended(
-    before: Configuration, made: list[tuple[Fragment, BuiltFragment]]
+def _patched(
+    before: Configuration, built: list[tuple[Fragment, BuiltFragment]]
 ) -> Configuration | None:
-    """Return a configuration in which only the content of resources is another.
+    """Update a configuration cheaply if only resource contents changed.
 
-    So it is when instances change their health, which concerns many proxies at once.
-    Kinds that are as they were stay the same objects. ``None``: there is more to it.
+    This is the case for health changes, which affect many proxies at once. Unchanged
+    resource types keep their dict objects. Return ``None`` if a full rebuild is needed.
     """
     resources = dict(before.resources)
-    for (_, old), (_, new) in zip(before.parts, made, strict=True):
+    for (_, old), (_, new) in zip(before.parts, built, strict=True):
         if old is new:
             continue
         if (
@@ -217,4 +218,4 @@ def _mended(
                 return None
             if was.version != now.version:
                 resources[now.kind] = {**resources[now.kind], now.name: now}
-    return before._replace(resources=resources, parts=made)
+    return before._replace(resources=resources, parts=built)

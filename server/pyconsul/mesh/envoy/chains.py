@@ -1,4 +1,4 @@
-"""Chains as clusters need them: whom each cluster leads to, and by which way."""
+"""Discovery chain helpers that select the targets and gateways of Envoy clusters."""
 
 from __future__ import annotations
 
@@ -19,32 +19,32 @@ from pyconsul.types.records import CheckServiceNode
 _BY_GATEWAY = frozenset(("local", "remote"))
 
 
-def question(facts: Inputs, upstream: Upstream) -> CompiledDiscoveryChain:
-    """Return where requests to an upstream go."""
-    chain = facts.chain(
+def question(inputs: Inputs, upstream: Upstream) -> CompiledDiscoveryChain:
+    """Return the compiled discovery chain of an upstream."""
+    chain = inputs.chain(
         upstream.name,
         upstream.datacenter,
         upstream.protocol,
         upstream.timeout,
         upstream.gateway,
     )
-    elsewhere = upstream.datacenter not in ("", facts.settings.datacenter)
+    elsewhere = upstream.datacenter not in ("", inputs.settings.datacenter)
     if elsewhere and upstream.gateway and not chain.customization_hash:
-        # Seen from there the way is no other one; from here it is.
+        # The remote datacenter saw no override, but here the gateway mode matters.
         own = hashlib.sha256(upstream.gateway.encode()).hexdigest()[:8]
         return replace(chain, customization_hash=own)
     return chain
 
 
 def cluster_name(chain: CompiledDiscoveryChain, target: DiscoveryTarget) -> str:
-    """Return a target's cluster; overridden chains have clusters of their own."""
+    """Return a target's cluster name, prefixed with the chain's customization hash."""
     if chain.customization_hash:
         return f"{chain.customization_hash}~{target.name}"
     return target.name
 
 
 def resolvers(chain: CompiledDiscoveryChain) -> Iterator[DiscoveryGraphNode]:
-    """Return the nodes that requests end at."""
+    """Yield the resolver nodes of a chain."""
     for node in (chain.nodes or {}).values():
         if node.resolver is not None:
             yield node
@@ -53,7 +53,7 @@ def resolvers(chain: CompiledDiscoveryChain) -> Iterator[DiscoveryGraphNode]:
 def targets(
     chain: CompiledDiscoveryChain, node: DiscoveryGraphNode
 ) -> list[DiscoveryTarget]:
-    """Return the target of a node, then those to try when it fails."""
+    """Return a resolver node's primary target, followed by its failover targets."""
     known = chain.targets or {}
     resolver = node.resolver
     if resolver is None:
@@ -63,45 +63,45 @@ def targets(
 
 
 def is_direct(chain: CompiledDiscoveryChain) -> bool:
-    """Tell whether requests go to the instances of the service itself."""
+    """Return whether a chain consists only of a default resolver."""
     nodes = list((chain.nodes or {}).values())
     only = nodes[0].resolver if len(nodes) == 1 else None
     return only is not None and only.default
 
 
-def gateway_mode(facts: Inputs, target: DiscoveryTarget, upstream: Upstream) -> str:
-    """Return which mesh gateways lead to a target, ``""`` for none."""
-    if target.external or target.datacenter == facts.settings.datacenter:
+def gateway_mode(inputs: Inputs, target: DiscoveryTarget, upstream: Upstream) -> str:
+    """Return the mesh gateway mode for a target, or ``""`` for direct connections."""
+    if target.external or target.datacenter == inputs.settings.datacenter:
         return ""
     mode = target.mesh_gateway.mode or upstream.gateway
     return mode if mode in _BY_GATEWAY else ""
 
 
 def by_gateway(
-    facts: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
+    inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> bool:
-    """Tell whether a mesh gateway leads to any of the targets."""
-    return any(gateway_mode(facts, one, upstream) for one in all_targets)
+    """Return whether any of the targets is reached through a mesh gateway."""
+    return any(gateway_mode(inputs, one, upstream) for one in all_targets)
 
 
 def chosen(
-    facts: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
+    inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> DiscoveryTarget:
-    """Return the one target that a cluster has now.
+    """Return the target whose SNI a cluster currently uses.
 
-    A gateway tells targets apart by the name that TLS asks for, of which a cluster has
-    one: so there are no priorities, but the first target that has healthy instances.
+    Mesh gateways route by SNI, and a cluster has only one. Failover through a gateway
+    therefore picks the first target with healthy instances instead of using priorities.
     """
-    if len(all_targets) > 1 and by_gateway(facts, all_targets, upstream):
+    if len(all_targets) > 1 and by_gateway(inputs, all_targets, upstream):
         for one in all_targets:
-            if any(_is_healthy(some, one) for some in behind(facts, one)):
+            if any(_is_healthy(some, one) for some in behind(inputs, one)):
                 return one
     return all_targets[0]
 
 
-def behind(facts: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
+def behind(inputs: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
     """Return the instances of a target."""
-    return facts.instances(target.service, target.datacenter, target.subset.filter)
+    return inputs.instances(target.service, target.datacenter, target.subset.filter)
 
 
 def _is_healthy(instance: CheckServiceNode, target: DiscoveryTarget) -> bool:
@@ -109,7 +109,7 @@ def _is_healthy(instance: CheckServiceNode, target: DiscoveryTarget) -> bool:
     return not any(check.status in bad for check in instance.checks or ())
 
 
-def query_name(facts: Inputs, query: str) -> str:
+def query_name(inputs: Inputs, query: str) -> str:
     """Return the name of a prepared query's cluster."""
-    where = facts.settings.datacenter
-    return f"{query}.default.{where}.query.{facts.trust().domain}"
+    where = inputs.settings.datacenter
+    return f"{query}.default.{where}.query.{inputs.trust().domain}"

@@ -1,4 +1,4 @@
-"""Clusters: whom Envoy can send requests to, and how."""
+"""Envoy cluster resources (CDS)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _HTTP = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 HTTP2 = frozenset(("http2", "grpc"))
 _BY_ADS: Plain = {"eds_config": {"ads": {}, "resource_api_version": "V3"}}
 _RING_MAX = 8 << 20
-"""Envoy refuses larger ones."""
+"""The largest hash ring size that Envoy accepts."""
 _QUERY_TIMEOUT = 5 * SECOND
 _POLICIES = {
     "random": "RANDOM",
@@ -37,7 +37,7 @@ _POLICIES = {
 
 
 def followed(name: str, timeout: int, **more: object) -> Plain:
-    """Return a cluster whose instances come as endpoints."""
+    """Return a cluster whose endpoints are delivered by EDS."""
     return {
         "@type": _CLUSTER,
         "name": name,
@@ -50,7 +50,7 @@ def followed(name: str, timeout: int, **more: object) -> Plain:
 
 
 def fixed(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
-    """Return a cluster of one address."""
+    """Return a static cluster with a single address."""
     only = [{"endpoint": {"address": place}}]
     return {
         "@type": _CLUSTER,
@@ -66,7 +66,7 @@ def fixed(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
 
 
 def original(name: str, **more: object) -> Plain:
-    """Return the cluster of whatever address a caller has dialled."""
+    """Return a cluster that connects to each connection's original destination."""
     return {
         "@type": _CLUSTER,
         "name": name,
@@ -78,7 +78,7 @@ def original(name: str, **more: object) -> Plain:
 
 
 def named(name: str, timeout: int, host: str, port: int, **more: object) -> Plain:
-    """Return the cluster of a host name, which Envoy looks up."""
+    """Return a cluster for a host name that Envoy resolves through DNS."""
     only = {
         "endpoint": {"address": address(host, port)},
         "health_status": "HEALTHY",
@@ -101,7 +101,7 @@ def named(name: str, timeout: int, host: str, port: int, **more: object) -> Plai
 
 
 def speaking(protocol: str) -> Plain:
-    """Return what tells a cluster to speak HTTP/2, if it does."""
+    """Return the cluster options that enable HTTP/2, if the protocol needs it."""
     if protocol not in HTTP2:
         return {}
     explicit: Plain = {"http2_protocol_options": {}}
@@ -115,26 +115,28 @@ def speaking(protocol: str) -> Plain:
 # -- chains
 
 
-def of_chain(facts: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
-    """Return the clusters of an upstream, which ``caller`` shows its leaf to."""
-    chain = question(facts, upstream)
+def of_chain(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
+    """Return an upstream's clusters, which present the leaf certificate of
+    ``caller``.
+    """
+    chain = question(inputs, upstream)
     if upstream.cluster_json and is_direct(chain):
-        return [_own_cluster(facts, caller, upstream, chain)]
+        return [_custom_cluster(inputs, caller, upstream, chain)]
     found: list[Plain] = []
     for node in resolvers(chain):
         all_targets = targets(chain, node)
         name = cluster_name(chain, all_targets[0])
         timeout = node.resolver.connect_timeout if node.resolver else 0
-        uris = [facts.uri(one.service, one.datacenter) for one in all_targets]
-        sni = chosen(facts, all_targets, upstream).sni
+        uris = [inputs.uri(one.service, one.datacenter) for one in all_targets]
+        sni = chosen(inputs, all_targets, upstream).sni
         found.append(
             followed(
                 name,
                 timeout,
                 **_limits(upstream),
                 **speaking(chain.protocol),
-                **_balanced(node.load_balancer),
-                transport_socket=tls.calling(facts, caller, uris, sni),
+                **_load_balancing(node.load_balancer),
+                transport_socket=tls.calling(inputs, caller, uris, sni),
                 common_lb_config={"healthy_panic_threshold": {}},
                 alt_stat_name=name,
             )
@@ -142,33 +144,33 @@ def of_chain(facts: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     return found
 
 
-def _own_cluster(
-    facts: Inputs, caller: str, upstream: Upstream, chain: CompiledDiscoveryChain
+def _custom_cluster(
+    inputs: Inputs, caller: str, upstream: Upstream, chain: CompiledDiscoveryChain
 ) -> Plain:
     target = targets(chain, next(resolvers(chain)))[0]
-    uri = facts.uri(target.service, target.datacenter)
-    socket = tls.calling(facts, caller, [uri], target.sni)
+    uri = inputs.uri(target.service, target.datacenter)
+    socket = tls.calling(inputs, caller, [uri], target.sni)
     given = own(upstream.cluster_json, "envoy_cluster_json")
     return {**given, "transport_socket": socket}
 
 
 def own(given: str, name: str) -> Plain:
-    """Return a cluster that somebody wrote; raises ``ValueError``."""
+    """Return a cluster from user-supplied JSON; raises ``ValueError``."""
     return {**own_json(given, name), "@type": _CLUSTER}
 
 
-def of_query(facts: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
+def of_query(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     """Return the cluster of a prepared query."""
-    name = query_name(facts, upstream.name)
-    found = facts.query(upstream.name)
+    name = query_name(inputs, upstream.name)
+    found = inputs.query(upstream.name)
     services = [
         (one.service.proxy or {}).get("DestinationServiceName") or one.service.service
         for one in (found.nodes if found else ())
     ]
     services = services or [found.service if found else upstream.name]
     datacenter = found.datacenter if found else ""
-    uris = [facts.uri(service, datacenter) for service in services]
-    socket = tls.calling(facts, caller, uris, name)
+    uris = [inputs.uri(service, datacenter) for service in services]
+    socket = tls.calling(inputs, caller, uris, name)
     timeout = upstream.timeout or _QUERY_TIMEOUT
     return [followed(name, timeout, **_limits(upstream), transport_socket=socket)]
 
@@ -178,7 +180,7 @@ def _limits(upstream: Upstream) -> Plain:
     return {"circuit_breakers": limits, "outlier_detection": dict(upstream.outliers)}
 
 
-def _balanced(balancer: LoadBalancer | None) -> Plain:
+def _load_balancing(balancer: LoadBalancer | None) -> Plain:
     if balancer is None or balancer.policy not in _POLICIES:
         return {}
     found: Plain = {"lb_policy": _POLICIES[balancer.policy]}
@@ -193,7 +195,7 @@ def _balanced(balancer: LoadBalancer | None) -> Plain:
             name: size for name, size in sizes.items() if 0 < size <= _RING_MAX
         }
     if balancer.policy == "least_request" and least is not None:
-        count = {"choice_count": max(least.choice_count, 2)}  # there is no choice of 1
+        count = {"choice_count": max(least.choice_count, 2)}  # Envoy's minimum is 2
         found["least_request_lb_config"] = count if least.choice_count else {}
     return found
 
@@ -205,5 +207,5 @@ def roots_of(roots: CARoots) -> str:
 
 
 def unique(found: Iterable[Plain]) -> dict[str, Plain]:
-    """Return resources by name; upstreams may lead to the same clusters."""
+    """Index resources by name to remove duplicates, which upstreams can share."""
     return {one.get("name") or one["cluster_name"]: one for one in found}

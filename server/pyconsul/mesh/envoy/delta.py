@@ -1,7 +1,7 @@
-"""The talk with one Envoy: what it asks for, and what it has to hear next.
+"""The incremental (delta) xDS protocol state for one Envoy, without I/O.
 
-Nothing waits for an acknowledgement. Envoy acknowledges clusters only when it knows
-their instances, so that a server which held these back would keep both waiting.
+Responses never wait for an ACK. Envoy acknowledges clusters only after it receives
+their endpoints, so waiting would deadlock.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from typing import NamedTuple
 from pyconsul.mesh.envoy.builder import CLUSTER, ENDPOINTS, LISTENER, ROUTES, Resource
 
 Resources = Mapping[str, Mapping[str, Resource]]
-"""By kind and name."""
-_GONE = ""
-"""Stands for the version of what there is not, once that was said."""
+"""Resources by type URL and name."""
+_REMOVED = ""
+"""The version recorded for a resource that was already reported as removed."""
 
 
 class Request(NamedTuple):
-    """What Envoy sends: a subscription, an acknowledgement, or both."""
+    """A delta discovery request: a subscription change, an ACK or NACK, or both."""
 
     kind: str
     subscribe: Sequence[str] = ()
     unsubscribe: Sequence[str] = ()
     known: Mapping[str, str] = {}
-    """What it has from an earlier connection, with the versions."""
+    """The resource versions that Envoy has from an earlier connection, by name."""
     nonce: str = ""
-    """Which response it answers, if any."""
+    """The nonce of the response that this request acknowledges or rejects, if any."""
     is_refusal: bool = False
 
 
 class Response(NamedTuple):
-    """What it is told."""
+    """A delta discovery response: changed and removed resources of one type."""
 
     kind: str
     resources: list[Resource]
@@ -46,25 +46,25 @@ class _Subscription:
         self.all = wants_all
         self.names: set[str] = set()
         self.sent: dict[str, str] = {}
-        """Versions by name."""
+        """The version last sent for each resource name."""
 
 
 class DeltaStream:
-    """Knows what one Envoy has."""
+    """Tracks one Envoy's subscriptions and the resource versions sent to it."""
 
     def __init__(self) -> None:
         self._resources: Resources = {}
         self._is_whole = False
         self._subscribed: dict[str, _Subscription] = {}
         self._nonces = 0
-        self._together: dict[str, list[Resource]] = {}
-        """What went in one response, by its nonce, until Envoy has answered."""
+        self._batches: dict[str, list[Resource]] = {}
+        """The resources of each unacknowledged multi-resource response, by nonce."""
 
     def take(self, request: Request) -> list[Response]:
-        """Take a request; return what it asks for."""
+        """Process a request from Envoy and return the responses to send."""
         if request.kind not in (CLUSTER, ENDPOINTS, LISTENER, ROUTES):
             return []
-        again = self._alone(request)
+        again = self._resend_individually(request)
         one = self._subscribed.get(request.kind)
         if one is None:
             has_all = request.kind in (CLUSTER, LISTENER)
@@ -76,90 +76,94 @@ class DeltaStream:
         for name in request.subscribe:
             one.names.add(name)
             if name not in request.known:
-                one.sent.pop(name, None)  # it has thrown it away
+                one.sent.pop(name, None)  # Envoy has discarded its copy
         for name in request.unsubscribe:
             one.names.discard(name)
             one.sent.pop(name, None)
-        return again + self._due({request.kind})
+        return again + self._pending_responses({request.kind})
 
-    def _alone(self, request: Request) -> list[Response]:
-        """Say once more, one by one, what was refused together.
+    def _resend_individually(self, request: Request) -> list[Response]:
+        """Resend the resources of a rejected response, one per response.
 
-        Envoy throws a whole response away for one wrong value.
+        Envoy rejects a whole response if a single value is invalid.
         """
-        together = self._together.pop(request.nonce, [])
+        batch = self._batches.pop(request.nonce, [])
         found: list[Response] = []
         if request.is_refusal:
             sent = self._subscribed[request.kind].sent
-            for one in together:
+            for one in batch:
                 if sent.get(one.name) == one.version:
-                    self._say(found, request.kind, [one], [])
+                    self._add_response(found, request.kind, [one], [])
         return found
 
     def tell(self, resources: Resources, *, is_whole: bool) -> list[Response]:
-        """Take what there is now; return what Envoy does not have yet.
+        """Set the current resources and return the responses that update Envoy.
 
-        Unless that ``is_whole`` nothing is said to be gone.
+        Removals are reported only if ``is_whole`` is true.
         """
         before, self._resources = self._resources, resources
-        if self._is_whole and is_whole:  # most changes are of one kind
+        if self._is_whole and is_whole:  # most changes affect one resource type
             kinds = {kind for kind in resources if resources[kind] is not before[kind]}
         else:
             kinds = {*resources}
         self._is_whole = is_whole
-        return self._due(kinds)
+        return self._pending_responses(kinds)
 
-    def _due(self, kinds: set[str]) -> list[Response]:
-        """Return what is to be said: first what others refer to, last what is gone."""
+    def _pending_responses(self, kinds: set[str]) -> list[Response]:
+        """Return the pending responses, with dependencies first and removals last."""
         if not self._resources:
             return []
         found: list[Response] = []
-        clusters = self._news(CLUSTER) if CLUSTER in kinds else []
+        clusters = self._changed(CLUSTER) if CLUSTER in kinds else []
         endpoints = self._subscribed.get(ENDPOINTS)
         if endpoints is not None and clusters:
             kinds = {*kinds, ENDPOINTS}
-            for one in clusters:  # a changed cluster forgets its instances
+            for one in clusters:  # a changed cluster loses its endpoints
                 endpoints.sent.pop(one.name, None)
-        self._say(found, CLUSTER, clusters, [])
+        self._add_response(found, CLUSTER, clusters, [])
         for kind in (ENDPOINTS, LISTENER, ROUTES):
             if kind in kinds:
-                self._say(found, kind, self._news(kind), self._gone(kind))
+                self._add_response(
+                    found, kind, self._changed(kind), self._removed(kind)
+                )
         if CLUSTER in kinds:
-            self._say(found, CLUSTER, [], self._gone(CLUSTER))
+            self._add_response(found, CLUSTER, [], self._removed(CLUSTER))
         return found
 
-    def _news(self, kind: str) -> list[Resource]:
+    def _changed(self, kind: str) -> list[Resource]:
         one = self._subscribed.get(kind)
         if one is None:
             return []
-        there, sent = self._resources[kind], one.sent
-        listed = there.values() if one.all else map(there.get, sorted(one.names))
-        news = [x for x in listed if x is not None and sent.get(x.name) != x.version]
-        sent.update((x.name, x.version) for x in news)
-        return news
+        current, sent = self._resources[kind], one.sent
+        listed = current.values() if one.all else map(current.get, sorted(one.names))
+        changed = [x for x in listed if x is not None and sent.get(x.name) != x.version]
+        sent.update((x.name, x.version) for x in changed)
+        return changed
 
-    def _gone(self, kind: str) -> list[str]:
+    def _removed(self, kind: str) -> list[str]:
         one = self._subscribed.get(kind)
         if one is None or not self._is_whole:
             return []
-        there, sent = self._resources[kind], one.sent
+        current, sent = self._resources[kind], one.sent
         wanted = sent.keys() if one.all else one.names
         gone = sorted(
-            name for name in wanted if name not in there and sent.get(name) != _GONE
+            name
+            for name in wanted
+            if name not in current and sent.get(name) != _REMOVED
         )
         if one.all:
             for name in gone:
                 del sent[name]
         else:
-            sent.update(dict.fromkeys(gone, _GONE))
+            sent.update(dict.fromkeys(gone, _REMOVED))
         return gone
 
-    def _say(
-        self, found: list[Response], kind: str, news: list[Resource], gone: list[str]
+    def _add_response(
+        self, found: list[Response], kind: str, changed: list[Resource], gone: list[str]
     ) -> None:
-        if news or gone:
+        if changed or gone:
             self._nonces += 1
             nonce = f"{self._nonces:08x}"
-            found.append(Response(kind, news, gone, nonce))
-            if len(news) > 1:
-                self._together[nonce] = news
+            found.append(Response(kind, changed, gone, nonce))
+            if len(changed) > 1:
+                self._batches[nonce] = changed

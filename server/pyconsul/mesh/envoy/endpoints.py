@@ -1,4 +1,4 @@
-"""Endpoints: the instances of clusters, with their health and weight."""
+"""Envoy endpoint resources (EDS): cluster members with their health and weight."""
 
 from __future__ import annotations
 
@@ -23,33 +23,37 @@ from pyconsul.types.records import CheckServiceNode
 
 _ENDPOINTS = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 _ALL_HEALTHY = 100_000
-"""Envoy's way to say: the next priority only when nobody is left."""
+"""An overprovisioning factor so high that Envoy fails over only when no endpoint is
+healthy.
+"""
 
 
-def of_chain(facts: Inputs, upstream: Upstream) -> list[Plain]:
+def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
     """Return the endpoints of an upstream's clusters."""
-    chain = question(facts, upstream)
+    chain = question(inputs, upstream)
     found: list[Plain] = []
     for node in resolvers(chain):
         all_targets = targets(chain, node)
         name = cluster_name(chain, all_targets[0])
         if len(all_targets) == 1:
-            groups = [_instances(facts, all_targets[0], upstream)]
-        elif by_gateway(facts, all_targets, upstream):
-            groups = [_instances(facts, chosen(facts, all_targets, upstream), upstream)]
+            groups = [_instances(inputs, all_targets[0], upstream)]
+        elif by_gateway(inputs, all_targets, upstream):
+            groups = [
+                _instances(inputs, chosen(inputs, all_targets, upstream), upstream)
+            ]
         else:
-            groups = [_instances(facts, one, upstream) for one in all_targets]
+            groups = [_instances(inputs, one, upstream) for one in all_targets]
         found.append(assignment(name, groups))
     return found
 
 
-def of_query(facts: Inputs, upstream: Upstream) -> list[Plain]:
+def of_query(inputs: Inputs, upstream: Upstream) -> list[Plain]:
     """Return the endpoints of a prepared query."""
-    found = facts.query(upstream.name)
-    elsewhere = found is not None and found.datacenter != facts.settings.datacenter
+    found = inputs.query(upstream.name)
+    is_remote = found is not None and found.datacenter != inputs.settings.datacenter
     nodes = found.nodes if found is not None else ()
-    name = query_name(facts, upstream.name)
-    return [assignment(name, [listed(nodes, wan=elsewhere)])]
+    name = query_name(inputs, upstream.name)
+    return [assignment(name, [listed(nodes, wan=is_remote)])]
 
 
 def listed(
@@ -58,12 +62,12 @@ def listed(
     wan: bool = False,
     only_passing: bool = False,
 ) -> list[Plain]:
-    """Return instances with their health and weight."""
+    """Return an Envoy endpoint, with health and weight, for each instance."""
     return [_endpoint(one, wan, only_passing) for one in instances]
 
 
 def assignment(name: str, groups: list[list[Plain]]) -> Plain:
-    """Return the endpoints of a cluster, in groups that stand in for each other."""
+    """Return a cluster's load assignment; ``groups`` are in failover order."""
     found: Plain = {
         "@type": _ENDPOINTS,
         "cluster_name": name,
@@ -78,18 +82,18 @@ def assignment(name: str, groups: list[list[Plain]]) -> Plain:
 
 
 def _instances(
-    facts: Inputs, target: DiscoveryTarget, upstream: Upstream
+    inputs: Inputs, target: DiscoveryTarget, upstream: Upstream
 ) -> list[Plain]:
-    elsewhere = target.datacenter != facts.settings.datacenter
-    match gateway_mode(facts, target, upstream):
+    is_remote = target.datacenter != inputs.settings.datacenter
+    match gateway_mode(inputs, target, upstream):
         case "local":
-            return listed(facts.gateways(facts.settings.datacenter))
+            return listed(inputs.gateways(inputs.settings.datacenter))
         case "remote":
-            return listed(facts.gateways(target.datacenter), wan=True)
+            return listed(inputs.gateways(target.datacenter), wan=True)
         case _:
-            found = behind(facts, target)
+            found = behind(inputs, target)
             only_passing = target.subset.only_passing
-            return listed(found, wan=elsewhere, only_passing=only_passing)
+            return listed(found, wan=is_remote, only_passing=only_passing)
 
 
 def _endpoint(instance: CheckServiceNode, wan: bool, only_passing: bool) -> Plain:

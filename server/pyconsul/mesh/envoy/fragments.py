@@ -1,6 +1,7 @@
-"""Parts of a configuration: functions of facts and of nothing that only one proxy has.
+"""Fragments: the shareable units of a proxy's configuration.
 
-A part is a function with its arguments. Equal ones, of whatever proxy, are made once.
+A fragment is a function with arguments that are not specific to one proxy. Equal
+fragments are built once for all proxies.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pyconsul.mesh.envoy.inputs import Inputs, Plain
 
 
 class Fragment(NamedTuple):
-    """``make(facts, *args)`` returns resources."""
+    """A deferred call, ``make(inputs, *args)``, that returns xDS resources."""
 
     make: Callable[..., list[Plain]]
     args: tuple[Any, ...] = ()

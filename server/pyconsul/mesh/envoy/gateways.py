@@ -1,4 +1,4 @@
-"""What gateways are told: the ways into the mesh, out of it, between datacenters."""
+"""Envoy configuration for ingress, terminating and mesh gateways."""
 
 from __future__ import annotations
 
@@ -33,22 +33,22 @@ from pyconsul.types.records import CheckServiceNode, NodeService
 
 _ANYWHERE = "0.0.0.0"
 _TIMEOUT = 5 * SECOND
-_WRITTEN = frozenset(("lan", "wan", "virtual"))
-"""Tagged addresses that people write; the agent adds ``lan_ipv4`` and others."""
+_USER_TAGS = frozenset(("lan", "wan", "virtual"))
+"""The tagged addresses that users set; the agent adds ``lan_ipv4`` and others."""
 Bound = tuple[tuple[str, str, int], ...]
-"""Where a gateway listens: a name, an address, a port."""
+"""The name, host and port of each address that a gateway listens on."""
 
 
 # -- ingress
 
 
-def ingress(facts: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return what the configuration of an ingress gateway is made of."""
+def ingress(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
+    """Return the configuration fragments of an ingress gateway."""
     service = proxy.service
     config: Plain = (service.proxy or {}).get("Config") or {}
     host = text(config, "bind_address") or service.address or _ANYWHERE
     found: list[Fragment] = []
-    served = sorted(facts.served(service.service), key=lambda one: one.port)
+    served = sorted(inputs.served(service.service), key=lambda one: one.port)
     for port, listed in groupby(served, key=lambda one: one.port):
         behind = tuple(
             (Upstream(one.service, protocol=one.protocol), tuple(one.hosts or ()))
@@ -64,22 +64,24 @@ Behind = tuple[tuple[Upstream, tuple[str, ...]], ...]
 
 
 def _ingress(
-    facts: Inputs, gateway: str, host: str, port: int, behind: Behind
+    inputs: Inputs, gateway: str, host: str, port: int, behind: Behind
 ) -> list[Plain]:
     """Return the listener of a port, with its routes."""
     first = behind[0][0]
-    entry = facts.entry("ingress-gateway", gateway) or {}
+    entry = inputs.entry("ingress-gateway", gateway) or {}
     more: Plain = {}
     if inner(entry, "TLS").get("Enabled"):
-        names = _dns_names(facts, entry)
-        more["transport_socket"] = tls.serving(facts, gateway, names, asks_client=False)
+        names = _dns_names(inputs, entry)
+        more["transport_socket"] = tls.serving(
+            inputs, gateway, names, asks_client=False
+        )
     place = address(host, port)
     if not is_http(first.protocol):
-        chain = {"filters": [to_chain(facts, first)], **more}
+        chain = {"filters": [to_chain(inputs, first)], **more}
         name = f"{first.name}:{host}:{port}"
         return [listener(name, place, [chain], traffic_direction="OUTBOUND")]
     hosts = [
-        routes.of_chain(question(facts, to), to.name, _domains(to.name, given, port))
+        routes.of_chain(question(inputs, to), to.name, _domains(to.name, given, port))
         for to, given in behind
     ]
     manager = http(f"ingress_upstream_{port}", first.protocol, str(port))
@@ -92,17 +94,17 @@ def _ingress(
 
 
 def _domains(service: str, hosts: tuple[str, ...], port: int) -> list[str]:
-    """Return the hosts that requests for a service may name, with and without port."""
+    """Return the Host header values that match a service, with and without the port."""
     if "*" in hosts:
         return ["*"]
     names = hosts or (f"{service}.ingress.*",)
     return [*names, *(f"{name}:{port}" for name in names)]
 
 
-def _dns_names(facts: Inputs, entry: Plain) -> tuple[str, ...]:
-    """Return all names that clients may know the gateway by."""
-    domain = facts.settings.dns_domain
-    names = [f"*.ingress.{domain}", f"*.ingress.{facts.settings.datacenter}.{domain}"]
+def _dns_names(inputs: Inputs, entry: Plain) -> tuple[str, ...]:
+    """Return the DNS names for an ingress gateway's certificate."""
+    domain = inputs.settings.dns_domain
+    names = [f"*.ingress.{domain}", f"*.ingress.{inputs.settings.datacenter}.{domain}"]
     for one in entry.get("Listeners") or ():
         for service in one.get("Services") or ():
             names += service.get("Hosts") or ()
@@ -112,15 +114,18 @@ def _dns_names(facts: Inputs, entry: Plain) -> tuple[str, ...]:
 # -- terminating
 
 
-def terminating(facts: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return what the configuration of a terminating gateway is made of."""
+def terminating(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
+    """Return the configuration fragments of a terminating gateway."""
     config: Plain = (proxy.service.proxy or {}).get("Config") or {}
     timeout = milliseconds(config, "connect_timeout_ms", 0)
     served = tuple(
-        _Served(one) for one in sorted(facts.served(proxy.service.service), key=_name)
+        _HashableService(one)
+        for one in sorted(inputs.served(proxy.service.service), key=_name)
     )
-    found = [Fragment(_leaving, (one, timeout)) for one in served]
-    found.append(Fragment(_terminating, (served, _bound(proxy.service, config))))
+    found = [Fragment(_external_clusters, (one, timeout)) for one in served]
+    found.append(
+        Fragment(_terminating, (served, _bind_addresses(proxy.service, config)))
+    )
     return found
 
 
@@ -128,8 +133,8 @@ def _name(one: GatewayService) -> str:
     return one.service
 
 
-class _Served:
-    """A service behind a gateway as an argument: it has lists in it."""
+class _HashableService:
+    """A hashable wrapper that lets a ``GatewayService`` be a fragment argument."""
 
     __slots__ = ("one",)
 
@@ -137,22 +142,22 @@ class _Served:
         self.one = one
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Served) and other.one == self.one
+        return isinstance(other, _HashableService) and other.one == self.one
 
     def __hash__(self) -> int:
         return hash(self.one.service)
 
 
 class _Group:
-    """The instances behind one name: of a service, or of a subset of it."""
+    """The cluster name and instance filter of a service or service subset."""
 
     def __init__(
-        self, facts: Inputs, service: str, subset: str, resolver: Plain
+        self, inputs: Inputs, service: str, subset: str, resolver: Plain
     ) -> None:
         self.subset = subset
         name = f"{subset}.{service}" if subset else service
-        where = facts.settings.datacenter
-        self.name = f"{name}.default.{where}.internal.{facts.trust().domain}"
+        where = inputs.settings.datacenter
+        self.name = f"{name}.default.{where}.internal.{inputs.trust().domain}"
         wanted = subset or text(resolver, "DefaultSubset")
         chosen = inner(inner(resolver, "Subsets"), wanted)
         self.expression = text(chosen, "Filter")
@@ -160,24 +165,26 @@ class _Group:
         self.timeout: int = resolver.get("ConnectTimeout") or 0
 
 
-def _groups(facts: Inputs, service: str) -> list[_Group]:
-    resolver = facts.entry("service-resolver", service) or {}
+def _groups(inputs: Inputs, service: str) -> list[_Group]:
+    resolver = inputs.entry("service-resolver", service) or {}
     subsets = sorted(resolver.get("Subsets") or {})
-    return [_Group(facts, service, name, resolver) for name in ("", *subsets)]
+    return [_Group(inputs, service, name, resolver) for name in ("", *subsets)]
 
 
-def _leaving(facts: Inputs, served: _Served, timeout: int) -> list[Plain]:
+def _external_clusters(
+    inputs: Inputs, served: _HashableService, timeout: int
+) -> list[Plain]:
     """Return the clusters of a service outside of the mesh, with their endpoints."""
     one = served.one
     socket = tls.leaving(one)
     more: Plain = {"transport_socket": socket} if socket else {}
-    protocol = facts.chain(one.service).protocol
+    protocol = inputs.chain(one.service).protocol
     more |= clusters.speaking(protocol)
     found: list[Plain] = []
-    for group in _groups(facts, one.service):
+    for group in _groups(inputs, one.service):
         within = timeout or group.timeout or _TIMEOUT
-        instances = facts.instances(one.service, "", group.expression, connect=False)
-        hosts = [some for some in instances if _has_name(some)]
+        instances = inputs.instances(one.service, "", group.expression, connect=False)
+        hosts = [some for some in instances if _has_host_name(some)]
         if hosts:
             port = hosts[0].service.port
             host = hosts[0].service.address or hosts[0].node.address
@@ -189,32 +196,34 @@ def _leaving(facts: Inputs, served: _Served, timeout: int) -> list[Plain]:
     return found
 
 
-def _has_name(one: CheckServiceNode) -> bool:
-    """Tell whether an instance's address has to be looked up."""
+def _has_host_name(one: CheckServiceNode) -> bool:
+    """Return whether an instance's address is a host name rather than an IP address."""
     host = one.service.address or one.node.address
     return ":" not in host and not host.replace(".", "").isdecimal()
 
 
 def _terminating(
-    facts: Inputs, served: tuple[_Served, ...], bound: Bound
+    inputs: Inputs, served: tuple[_HashableService, ...], bound: Bound
 ) -> list[Plain]:
-    """Return the listeners, with a chain for each name, and the routes."""
+    """Return a terminating gateway's routes and listeners, with a filter chain per
+    SNI.
+    """
     chains: dict[str, Plain] = {}
     found: list[Plain] = []
     for each in served:
         service = each.one.service
-        speaks = facts.chain(service).protocol
-        host = f"upstream.{service}.default.{facts.settings.datacenter}"
-        socket = tls.serving(facts, service)
-        for group in _groups(facts, service):
+        speaks = inputs.chain(service).protocol
+        host = f"upstream.{service}.default.{inputs.settings.datacenter}"
+        socket = tls.serving(inputs, service)
+        for group in _groups(inputs, service):
             name = group.name
             if is_http(speaks):
-                filters = [http(host, speaks, name, rbac.requests(facts, service))]
+                filters = [http(host, speaks, name, rbac.requests(inputs, service))]
                 to = {"cluster": name, "auto_host_rewrite": True}
                 inline = routes.inline(name, name, to)
                 found.append(routes.table(name, inline["virtual_hosts"]))
             else:
-                filters = [rbac.network(facts, service), tcp(host, name)]
+                filters = [rbac.network(inputs, service), tcp(host, name)]
             chains[name] = {
                 "filter_chain_match": {"server_names": [name]},
                 "filters": filters,
@@ -238,25 +247,27 @@ def _terminating(
 # -- mesh
 
 
-def mesh(facts: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return what the configuration of a mesh gateway is made of."""
+def mesh(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
+    """Return the configuration fragments of a mesh gateway."""
     config: Plain = (proxy.service.proxy or {}).get("Config") or {}
     timeout = milliseconds(config, "connect_timeout_ms", 0)
-    here = facts.settings.datacenter
-    others = tuple(sorted(name for name in facts.datacenters() if name != here))
-    found = [Fragment(_passing, (name, timeout)) for name in sorted(facts.services())]
+    here = inputs.settings.datacenter
+    others = tuple(sorted(name for name in inputs.datacenters() if name != here))
+    found = [
+        Fragment(_local_clusters, (name, timeout)) for name in sorted(inputs.services())
+    ]
     found += [Fragment(_datacenter, (name, timeout)) for name in others]
-    found.append(Fragment(_mesh, (others, _bound(proxy.service, config))))
+    found.append(Fragment(_mesh, (others, _bind_addresses(proxy.service, config))))
     return found
 
 
-def _passing(facts: Inputs, service: str, timeout: int) -> list[Plain]:
-    """Return the clusters of a service here; there are none for one without proxies."""
-    if not facts.instances(service):
+def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
+    """Return a local service's clusters and endpoints, if it has mesh instances."""
+    if not inputs.instances(service):
         return []
     found: list[Plain] = []
-    for group in _groups(facts, service):
-        instances = facts.instances(service, "", group.expression)
+    for group in _groups(inputs, service):
+        instances = inputs.instances(service, "", group.expression)
         within = timeout or group.timeout or _TIMEOUT
         found.append(clusters.followed(group.name, within))
         listed = endpoints.listed(instances, only_passing=group.only_passing)
@@ -264,22 +275,22 @@ def _passing(facts: Inputs, service: str, timeout: int) -> list[Plain]:
     return found
 
 
-def _datacenter(facts: Inputs, name: str, timeout: int) -> list[Plain]:
+def _datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
     """Return the cluster of the gateways of another datacenter."""
-    cluster = f"{name}.internal.{facts.trust().domain}"
-    listed = endpoints.listed(facts.gateways(name), wan=True)
+    cluster = f"{name}.internal.{inputs.trust().domain}"
+    listed = endpoints.listed(inputs.gateways(name), wan=True)
     return [
         clusters.followed(cluster, timeout or _TIMEOUT),
         endpoints.assignment(cluster, [listed]),
     ]
 
 
-def _mesh(facts: Inputs, others: tuple[str, ...], bound: Bound) -> list[Plain]:
+def _mesh(inputs: Inputs, others: tuple[str, ...], bound: Bound) -> list[Plain]:
     found: list[Plain] = []
     for name, host, port in bound:
         chains: list[Plain] = []
         for other in others:
-            cluster = f"{other}.internal.{facts.trust().domain}"
+            cluster = f"{other}.internal.{inputs.trust().domain}"
             statistics = f"mesh_gateway_remote.{name}.{other}"
             chains.append(
                 {
@@ -295,14 +306,14 @@ def _mesh(facts: Inputs, others: tuple[str, ...], bound: Bound) -> list[Plain]:
     return found
 
 
-# -- where they listen
+# -- bind addresses
 
 
-def _bound(service: NodeService, config: Plain) -> Bound:
+def _bind_addresses(service: NodeService, config: Plain) -> Bound:
     found: dict[str, tuple[str, int]] = {}
     if config.get("envoy_gateway_bind_tagged_addresses"):
         for name, tagged in sorted((service.tagged_addresses or {}).items()):
-            if name in _WRITTEN:
+            if name in _USER_TAGS:
                 found[name] = (tagged.address, tagged.port or service.port)
     given = config.get("envoy_gateway_bind_addresses")
     if table(given):

@@ -1,7 +1,7 @@
-"""What resources are made of: facts that somebody else keeps fresh.
+"""The inputs from which xDS resources are built; the agent keeps them up to date.
 
-Each has a name, an ``InputKey``. What is not known yet is noted, too, so that the
-proxy's asks are complete after one go, whatever is missing.
+An ``InputKey`` identifies each input. Reads of missing inputs are also recorded, so one
+build attempt tells the agent which inputs to fetch.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ Plain = dict[str, Any]
 
 
 class InputKey(NamedTuple):
-    """One fact: what it is, of whom, seen with whose rights."""
+    """Identifies an input by its type, its parameters and the ACL token that reads
+    it.
+    """
 
     what: str
     name: str = ""
@@ -31,23 +33,23 @@ class InputKey(NamedTuple):
 
 
 class MissingError(Exception):
-    """A fact is not known yet."""
+    """An input has not been fetched yet."""
 
 
 class InputUnavailableError(Exception):
-    """A fact cannot be known; the text says why."""
+    """An input could not be fetched; the message gives the reason."""
 
 
 class Trust(NamedTuple):
-    """Whom proxies trust."""
+    """The trust domain and the CA root certificates of the mesh."""
 
     domain: str
     roots: str
-    """Certificates, in PEM."""
+    """The root certificates, in PEM format."""
 
 
 class Exposed(NamedTuple):
-    """A path that checks ask a proxy for, at a port of its own."""
+    """An HTTP path that a proxy exposes to health checks on a separate port."""
 
     port: int
     path: str
@@ -57,28 +59,28 @@ class Exposed(NamedTuple):
 
 
 class Proxy(NamedTuple):
-    """A proxy of this agent, as it is to work."""
+    """A proxy service that is registered on this agent, with its effective settings."""
 
     service: NodeService
     token: str
-    """With whose rights it reads."""
+    """The ACL token that is used to read the proxy's inputs."""
     checked: tuple[Exposed, ...] = ()
-    """What checks ask for."""
+    """The paths that are exposed for health checks."""
 
 
 class Settings(NamedTuple):
-    """What all proxies of an agent have in common."""
+    """The agent settings that apply to all of its proxies."""
 
     datacenter: str
     address: str
-    """Of the agent, whose checks may ask for exposed paths."""
+    """The agent's address, from which health checks may request exposed paths."""
     default_allows: bool = True
-    """Whether those may connect whom no intention names."""
+    """Whether connections that match no intention are allowed."""
     dns_domain: str = "consul"
 
 
 class Inputs:
-    """Reads facts for one part, and notes which."""
+    """Provides the inputs for one fragment and records which inputs were read."""
 
     def __init__(
         self, known: Mapping[InputKey, Any], settings: Settings, token: str
@@ -87,14 +89,14 @@ class Inputs:
         self.settings = settings
         self._token = token
         self.read: dict[InputKey, Any] = {}
-        """What was looked at, and what it was; ``None``: not known."""
+        """The value of each input that was read, or ``None`` if it was missing."""
 
     def trust(self) -> Trust:
-        """Return whom proxies trust."""
+        """Return the trust domain and the CA root certificates."""
         return self._get(InputKey("trust"))
 
     def leaf(self, service: str, dns_names: tuple[str, ...] = ()) -> IssuedCert:
-        """Return the certificate of a service, with its key."""
+        """Return a service's leaf certificate and private key."""
         return self._get(InputKey("leaf", service, "", dns_names, self._token))
 
     def chain(
@@ -105,7 +107,7 @@ class Inputs:
         timeout: int = 0,
         gateway: str = "",
     ) -> CompiledDiscoveryChain:
-        """Return where requests to a service go."""
+        """Return a service's compiled discovery chain."""
         detail = (protocol, timeout, gateway)
         return self._get(InputKey("chain", service, datacenter, detail, self._token))
 
@@ -117,7 +119,9 @@ class Inputs:
         *,
         connect: bool = True,
     ) -> list[CheckServiceNode]:
-        """Return instances; with ``connect`` their proxies."""
+        """Return a service's instances, or its mesh-capable instances if
+        ``connect``.
+        """
         if datacenter == self.settings.datacenter:
             datacenter = ""
         detail = (expression, connect)
@@ -126,15 +130,15 @@ class Inputs:
         )
 
     def query(self, name: str) -> QueryResult | None:
-        """Return what a prepared query finds."""
+        """Return the result of a prepared query."""
         return self._get(InputKey("query", name, token=self._token))
 
     def intentions(self, service: str) -> list[Intention]:
-        """Return the intentions to a service, the one that counts first."""
+        """Return the intentions for a destination service, highest precedence first."""
         return self._get(InputKey("intentions", service, token=self._token))
 
     def reachable(self, service: str) -> list[str]:
-        """Return whom a transparent proxy may reach."""
+        """Return the services that a service's transparent proxy may connect to."""
         return self._get(InputKey("reachable", service, token=self._token))
 
     def entry(self, kind: str, name: str) -> Plain | None:
@@ -160,17 +164,17 @@ class Inputs:
         return self._get(InputKey("datacenters", token=self._token))
 
     def uri(self, service: str, datacenter: str = "") -> str:
-        """Return the name that a service's certificate has."""
+        """Return the SPIFFE ID in a service's leaf certificate."""
         return ServiceName(
             trust_domain=self.trust().domain,
             datacenter=datacenter or self.settings.datacenter,
             service=service,
         ).uri
 
-    def _get(self, ask: InputKey) -> Any:
-        found = self.read[ask] = self._known.get(ask)
+    def _get(self, key: InputKey) -> Any:
+        found = self.read[key] = self._known.get(key)
         if found is None:
-            raise MissingError(ask)
+            raise MissingError(key)
         value = found[0]
         if isinstance(value, InputUnavailableError):
             raise value

@@ -1,4 +1,4 @@
-"""Listeners: where Envoy takes connections, and what it does with them."""
+"""Envoy listener resources (LDS) and their filters."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ _TYPES = {
 
 
 def listener(name: str, place: Plain, chains: list[Plain], **more: object) -> Plain:
-    """Return a listener."""
+    """Return a listener resource with an address and filter chains."""
     found = {"@type": _LISTENER, "name": name, "address": place}
     return {**found, "filter_chains": chains, **more}
 
 
 def own_listener(given: Plain) -> Plain:
-    """Return a listener that somebody wrote."""
+    """Return a listener resource from a user-supplied definition."""
     return {**given, "@type": _LISTENER}
 
 
 def before(*names: str) -> list[Plain]:
-    """Return filters that look at a connection before it has a chain."""
+    """Return the named listener filters, which run before a filter chain is chosen."""
     return [_typed(name, _TYPES[name]) for name in names]
 
 
 def tcp(statistics: str, cluster: str) -> Plain:
-    """Return what passes connections on."""
+    """Return a TCP proxy filter that forwards connections to ``cluster``."""
     return _typed(
         "envoy.filters.network.tcp_proxy",
         "network.tcp_proxy.v3.TcpProxy",
@@ -44,7 +44,9 @@ def tcp(statistics: str, cluster: str) -> Plain:
 
 
 def by_server_name(statistics: str) -> list[Plain]:
-    """Return what passes TLS on to the cluster that it asks for by name."""
+    """Return the filters that forward a TLS connection to the cluster named by its
+    SNI.
+    """
     sni = _typed(
         "envoy.filters.network.sni_cluster", "network.sni_cluster.v3.SniCluster"
     )
@@ -54,9 +56,10 @@ def by_server_name(statistics: str) -> list[Plain]:
 def http(
     statistics: str, protocol: str, routes: str | Plain, rules: Plain | None = None
 ) -> Plain:
-    """Return what passes requests on, by ``routes`` or by those of that name.
+    """Return an HTTP connection manager filter.
 
-    ``rules`` judge requests before.
+    ``routes`` is an inline route configuration or the name of an RDS resource.
+    ``rules`` is an RBAC filter that runs before routing.
     """
     filters: list[Plain] = []
     if protocol == "grpc":
@@ -92,7 +95,9 @@ def http(
 
 
 def is_http(protocol: str) -> bool:
-    """Tell whether single requests are seen."""
+    """Return whether a protocol is HTTP-based, so that Envoy sees individual
+    requests.
+    """
     return protocol in HTTP_FAMILY
 
 

@@ -1,4 +1,4 @@
-"""Intentions as Envoy's rules (RBAC): of connections, or of single requests."""
+"""Translation of intentions to Envoy RBAC filters for connections and requests."""
 
 from __future__ import annotations
 
@@ -17,36 +17,36 @@ from pyconsul.types.intentions import (
 _FILTERS = "type.googleapis.com/envoy.extensions.filters."
 _SPECIAL = re.compile(r"([\\.+*?()|\[\]{}^$])")
 _PLAIN = "-_.~$&+,:;=@"
-"""What stays as it is in the names of certificates."""
+"""The characters that are not percent-encoded in SPIFFE IDs."""
 
 
-def network(facts: Inputs, service: str) -> Plain:
-    """Return the filter that judges connections to a service."""
+def network(inputs: Inputs, service: str) -> Plain:
+    """Return the network RBAC filter that authorizes connections to a service."""
     return {
         "name": "envoy.filters.network.rbac",
         "typed_config": {
             "@type": _FILTERS + "network.rbac.v3.RBAC",
-            "rules": _rules(facts, service, http=False),
+            "rules": _rules(inputs, service, http=False),
             "stat_prefix": "connect_authz",
         },
     }
 
 
-def requests(facts: Inputs, service: str) -> Plain:
-    """Return the filter that judges requests to a service."""
+def requests(inputs: Inputs, service: str) -> Plain:
+    """Return the HTTP RBAC filter that authorizes requests to a service."""
     return {
         "name": "envoy.filters.http.rbac",
         "typed_config": {
             "@type": _FILTERS + "http.rbac.v3.RBAC",
-            "rules": _rules(facts, service, http=True),
+            "rules": _rules(inputs, service, http=True),
         },
     }
 
 
-def _rules(facts: Inputs, service: str, *, http: bool) -> Plain:
-    """Return rules that name who is not treated as the default says."""
-    allows = facts.settings.default_allows
-    found = exceptions(facts.intentions(service), default_allows=allows, http=http)
+def _rules(inputs: Inputs, service: str, *, http: bool) -> Plain:
+    """Return RBAC rules that list the exceptions to the default intention action."""
+    allows = inputs.settings.default_allows
+    found = exceptions(inputs.intentions(service), default_allows=allows, http=http)
     policies: Plain = {}
     whole = [_principal(one) for one in found if not one.requests]
     if whole:
@@ -72,7 +72,7 @@ def _principal(one: Exceptional) -> Plain:
 
 
 def _source(name: str) -> Plain:
-    # A name may have characters that mean something in an expression.
+    # A service name can contain regular expression metacharacters.
     part = "[^/]+" if name == WILDCARD else _SPECIAL.sub(r"\\\1", quote(name, _PLAIN))
     uri = f"^spiffe://[^/]+/ns/default/dc/[^/]+/svc/{part}$"
     return {"authenticated": {"principal_name": {"safe_regex": {"regex": uri}}}}
@@ -80,12 +80,12 @@ def _source(name: str) -> Plain:
 
 def _permission(requests: Requests) -> Plain:
     if not requests.unless:
-        return _like(requests.like)
-    others = [{"not_rule": _like(one)} for one in requests.unless]
-    return {"and_rules": {"rules": [_like(requests.like), *others]}}
+        return _http_matcher(requests.like)
+    others = [{"not_rule": _http_matcher(one)} for one in requests.unless]
+    return {"and_rules": {"rules": [_http_matcher(requests.like), *others]}}
 
 
-def _like(one: IntentionHTTPPermission) -> Plain:
+def _http_matcher(one: IntentionHTTPPermission) -> Plain:
     rules: list[Plain] = []
     for how, value in (
         ("exact", one.path_exact),
@@ -125,7 +125,7 @@ def header(
     regex: str,
     invert: bool,
 ) -> Plain:
-    """Return how a header has to be."""
+    """Return an Envoy matcher for an HTTP header."""
     match: Plain = {"present_match": True}
     if not present:
         text: Plain = {"safe_regex": {"regex": regex}}
@@ -138,6 +138,6 @@ def header(
 
 
 def method(methods: Iterable[str]) -> Plain:
-    """Return how the method of a request has to be."""
+    """Return an Envoy matcher for any of the given HTTP methods."""
     regex = {"regex": "|".join(methods)}
     return {"name": ":method", "string_match": {"safe_regex": regex}}

@@ -1,4 +1,4 @@
-"""Routes: which request goes to which cluster."""
+"""Envoy route resources (RDS), which map requests to clusters."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _HASHES = frozenset(("ring_hash", "maglev"))
 
 
 def needs_routes(chain: CompiledDiscoveryChain) -> bool:
-    """Tell whether a chain's routes come by themselves, not within a listener."""
+    """Return whether a chain needs an RDS resource instead of an inline route."""
     nodes = (chain.nodes or {}).values()
     return len(nodes) > 1 or any(
         node.resolver is None or node.load_balancer is not None for node in nodes
@@ -34,7 +34,7 @@ def needs_routes(chain: CompiledDiscoveryChain) -> bool:
 
 
 def table(name: str, hosts: Iterable[Plain]) -> Plain:
-    """Return routes that listeners ask for by name."""
+    """Return a route configuration resource that listeners reference by name."""
     return {
         "@type": _ROUTES,
         "name": name,
@@ -44,14 +44,16 @@ def table(name: str, hosts: Iterable[Plain]) -> Plain:
 
 
 def inline(name: str, host: str, action: Plain) -> Plain:
-    """Return the one route that a listener has in itself."""
+    """Return a catch-all route configuration to embed in a listener."""
     only = {"match": _ALL, "route": action}
     hosts = [{"name": host, "domains": ["*"], "routes": [only]}]
     return {"name": name, "virtual_hosts": hosts}
 
 
 def of_chain(chain: CompiledDiscoveryChain, name: str, domains: list[str]) -> Plain:
-    """Return what is done with the requests for some domains."""
+    """Return a virtual host that routes requests for ``domains`` by a discovery
+    chain.
+    """
     nodes = chain.nodes or {}
     start = nodes[chain.start_node]
     if start.routes is not None:
@@ -62,7 +64,7 @@ def of_chain(chain: CompiledDiscoveryChain, name: str, domains: list[str]) -> Pl
 
 
 def action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Plain:
-    """Return where a splitter or resolver sends requests."""
+    """Return the Envoy route action for a splitter or resolver node."""
     known = chain.targets or {}
     nodes = chain.nodes or {}
 
@@ -81,11 +83,13 @@ def action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> Plain:
         found: Plain = {"weighted_clusters": {"clusters": shares}}
     else:
         found = {"cluster": cluster(node)}
-    return {**found, **_hashed(node.load_balancer)}
+    return {**found, **_hash_policies(node.load_balancer)}
 
 
 def _can_match(route: DiscoveryRoute) -> bool:
-    """Tell whether Envoy understands a route; for one that is wrong it refuses all."""
+    """Return whether a route's regexes are valid; one bad route makes Envoy reject
+    all.
+    """
     match = route.definition.match if route.definition else None
     http = match.http if match else None
     if http is None:
@@ -101,7 +105,7 @@ def _route(chain: CompiledDiscoveryChain, route: DiscoveryRoute) -> Plain:
     http = match.http if match else None
     found = action(chain, (chain.nodes or {})[route.next_node])
     if definition and definition.destination:
-        found |= _destined(definition.destination)
+        found |= _destination_options(definition.destination)
     return {"match": _match(http) if http else _ALL, "route": found}
 
 
@@ -144,7 +148,7 @@ def _parameter(present: bool, exact: str, regex: str) -> Plain:
     return {"string_match": text}
 
 
-def _destined(destination: ServiceRouteDestination) -> Plain:
+def _destination_options(destination: ServiceRouteDestination) -> Plain:
     found: Plain = {}
     if destination.prefix_rewrite:
         found["prefix_rewrite"] = destination.prefix_rewrite
@@ -162,7 +166,7 @@ def _destined(destination: ServiceRouteDestination) -> Plain:
     return found
 
 
-def _hashed(balancer: LoadBalancer | None) -> Plain:
+def _hash_policies(balancer: LoadBalancer | None) -> Plain:
     if balancer is None or balancer.policy not in _HASHES:
         return {}
     found = [_policy(one) for one in balancer.hash_policies or ()]

@@ -1,7 +1,7 @@
-"""Settings of proxies and upstreams, read from what people wrote.
+"""Parsing of user-supplied proxy and upstream settings.
 
-``Config`` is free-form, so that each value is checked here. One of another kind counts
-as not set: a proxy that works by its defaults is better than none.
+``Config`` is free-form, so each value is checked here. A value of the wrong type counts
+as unset, because a proxy that runs with defaults is better than no proxy.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from pyconsul.types.durations import MILLISECOND, SECOND, parse_duration
 
 _TIMEOUT = 5 * SECOND
 _DIGITS = 10
-"""Of the largest number that Envoy takes."""
+"""The number of digits in the largest number that Envoy accepts."""
 PORT_MAX = 65535
 
 
 class Upstream(NamedTuple):
-    """Where a proxy sends requests, and how; equal ones share their resources."""
+    """The settings of one upstream; equal upstreams share their xDS resources."""
 
     name: str
     datacenter: str = ""
@@ -38,24 +38,24 @@ class Upstream(NamedTuple):
 
     @property
     def id(self) -> str:
-        """Return the name of its listener and its routes."""
+        """The name of the upstream's listener and route configuration."""
         name = f"prepared_query:{self.name}" if self.is_query else self.name
         return f"{name}?dc={self.datacenter}" if self.datacenter else name
 
     @property
     def place(self) -> str:
-        """Return where it listens."""
+        """The upstream's local listen address: a socket path or ``host:port``."""
         return self.socket or f"{self.address}:{self.port}"
 
 
 def text(config: Plain, name: str) -> str:
-    """Return a text of free-form settings, ``""`` for none."""
+    """Return a string setting, or ``""`` if it is missing or not a string."""
     found = config.get(name)
     return found if isinstance(found, str) else ""
 
 
 def number(config: Plain, name: str, most: int = (1 << 32) - 1) -> int:
-    """Return a whole number of free-form settings, 0 for none or one out of range."""
+    """Return an integer setting, or 0 if it is missing, invalid or out of range."""
     found = config.get(name)
     if isinstance(found, str) and found.isdecimal() and len(found) <= _DIGITS:
         found = int(found)
@@ -65,28 +65,28 @@ def number(config: Plain, name: str, most: int = (1 << 32) - 1) -> int:
 
 
 def inner(settings: Plain, name: str) -> Plain:
-    """Return the settings under a name, none if it is not there."""
+    """Return the nested map under ``name``, or an empty map if there is none."""
     found = settings.get(name)
     return found if table(found) else {}
 
 
 def table(value: Any) -> TypeGuard[Plain]:
-    """Tell whether a value is a map with settings."""
+    """Return whether a value is a map of settings."""
     return isinstance(value, dict)
 
 
 def milliseconds(config: Plain, name: str, otherwise: int = _TIMEOUT) -> int:
-    """Return a duration that is given in milliseconds."""
+    """Return a setting that is given in milliseconds, converted to nanoseconds."""
     return number(config, name) * MILLISECOND or otherwise
 
 
 def protocol(config: Plain) -> str:
-    """Return what the settings say that a service speaks."""
+    """Return the configured service protocol, which defaults to TCP."""
     return text(config, "protocol").lower() or TCP
 
 
 def upstream(given: Plain, proxy: Plain) -> Upstream:
-    """Return an upstream of a proxy."""
+    """Parse one upstream definition of a proxy registration."""
     config: Plain = given.get("Config") or {}
     own = text(inner(given, "MeshGateway"), "Mode")
     return Upstream(
@@ -143,7 +143,7 @@ def _outliers(given: Any) -> tuple[tuple[str, Any], ...]:
 
 
 def _snake(name: str) -> str:
-    """Return a name as in ``max_failures``: entries have ``MaxFailures``."""
+    """Convert a config entry's key, such as ``MaxFailures``, to snake case."""
     return "".join(
         f"_{char.lower()}" if char.isupper() and at else char.lower()
         for at, char in enumerate(name)
@@ -151,19 +151,19 @@ def _snake(name: str) -> str:
 
 
 def seconds(duration: int) -> str:
-    """Return a duration as Envoy's JSON has it."""
+    """Format nanoseconds as a protobuf JSON duration, such as ``1.5s``."""
     whole, rest = divmod(duration, SECOND)
     return f"{whole}.{rest:09d}".rstrip("0").rstrip(".") + "s"
 
 
 def own_json(given: str, name: str) -> Plain:
-    """Return a resource that somebody wrote; raises ``ValueError``."""
+    """Parse a user-supplied JSON resource (escape hatch); raises ``ValueError``."""
     try:
         found: Any = json.loads(given)
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{name}: {error}") from None
     if not table(found):
-        raise ValueError(f"{name}: want a JSON object")
-    if not text(found, "name"):  # Envoy would refuse whatever comes with it
+        raise ValueError(f"{name}: expected a JSON object")
+    if not text(found, "name"):  # Envoy would reject the whole response
         raise ValueError(f"{name}: it has no name")
     return found

@@ -1,4 +1,4 @@
-"""What a sidecar is told: the way in, guarded by intentions, and the ways out."""
+"""Envoy configuration for sidecar proxies: inbound and upstream listeners."""
 
 from __future__ import annotations
 
@@ -47,13 +47,16 @@ _OUTBOUND_PORT = 15001
 _NAME = re.compile(r"[^a-zA-Z0-9]+")
 
 
-def parts(facts: Inputs, proxy: Proxy) -> list[Fragment]:
-    """Return what the configuration of a sidecar is made of."""
+def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
+    """Return the configuration fragments of a sidecar proxy."""
     settings = proxy.service.proxy or {}
     name = settings.get("DestinationServiceName") or ""
     given = [upstream(one, settings) for one in settings.get("Upstreams") or ()]
     explicit = [one for one in given if one.port or one.socket]
-    found = [Fragment(_local, (_Id(proxy),)), Fragment(_public, (_Id(proxy),))]
+    found = [
+        Fragment(_local, (_ProxyRef(proxy),)),
+        Fragment(_public, (_ProxyRef(proxy),)),
+    ]
     for one in explicit:
         found += ways_out(name, one)
     if settings.get("Mode") == "transparent":
@@ -62,7 +65,7 @@ def parts(facts: Inputs, proxy: Proxy) -> list[Fragment]:
         named = frozenset(one.name for one in explicit if not one.datacenter)
         implied = tuple(
             central.get(one) or Upstream(one, gateway=_mode(settings))
-            for one in sorted(facts.reachable(name))
+            for one in sorted(inputs.reachable(name))
             if one not in named
         )
         for one in implied:
@@ -78,8 +81,11 @@ def _mode(settings: Plain) -> str:
     return text(inner(settings, "MeshGateway"), "Mode")
 
 
-class _Id:
-    """A proxy as an argument: equal only to itself, as its record is replaced."""
+class _ProxyRef:
+    """Wraps a proxy as a fragment argument that compares by identity.
+
+    Identity is enough because a changed proxy is a new object.
+    """
 
     __slots__ = ("proxy",)
 
@@ -87,20 +93,20 @@ class _Id:
         self.proxy = proxy
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Id) and other.proxy is self.proxy
+        return isinstance(other, _ProxyRef) and other.proxy is self.proxy
 
     def __hash__(self) -> int:
         return id(self.proxy)
 
 
-# -- in
+# -- inbound
 
 
-def _local(facts: Inputs, who: _Id) -> list[Plain]:
-    """Return the clusters of the application itself."""
-    settings: Plain = who.proxy.service.proxy or {}
+def _local(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
+    """Return the clusters for the local application and its exposed paths."""
+    settings: Plain = ref.proxy.service.proxy or {}
     config: Plain = settings.get("Config") or {}
-    speaks = protocol(config)
+    app_protocol = protocol(config)
     timeout = milliseconds(config, "local_connect_timeout_ms")
     port = settings.get("LocalServicePort") or 0
     host = settings.get("LocalServiceAddress") or "127.0.0.1"
@@ -110,10 +116,10 @@ def _local(facts: Inputs, who: _Id) -> list[Plain]:
     found = [
         clusters.own(own, "envoy_local_cluster_json")
         if own
-        else clusters.fixed(_LOCAL, timeout, place, speaks)
+        else clusters.fixed(_LOCAL, timeout, place, app_protocol)
     ]
-    for exposed in _exposed(who.proxy):
-        if not _is_own(exposed, settings):
+    for exposed in _exposed(ref.proxy):
+        if not _uses_local_cluster(exposed, settings):
             name = f"exposed_cluster_{exposed.local}"
             place = address(host, exposed.local)
             found.append(clusters.fixed(name, timeout, place, exposed.protocol))
@@ -125,59 +131,67 @@ def _bind_address(proxy: Proxy) -> str:
     return text(config, "bind_address") or proxy.service.address or "0.0.0.0"
 
 
-def _public(facts: Inputs, who: _Id) -> list[Plain]:
-    """Return the listener for other proxies, and those of exposed paths."""
-    proxy = who.proxy
+def _public(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
+    """Return the public mTLS listener and the listeners of exposed paths."""
+    proxy = ref.proxy
     settings: Plain = proxy.service.proxy or {}
     config: Plain = settings.get("Config") or {}
     service = settings.get("DestinationServiceName") or ""
     host = _bind_address(proxy)
     port = number(config, "bind_port", PORT_MAX) or proxy.service.port
-    socket = tls.serving(facts, service)
+    socket = tls.serving(inputs, service)
     own = text(config, "envoy_public_listener_json")
     if own:
         given = own_json(own, "envoy_public_listener_json")
-        public = _guarded(facts, own_listener(given), service, socket)
+        public = _secure_listener(inputs, own_listener(given), service, socket)
     else:
-        chain = {"filters": _inside(facts, config, service), "transport_socket": socket}
+        chain = {
+            "filters": _inbound_filters(inputs, config, service),
+            "transport_socket": socket,
+        }
         name = f"{_PUBLIC}:{host}:{port}"
         place = address(host, port)
         public = listener(name, place, [chain], traffic_direction="INBOUND")
-    return [public, *(_expose(facts, one, host, settings) for one in _exposed(proxy))]
+    return [public, *(_expose(inputs, one, host, settings) for one in _exposed(proxy))]
 
 
-def _inside(facts: Inputs, config: Plain, service: str) -> list[Plain]:
-    speaks = protocol(config)
-    if not is_http(speaks):
-        return [rbac.network(facts, service), tcp(_PUBLIC, _LOCAL)]
+def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]:
+    app_protocol = protocol(config)
+    if not is_http(app_protocol):
+        return [rbac.network(inputs, service), tcp(_PUBLIC, _LOCAL)]
     to: Plain = {"cluster": _LOCAL}
     if timeout := milliseconds(config, "local_request_timeout_ms", 0):
         to["timeout"] = seconds(timeout)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
-    return [http(_PUBLIC, speaks, table, rbac.requests(facts, service))]
+    return [http(_PUBLIC, app_protocol, table, rbac.requests(inputs, service))]
 
 
-def _guarded(facts: Inputs, given: Plain, service: str, socket: Plain) -> Plain:
-    """Return somebody's own listener with intentions and TLS put into it."""
+def _secure_listener(
+    inputs: Inputs, given: Plain, service: str, socket: Plain
+) -> Plain:
+    """Return a user-supplied listener with RBAC filters and mTLS injected."""
     chains: list[Plain] = []
     for chain in given.get("filter_chains") or ():
         filters: list[Plain] = list(chain.get("filters") or ())
         first = filters[0] if filters else {}
         if first.get("name") == HTTP_MANAGER:
             manager: Plain = first.get("typed_config") or {}
-            judged = [
-                rbac.requests(facts, service),
+            http_filters = [
+                rbac.requests(inputs, service),
                 *(manager.get("http_filters") or ()),
             ]
-            filters[0] = {**first, "typed_config": {**manager, "http_filters": judged}}
+            filters[0] = {
+                **first,
+                "typed_config": {**manager, "http_filters": http_filters},
+            }
         else:
-            filters.insert(0, rbac.network(facts, service))
+            filters.insert(0, rbac.network(inputs, service))
         chains.append({**chain, "filters": filters, "transport_socket": socket})
     return {**given, "filter_chains": chains}
 
 
 class _Path:
-    """A path that everybody may ask for, at a port of its own."""
+    """An HTTP path that is exposed without mTLS on a separate port."""
 
     __slots__ = ("for_checks", "local", "path", "port", "protocol")
 
@@ -205,25 +219,27 @@ def _exposed(proxy: Proxy) -> list[_Path]:
     return found + [_Path(*one, for_checks=True) for one in proxy.checked]
 
 
-def _is_own(one: _Path, settings: Plain) -> bool:
-    """Tell whether a path is asked for as everything else of the service."""
+def _uses_local_cluster(one: _Path, settings: Plain) -> bool:
+    """Return whether an exposed path can use the application's main cluster."""
     if one.local != settings.get("LocalServicePort"):
         return False
-    speaks = protocol(inner(settings, "Config"))
-    return one.protocol not in clusters.HTTP2 or speaks in clusters.HTTP2
+    app_protocol = protocol(inner(settings, "Config"))
+    return one.protocol not in clusters.HTTP2 or app_protocol in clusters.HTTP2
 
 
-def _expose(facts: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
+def _expose(inputs: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
     short = _NAME.sub("", one.path)
     name = f"exposed_path_filter_{short}_{one.port}"
-    cluster = _LOCAL if _is_own(one, settings) else f"exposed_cluster_{one.local}"
+    cluster = (
+        _LOCAL if _uses_local_cluster(one, settings) else f"exposed_cluster_{one.local}"
+    )
     table = routes.inline(name, name, {"cluster": cluster})
     table["virtual_hosts"][0]["routes"][0]["match"] = {"path": one.path}
     chain: Plain = {"filters": [http(name, one.protocol, table)]}
     if one.for_checks:
         ranges = [
             prefix("127.0.0.1", 8),
-            prefix(facts.settings.address),
+            prefix(inputs.settings.address),
             prefix("::1"),
         ]
         chain["filter_chain_match"] = {"source_prefix_ranges": ranges}
@@ -232,11 +248,11 @@ def _expose(facts: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
     return listener(title, place, [chain], traffic_direction="INBOUND")
 
 
-# -- out
+# -- outbound
 
 
 def ways_out(caller: str, to: Upstream) -> list[Fragment]:
-    """Return all that an upstream with a listener of its own needs."""
+    """Return the fragments of an explicit upstream, including its listener."""
     if to.is_query:
         return [
             Fragment(clusters.of_query, (caller, to)),
@@ -247,7 +263,9 @@ def ways_out(caller: str, to: Upstream) -> list[Fragment]:
 
 
 def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
-    """Return all that requests to an upstream need, but for a listener."""
+    """Return an upstream's cluster, endpoint and route fragments, without a
+    listener.
+    """
     reach = to._replace(address="", port=0, socket="", listener_json="")
     return [
         Fragment(clusters.of_chain, (caller, reach)),
@@ -256,22 +274,22 @@ def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
     ]
 
 
-def route_table(facts: Inputs, to: Upstream) -> list[Plain]:
-    """Return the routes to an upstream that its listener asks for by name."""
-    chain = question(facts, to)
+def route_table(inputs: Inputs, to: Upstream) -> list[Plain]:
+    """Return an upstream's RDS route configuration, if it needs one."""
+    chain = question(inputs, to)
     if not (is_http(chain.protocol) and routes.needs_routes(chain)):
         return []
     return [routes.table(to.id, [routes.of_chain(chain, to.id, ["*"])])]
 
 
-def _statistics(facts: Inputs, to: Upstream) -> str:
-    return f"{to.name}.default.{to.datacenter or facts.settings.datacenter}"
+def _stat_name(inputs: Inputs, to: Upstream) -> str:
+    return f"{to.name}.default.{to.datacenter or inputs.settings.datacenter}"
 
 
-def to_chain(facts: Inputs, to: Upstream) -> Plain:
+def to_chain(inputs: Inputs, to: Upstream) -> Plain:
     """Return the filter that sends requests to an upstream."""
-    chain = question(facts, to)
-    host = _statistics(facts, to)
+    chain = question(inputs, to)
+    host = _stat_name(inputs, to)
     if to.cluster_json and is_direct(chain):
         only = own_json(to.cluster_json, "envoy_cluster_json").get("name") or ""
     else:
@@ -284,15 +302,15 @@ def to_chain(facts: Inputs, to: Upstream) -> Plain:
     return http(f"upstream.{host}", chain.protocol, table)
 
 
-def _listener(facts: Inputs, to: Upstream) -> list[Plain]:
+def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     if to.listener_json:
         return [own_listener(own_json(to.listener_json, "envoy_listener_json"))]
-    chain = {"filters": [to_chain(facts, to)]}
+    chain = {"filters": [to_chain(inputs, to)]}
     return [_outgoing(to, chain)]
 
 
-def _query_listener(facts: Inputs, to: Upstream) -> list[Plain]:
-    cluster = query_name(facts, to.name)
+def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
+    cluster = query_name(inputs, to.name)
     name = f"upstream.prepared_query_{to.name}"
     if is_http(to.protocol):
         table = routes.inline(to.id, to.name, {"cluster": cluster})
@@ -311,21 +329,23 @@ def _outgoing(to: Upstream, chain: Plain) -> Plain:
 # -- transparent
 
 
-def _outbound(facts: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[Plain]:
-    """Return the one listener that all connections of the application come to."""
+def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[Plain]:
+    """Return the outbound listener of a transparent proxy and its passthrough
+    cluster.
+    """
     chains: list[Plain] = []
     found: list[Plain] = []
     for to in implied:
-        instances = facts.instances(to.name)
+        instances = inputs.instances(to.name)
         virtual = sorted({host for one in instances if (host := _virtual(one))})
         if virtual:
-            chains.append(_matching(virtual, to_chain(facts, to)))
+            chains.append(_matching(virtual, to_chain(inputs, to)))
         direct = sorted({_host(one) for one in instances if _is_direct(one)})
         if direct:
-            target = f"{to.name}.default.{facts.settings.datacenter}"
-            cluster = f"passthrough~{target}.internal.{facts.trust().domain}"
+            target = f"{to.name}.default.{inputs.settings.datacenter}"
+            cluster = f"passthrough~{target}.internal.{inputs.trust().domain}"
             chains.append(_matching(direct, tcp(f"upstream.{target}", cluster)))
-    mesh = facts.entry("mesh", "mesh") or {}
+    mesh = inputs.entry("mesh", "mesh") or {}
     if not inner(mesh, "TransparentProxy").get("MeshDestinationsOnly"):
         chains.append({"filters": [tcp(f"upstream.{_ORIGINAL}", _ORIGINAL)]})
         found.append(clusters.original(_ORIGINAL))
@@ -342,14 +362,13 @@ def _outbound(facts: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[P
     return found
 
 
-def direct_cluster(facts: Inputs, caller: str, to: Upstream) -> list[Plain]:
-    """Return the cluster of instances that are dialled by their own addresses."""
-    if not any(_is_direct(one) for one in facts.instances(to.name)):
+def direct_cluster(inputs: Inputs, caller: str, to: Upstream) -> list[Plain]:
+    """Return the passthrough cluster for instances that have ``DialedDirectly`` set."""
+    if not any(_is_direct(one) for one in inputs.instances(to.name)):
         return []
-    sni = (
-        f"{to.name}.default.{facts.settings.datacenter}.internal.{facts.trust().domain}"
-    )
-    socket = tls.calling(facts, caller, [facts.uri(to.name)], sni)
+    datacenter = inputs.settings.datacenter
+    sni = f"{to.name}.default.{datacenter}.internal.{inputs.trust().domain}"
+    socket = tls.calling(inputs, caller, [inputs.uri(to.name)], sni)
     return [clusters.original(f"passthrough~{sni}", transport_socket=socket)]
 
 

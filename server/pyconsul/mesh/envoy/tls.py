@@ -1,4 +1,4 @@
-"""How proxies prove who they are, and whom they believe."""
+"""Envoy TLS transport sockets: the certificates that proxies present and trust."""
 
 from __future__ import annotations
 
@@ -11,36 +11,40 @@ _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3."
 
 
 def serving(
-    facts: Inputs,
+    inputs: Inputs,
     service: str,
     dns_names: tuple[str, ...] = (),
     *,
     asks_client: bool = True,
 ) -> Plain:
-    """Return the TLS of a listener that shows the certificate of ``service``."""
-    context = {"trusted_ca": {"inline_string": facts.trust().roots}}
+    """Return a listener's TLS transport socket with the leaf certificate of
+    ``service``.
+    """
+    context = {"trusted_ca": {"inline_string": inputs.trust().roots}}
     return _socket(
         "DownstreamTlsContext",
-        common_tls_context=_own(facts, service, dns_names, context),
+        common_tls_context=_common_context(inputs, service, dns_names, context),
         require_client_certificate=asks_client,
     )
 
 
-def calling(facts: Inputs, service: str, uris: Iterable[str], sni: str) -> Plain:
-    """Return the TLS towards proxies that have to be one of ``uris``."""
+def calling(inputs: Inputs, service: str, uris: Iterable[str], sni: str) -> Plain:
+    """Return an mTLS client transport socket that accepts only peers in ``uris``."""
     context = {
-        "trusted_ca": {"inline_string": facts.trust().roots},
+        "trusted_ca": {"inline_string": inputs.trust().roots},
         "match_typed_subject_alt_names": [
             {"san_type": "URI", "matcher": {"exact": uri}}
             for uri in dict.fromkeys(uris)
         ],
     }
-    common = _own(facts, service, (), context)
+    common = _common_context(inputs, service, (), context)
     return _socket("UpstreamTlsContext", common_tls_context=common, sni=sni)
 
 
 def leaving(service: GatewayService) -> Plain | None:
-    """Return the TLS towards a service outside of the mesh, if it is to have any."""
+    """Return the TLS transport socket for an external service, or ``None`` for no
+    TLS.
+    """
     if not service.ca_file:
         return None
     context: Plain = {"trusted_ca": {"filename": service.ca_file}}
@@ -60,10 +64,10 @@ def leaving(service: GatewayService) -> Plain | None:
     return _socket("UpstreamTlsContext", common_tls_context=common, **more)
 
 
-def _own(
-    facts: Inputs, service: str, dns_names: tuple[str, ...], context: Plain
+def _common_context(
+    inputs: Inputs, service: str, dns_names: tuple[str, ...], context: Plain
 ) -> Plain:
-    leaf = facts.leaf(service, dns_names)
+    leaf = inputs.leaf(service, dns_names)
     return {
         "tls_params": {},
         "tls_certificates": [
