@@ -223,16 +223,16 @@ def warn_of_tls(config: AgentConfig, tls: AgentTls) -> None:
     """Log a warning for each TLS setting that would reject all connections."""
     has_any = tls_files(config, "https").cert_file or tls.given.certificate
     if config.ports.https > 0 and not has_any:
-        log.warning("HTTPS refuses all connections: set cert_file and key_file")
+        log.warning("HTTPS rejects all connections: set cert_file and key_file")
     if config.ports.grpc_tls > 0 and not (
         _grpc_files(config).cert_file or tls.given.certificate
     ):
         log.warning(
-            "ports.grpc_tls refuses all connections: set cert_file and key_file"
+            "ports.grpc_tls rejects all connections: set cert_file and key_file"
         )
     settings = tls_settings(config.raw, RPC)
     if settings.verify_incoming and not settings.verify_outgoing:
         log.warning(
-            "verify_incoming refuses connections from agents with this "
+            "verify_incoming rejects connections from agents with this "
             "configuration: also set verify_outgoing"
         )

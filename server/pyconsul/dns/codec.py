@@ -439,7 +439,7 @@ def _put_name(
 def _put_edns(out: bytearray, edns: Edns, *, scoped: bool) -> None:
     option = b""
     if edns.subnet:
-        # RFC 7871 section 7.2.1: scope 0 if the answer does not depend on it.
+        # RFC 7871 section 7.2.1: scope 0 if the reply does not depend on it.
         scope = edns.subnet[2:3] if scoped else b"\0"
         value = edns.subnet[:3] + scope + edns.subnet[4:]
         option = struct.pack("!HH", 8, len(value)) + value

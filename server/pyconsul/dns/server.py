@@ -344,7 +344,7 @@ class DnsServer:
 
     async def _recurse(self, data: bytes, query: Query, *, tcp: bool) -> bytes:
         if not self._recursor:
-            query.edns = None  # observed: a refusal does not echo EDNS
+            query.edns = None  # observed: REFUSED does not echo EDNS
             return codec.error_reply(query, codec.REFUSED, recursion=False)
         reply = await self._recursor.forward(data, tcp=tcp)
         if reply is None:

@@ -26,16 +26,16 @@ def describe_handshake_error(error: OSError) -> str:
     """Return a message that says which side rejected a TLS handshake, and why."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
-            f"refused: its certificate is not trusted: {error.verify_message}: add "
+            f"rejected: its certificate is not trusted: {error.verify_message}: add "
             "its CA to ca_file"
         )
     reason = (error.reason or "") if isinstance(error, ssl.SSLError) else ""
     if text := _LOCAL_REASONS.get(reason):
-        return f"refused: {text}"
+        return f"rejected: {text}"
     _, alert, alert_name = reason.partition("ALERT_")
     if alert:
         text = _CLIENT_ALERTS.get(alert_name, _plain(alert_name))
-        return f"refused by the client: {text}"
+        return f"rejected by the client: {text}"
     return _plain(reason) if reason else str(error)
 
 

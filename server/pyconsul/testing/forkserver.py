@@ -72,7 +72,7 @@ class ForkServer:
         loop_factory()
         for module in self._modules:
             importlib.import_module(module)
-        # The memory of what was imported stays shared with the children.
+        # The memory of imported modules stays shared with the children.
         gc.freeze()
         # Not epoll, which a child would share.
         with selectors.PollSelector() as ready:

@@ -89,7 +89,7 @@ class LoopAgents:
         if not running.task.done():
             return ""
         if running.task.cancelled() or running.task.exception() is None:
-            return "it has ended"
+            return "it has exited"
         return str(running.task.exception())
 
     async def kill(self, name: str) -> None:

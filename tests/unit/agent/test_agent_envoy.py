@@ -233,7 +233,7 @@ def test_envoys_are_told_by_tls(
             return envoy.transport.is_closing()
 
         assert steered(only_tls, proxy, refused)
-        assert "refused an Envoy without TLS: from=127.0.0.1" in caplog.text
+        assert "rejected an Envoy without TLS: from=127.0.0.1" in caplog.text
 
 
 KEY = r"-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEIBKg\n-----END EC PRIVATE KEY-----\n"

@@ -98,10 +98,10 @@ def test_who_may_come_in(tmp_path: Path) -> None:
         context = trusting(files)
         with pytest.raises(OSError, match=r"(?i)certificate.required|reset|closed"):
             serial(port, context)
-        waits_for(lambda: "refused: it presented no certificate" in agent.log)
+        waits_for(lambda: "rejected: it presented no certificate" in agent.log)
         with pytest.raises(OSError, match=r"unable to get local issuer|self.signed"):
             serial(port, ssl.create_default_context())
-        waits_for(lambda: "refused by the client: it does not trust the" in agent.log)
+        waits_for(lambda: "rejected by the client: it does not trust the" in agent.log)
         context.load_cert_chain(files.cert_file, files.key_file)
         assert serial(port, context)
         plain = http.client.HTTPConnection("127.0.0.1", port, timeout=10)

@@ -45,7 +45,7 @@ def test_a_misspelt_name_is_told_with_the_nearest_one_in_the_same_form() -> None
     assert "'LeafCertTLT'" in go
     assert go.endswith("did you mean LeafCertTTL?")
     assert file.endswith("did you mean csr_max_per_second?")
-    assert other.endswith("nothing")
+    assert other.endswith("is ignored")
 
 
 @pytest.mark.parametrize(

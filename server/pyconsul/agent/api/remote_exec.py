@@ -146,7 +146,7 @@ class RemoteExec:
             row = await self._get(key, stale=stale)
             if row is not None:
                 return msgspec.json.decode(row.record.value, type=Job)
-        log.debug("remote exec job is gone: key=%s", key)
+        log.debug("remote exec job not found: key=%s", key)
         return None
 
     async def _was_started(self, ack: str) -> bool:

@@ -86,7 +86,7 @@ class TlsDetector(asyncio.Protocol):
             self._stop_waiting()
             inside = self._make()
         else:
-            _log.warning("refused an Envoy without TLS: from=%s", self._remote)
+            _log.warning("rejected an Envoy without TLS: from=%s", self._remote)
             self._transport.abort()
             return
         self._transport.set_protocol(inside)

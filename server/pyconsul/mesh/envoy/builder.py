@@ -197,7 +197,7 @@ def _patched(
 ) -> Configuration | None:
     """Update a configuration cheaply if only resource contents changed.
 
-    This is the case for health changes, which affect many proxies at once. Unchanged
+    This is the case for health changes, which affect many proxies. Unchanged
     resource types keep their dict objects. Return ``None`` if a full rebuild is needed.
     """
     resources = dict(before.resources)
