@@ -353,10 +353,10 @@ def test_the_shape_of_a_file(tmp_path: Path, agent: dict[str, str]) -> None:
 
 def test_a_file_stands_for_the_agent(tmp_path: Path) -> None:
     """The manual's template, with the manual's data."""
-    [(_, template), *_] = blocks("docs/how-to/tools/template.md", "A first template")
+    [(_, template), *_] = blocks("docs/how-to/tools/template.md", "Example template")
     (tmp_path / "haproxy.cfg.j2").write_text(template)
     [(_, data), (_, command)] = blocks(
-        "docs/how-to/tools/template.md", "Without an agent"
+        "docs/how-to/tools/template.md", "Render without an agent"
     )
     (tmp_path / "data.yaml").write_text(data)
     _, *words = shlex.split(command)
