@@ -1,7 +1,8 @@
-"""A small HTTP backend of the demo: ``backend.py NAME PORT``.
+"""A small HTTP backend for the demo: ``backend.py NAME PORT``.
 
-``/`` answers the name, ``/health`` 200 while healthy, ``/count`` how often ``/``
-was asked; ``PUT /health`` with ``bad`` or ``good`` sets the health.
+``/`` returns the backend's name, and ``/count`` returns the number of requests to
+``/``. ``/health`` returns 200 while the backend is healthy. ``PUT /health`` with the
+body ``good`` or ``bad`` sets the health status.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 class Backend(BaseHTTPRequestHandler):
-    """One backend; its state is the class's, as each request makes an object."""
+    """Request handler. State is on the class, because instances are short-lived."""
 
     protocol_version = "HTTP/1.1"
     name = ""
@@ -19,23 +20,23 @@ class Backend(BaseHTTPRequestHandler):
     count = 0
 
     def do_GET(self) -> None:
-        """Answer the name, the health or the count."""
+        """Return the backend's name, health status or request count."""
         if self.path == "/health":
-            status, text = (200, "ok") if Backend.is_healthy else (500, "not well")
+            status, text = (200, "ok") if Backend.is_healthy else (500, "unhealthy")
         elif self.path == "/count":
             status, text = 200, str(Backend.count)
         else:
             Backend.count += 1
             status, text = 200, Backend.name
-        self._answer(status, text)
+        self._respond(status, text)
 
     def do_PUT(self) -> None:
-        """Set the health."""
+        """Set the health status from the request body."""
         size = min(int(self.headers.get("Content-Length", "0")), 100)
         Backend.is_healthy = self.rfile.read(size) == b"good"
-        self._answer(200, "ok")
+        self._respond(200, "ok")
 
-    def _answer(self, status: int, text: str) -> None:
+    def _respond(self, status: int, text: str) -> None:
         body = f"{text}\n".encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
@@ -43,7 +44,7 @@ class Backend(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing; the demo has its own story."""
+        """Suppress the access log, which would clutter the demo's output."""
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
-"""The demo of the mesh: a request allowed, the intention turned, the request refused.
+"""Service mesh demo: an intention first allows and then denies a request.
 
-An agent, a service, a page that asks it, and a proxy beside each; all on free ports of
-127.0.0.1, all stopped at the end.
+The demo runs an agent, the ``stock`` service and one proxy each for ``stock`` and its
+client ``shop``. Everything listens on free ports of 127.0.0.1 and stops at the end.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from tempfile import TemporaryDirectory
 
 from pyconsul.testing import Agent, run_agent
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 INTENTION = "/v1/connect/intentions/exact?source=shop&destination=stock"
 
 
 class Stock(BaseHTTPRequestHandler):
-    """The service: it knows neither TLS nor who asks."""
+    """A plain HTTP service. Its proxy handles TLS and authorization."""
 
     def do_GET(self) -> None:
-        """Answer."""
+        """Return the stock level."""
         body = b"17 left"
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
@@ -37,42 +37,42 @@ class Stock(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 def say(text: str) -> None:
-    """Print a step of the story."""
+    """Print the heading of a demo step."""
     print(f"\n==> {text}", flush=True)
 
 
 def until(what: str, is_reached: Callable[[], bool]) -> float:
-    """Wait for a condition; return how long it took."""
+    """Wait until a condition is true and return the elapsed seconds."""
     began = time.monotonic()
     while not is_reached():
-        if time.monotonic() - began > PATIENCE_S:
-            sys.exit(f"demo: not in time: {what}")
+        if time.monotonic() - began > TIMEOUT_S:
+            sys.exit(f"demo: timed out waiting for {what}")
         time.sleep(0.02)
     return time.monotonic() - began
 
 
 def free_port() -> int:
-    """Return a port nobody listens at."""
+    """Return an unused port."""
     with create_server(("127.0.0.1", 0)) as server:
         return server.getsockname()[1]
 
 
-def ask(port: int) -> str:
-    """Return what the service behind a port answers, or why there is no answer."""
+def fetch(port: int) -> str:
+    """Send a GET request and return the response body or an error description."""
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as answer:
-            return answer.read().decode()
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as reply:
+            return reply.read().decode()
     except (OSError, http.client.HTTPException) as error:
         return f"refused ({type(error).__name__})"
 
 
 @contextlib.contextmanager
 def proxy(agent: Agent, log: Path, *flags: str) -> Iterator[None]:
-    """Run a proxy while the block runs."""
+    """Run a built-in proxy for the duration of the ``with`` block."""
     command = [sys.executable, "-m", "pyconsul.cli.main", "connect", "proxy"]
     with open(log, "wb") as file:
         words = [*command, f"-http-addr={agent.address}", *flags]
@@ -85,33 +85,35 @@ def proxy(agent: Agent, log: Path, *flags: str) -> Iterator[None]:
 
 
 def play(agent: Agent, folder: Path) -> None:
-    """Tell the whole story."""
+    """Run the steps of the demo."""
     stock = ThreadingHTTPServer(("127.0.0.1", 0), Stock)
     threading.Thread(target=stock.serve_forever, daemon=True).start()
-    inside, entrance, log = free_port(), free_port(), folder / "stock.log"
+    inbound, upstream, log = free_port(), free_port(), folder / "stock.log"
     here = f"-service-addr=127.0.0.1:{stock.server_port}"
-    listens = (f"-listen=127.0.0.1:{inside}", "-register")
+    listens = (f"-listen=127.0.0.1:{inbound}", "-register")
     with (
         proxy(agent, log, "-service=stock", here, *listens),
         proxy(
-            agent, folder / "shop.log", "-service=shop", f"-upstream=stock:{entrance}"
+            agent, folder / "shop.log", "-service=shop", f"-upstream=stock:{upstream}"
         ),
     ):
-        say("shop asks stock, through two proxies and mutual TLS")
-        until("an answer", lambda: "left" in ask(entrance))
-        print(f"    stock answers: {ask(entrance)}")
-        say("the intention is turned: shop => stock (deny)")
+        say("shop calls stock through two proxies connected by mTLS")
+        until("a response", lambda: "left" in fetch(upstream))
+        print(f"    response from stock: {fetch(upstream)}")
+        say("setting the intention shop => stock to deny")
         agent.request("PUT", INTENTION, {"Action": "deny"})
-        took = until("the denial", lambda: "refused" in ask(entrance))
-        print(f"    stock answers: {ask(entrance)}, {took * 1000:.0f} ms later")
-        say("what the proxy of stock says")
-        until("the log", lambda: "denied" in log.read_text())
+        took = until(
+            "the connection to be denied", lambda: "refused" in fetch(upstream)
+        )
+        print(f"    response from stock: {fetch(upstream)}, {took * 1000:.0f} ms later")
+        say("the stock proxy logs the denied connection")
+        until("the log message", lambda: "denied" in log.read_text())
         lines = log.read_text().splitlines()
         print(f"    {next(line for line in lines if 'denied' in line)}")
-        say("and back: shop => stock (allow)")
+        say("setting the intention shop => stock to allow")
         agent.request("PUT", INTENTION, {"Action": "allow"})
-        until("an answer", lambda: "left" in ask(entrance))
-        print(f"    stock answers: {ask(entrance)}")
+        until("a response", lambda: "left" in fetch(upstream))
+        print(f"    response from stock: {fetch(upstream)}")
     stock.shutdown()
 
 

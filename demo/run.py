@@ -1,8 +1,8 @@
-"""The demo: an agent, three backends, a template, and HAProxy when installed.
+"""Demo of an agent, three backends, a template and, if it is installed, HAProxy.
 
-Shows the configuration rendered from health and KV, then how it follows a
-backend that dies and a key that changes. Everything runs on free ports of
-127.0.0.1 and is stopped at the end, also on Ctrl-C.
+The demo renders an HAProxy configuration from health checks and KV data. It then
+shows the file being updated when a backend fails and when a key changes. Everything
+listens on free ports of 127.0.0.1 and stops at the end or on Ctrl-C.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ STOP_S = 5.0
 
 
 class DemoError(Exception):
-    """Something did not come up or change in time."""
+    """A process exited unexpectedly, or a demo step timed out."""
 
 
 class Mark(NamedTuple):
-    """The state before a change."""
+    """The rendered file, the reload count and the time before a change."""
 
     text: str
     reloads: int
@@ -45,7 +45,7 @@ class Mark(NamedTuple):
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that were free a moment ago, all different."""
+    """Return ``count`` distinct ports that are currently unused."""
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
         for one in sockets:
@@ -54,16 +54,16 @@ def free_ports(count: int) -> list[int]:
 
 
 def http(method: str, url: str, body: bytes | None = None) -> bytes:
-    """Return the body of an answer; raises ``OSError`` for everything else."""
+    """Send a request and return the response body. Raise ``OSError`` on failure."""
     request = urllib.request.Request(url, body, method=method)
-    with urllib.request.urlopen(request, timeout=5) as answer:
-        return answer.read()
+    with urllib.request.urlopen(request, timeout=5) as response:
+        return response.read()
 
 
 class Scene:
-    """All the programs of the demo, in one temporary folder.
+    """Runs the demo's processes and keeps their files in a temporary directory.
 
-    A context manager: leaving it stops them and removes the folder.
+    Exiting the context manager stops the processes and deletes the directory.
     """
 
     def __init__(self) -> None:
@@ -86,7 +86,7 @@ class Scene:
 
     @property
     def haproxy_pid_file(self) -> Path:
-        """Where HAProxy writes its process ID."""
+        """The path of HAProxy's PID file."""
         return self.folder / "haproxy.pid"
 
     def start_agent(self) -> None:
@@ -108,7 +108,7 @@ class Scene:
             program = [str(installed)]
         flags = ["agent", "-dev", "-bind=127.0.0.1", f"-config-file={settings}"]
         self._start("agent", [*program, *flags])
-        self.until("the agent has a leader", self._has_leader)
+        self.until("a leader to be elected", self._has_leader)
 
     def _has_leader(self) -> bool:
         return len(http("GET", f"{self.agent_url}/v1/status/leader")) > 2
@@ -119,7 +119,7 @@ class Scene:
             command = [sys.executable, str(HERE / "backend.py"), name, str(port)]
             self._start(name, command)
             url = f"http://127.0.0.1:{port}/health"
-            self.until(f"{name} answers", lambda url=url: bool(http("GET", url)))
+            self.until(f"{name} to respond", lambda url=url: bool(http("GET", url)))
             service = {
                 "ID": name,
                 "Name": "web",
@@ -128,10 +128,10 @@ class Scene:
                 "Check": {"HTTP": url, "Interval": "1s", "Timeout": "1s"},
             }
             self.put("agent/service/register", json.dumps(service))
-        self.until("all checks pass", lambda: len(self.healthy()) == len(BACKENDS))
+        self.until("passing checks", lambda: len(self.healthy()) == len(BACKENDS))
 
     def healthy(self) -> list[str]:
-        """Return the IDs of the instances that pass."""
+        """Return the IDs of the healthy instances."""
         url = f"{self.agent_url}/v1/health/service/web?passing"
         return sorted(entry["Service"]["ID"] for entry in json.loads(http("GET", url)))
 
@@ -145,7 +145,7 @@ class Scene:
             self.put(f"kv/haproxy/timeouts/{name}", value)
 
     def start_template(self) -> None:
-        """Start ``pyconsul-template``; wait for the first file."""
+        """Start ``pyconsul-template`` and wait for the first render."""
         block: dict[str, object] = {
             "source": str(HERE / "haproxy.cfg.j2"),
             "destination": str(self.config),
@@ -166,44 +166,44 @@ class Scene:
             "DEMO_SOCKET": str(self.folder / "haproxy.sock"),
         }
         self._start("template", [str(program), "-config", str(settings)], environment)
-        self.until("the file is rendered", self.config.exists)
+        self.until("the first render", self.config.exists)
         if self.haproxy:
-            self.until("HAProxy is started", lambda: self.reloads() == 1)
-            self.until("HAProxy answers", lambda: bool(self.ask()))
+            self.until("HAProxy to start", lambda: self.reloads() == 1)
+            self.until("HAProxy to respond", lambda: bool(self.ask()))
 
     def _reload_command(self, haproxy: str) -> str:
-        """Return what starts HAProxy, or hands its sockets to a new one."""
+        """Return a shell command that starts HAProxy or reloads it seamlessly."""
         pid, sock = self.haproxy_pid_file, self.folder / "haproxy.sock"
         over = f"$(test -s {pid} && echo -x {sock} -sf $(cat {pid}))"
         return f"{haproxy} -D -q -f {self.config} -p {pid} {over}"
 
     def ask(self) -> str:
-        """Return which backend HAProxy gave a request."""
+        """Send a request through HAProxy and return the name of the backend."""
         return http("GET", f"http://127.0.0.1:{self.port}/").decode().strip()
 
     def kill(self, name: str) -> None:
-        """Take a backend down."""
+        """Kill a backend process."""
         process = self._processes.pop(name)
         process.kill()
         process.wait()
 
     def reloads(self) -> int:
-        """Return how often the reload command has succeeded."""
+        """Return how many times the reload command has succeeded."""
         return self.log_of("template").count("ran ")
 
     def log_of(self, name: str) -> str:
-        """Return what a program has printed so far."""
+        """Return the output of a process so far."""
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
     def mark(self) -> Mark:
-        """Return how things stand, to be taken before something is changed."""
+        """Record the current state for a later call to ``wait_for_change``."""
         return Mark(self.config.read_text(), self.reloads(), time.monotonic())
 
     def wait_for_change(self, mark: Mark) -> str:
-        """Return the configuration once it differs from the mark's and is loaded."""
-        self.until("the file changes", lambda: self.config.read_text() != mark.text)
+        """Wait until the file has changed and is loaded, then return its contents."""
+        self.until("a file update", lambda: self.config.read_text() != mark.text)
         if self.haproxy:
-            self.until("HAProxy reloads", lambda: self.reloads() > mark.reloads)
+            self.until("HAProxy to reload", lambda: self.reloads() > mark.reloads)
         return self.config.read_text()
 
     def _start(
@@ -216,26 +216,26 @@ class Scene:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env={**os.environ, **(environment or {})},
-                # Ctrl-C is for the demo, which then stops them in order.
+                # Only the demo receives Ctrl-C, so it can stop the processes in order.
                 start_new_session=True,
             )
 
     def until(self, what: str, is_reached: Callable[[], bool]) -> None:
-        """Wait for a condition; raises ``DemoError`` when it does not come true."""
+        """Wait until a condition is true. Raise ``DemoError`` on a timeout."""
         deadline = time.monotonic() + max(START_S, CHANGE_S)
         while time.monotonic() < deadline:
             for name, process in self._processes.items():
                 if process.poll() is not None:
                     text = self.log_of(name)[-2000:]
-                    raise DemoError(f"{name} ended early:\n{text}")
+                    raise DemoError(f"{name} exited unexpectedly:\n{text}")
             with contextlib.suppress(OSError):
                 if is_reached():
                     return
             time.sleep(0.02)
-        raise DemoError(f"not in time: {what}")
+        raise DemoError(f"timed out waiting for {what}")
 
     def stop(self) -> None:
-        """Stop everything, the last started first, and remove the folder."""
+        """Stop the processes in reverse start order and delete the directory."""
         for process in reversed(self._processes.values()):
             process.terminate()
             try:
@@ -255,7 +255,7 @@ class Scene:
 
 
 def say(text: str) -> None:
-    """Print a step of the story."""
+    """Print the heading of a demo step."""
     print(f"\n==> {text}", flush=True)
 
 
@@ -267,30 +267,33 @@ def show_change(scene: Scene, mark: Mark) -> None:
         mark.text.splitlines(), new.splitlines(), "before", "after", lineterm="", n=2
     )
     print("\n".join(lines))
-    say(f"the file followed after {took:.2f} s")
+    say(f"the file was updated after {took:.2f} s")
 
 
 def show_traffic(scene: Scene) -> None:
-    """Send a few requests through HAProxy and print who answered."""
+    """Send a few requests through HAProxy and print which backends served them."""
     if scene.haproxy:
-        answers = sorted({scene.ask() for _ in range(12)})
-        say(f"12 requests through HAProxy were answered by {', '.join(answers)}")
+        backends = sorted({scene.ask() for _ in range(12)})
+        say(f"12 requests through HAProxy were served by {', '.join(backends)}")
 
 
 def play(scene: Scene) -> None:
-    """Tell the whole story."""
-    say("starting a Consul agent in Python")
+    """Run the steps of the demo."""
+    say("starting a pyconsul agent")
     scene.start_agent()
-    say(f"the agent is the leader and answers at {scene.agent_url}")
+    say(f"the agent is the leader and is listening on {scene.agent_url}")
     say(f"starting and registering {', '.join(BACKENDS)}, each with an HTTP check")
     scene.start_backends()
     scene.set_timeouts()
-    say("starting pyconsul-template" + ("" if scene.haproxy else " (no HAProxy here)"))
+    say(
+        "starting pyconsul-template"
+        + ("" if scene.haproxy else " (HAProxy is not installed)")
+    )
     scene.start_template()
     print(scene.config.read_text())
     show_traffic(scene)
 
-    say("killing web-2; its check fails within a second or two")
+    say("killing web-2; its health check will fail within two seconds")
     mark = scene.mark()
     scene.kill("web-2")
     show_change(scene, mark)
@@ -304,20 +307,22 @@ def play(scene: Scene) -> None:
 
 
 def main() -> int:
-    """Run the demo; return the exit status."""
+    """Run the demo and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--keep", action="store_true", help="keep running until Ctrl-C at the end"
+        "--keep", action="store_true", help="keep running after the demo until Ctrl-C"
     )
     options = parser.parse_args()
-    # A shell starts background jobs with SIGINT ignored: ask for it anyway.
+    # A shell starts background jobs with SIGINT ignored, so install a handler.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
     try:
         with Scene() as scene:
             play(scene)
             if options.keep:
-                say(f"running on at {scene.agent_url}; press Ctrl-C to stop")
+                say(
+                    f"the agent is still running at {scene.agent_url}; press Ctrl-C to stop"
+                )
                 signal.pause()
     except DemoError as error:
         print(f"demo: {error}", file=sys.stderr)

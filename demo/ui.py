@@ -1,7 +1,7 @@
-"""The demo of the web UI: a cluster with a shop and its troubles, to look at.
+"""Web UI demo: a cluster with a sample online shop and some failing services.
 
-Three servers in amsterdam and one in london, on free ports of 127.0.0.1; stopped at the
-end, also on Ctrl-C. Every few seconds something changes, which open pages show.
+The demo runs three servers in amsterdam and one in london on free ports of 127.0.0.1
+until you press Ctrl-C. A health check changes every few seconds to show live updates.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import itertools
 import time
 from collections.abc import Iterator
 
-from ui_data import breathe, fill
+from ui_data import fill, toggle_check
 
 from pyconsul.testing import run_agent, run_cluster
 
@@ -20,7 +20,7 @@ STEP_S = 5.0
 
 @contextlib.contextmanager
 def shop() -> Iterator[str]:
-    """Run the demo's datacenters; give the address of the UI."""
+    """Start both datacenters and yield the URL of the UI."""
     settings = {
         "datacenter": "amsterdam",
         "ui_config": {"enabled": True},
@@ -39,12 +39,12 @@ def shop() -> Iterator[str]:
 
 
 def main() -> None:
-    """Run until somebody has seen enough."""
+    """Run the demo until the user presses Ctrl-C."""
     with contextlib.suppress(KeyboardInterrupt), shop() as address:
-        print(f"\n  The web UI is at {address}\n  Ctrl-C ends it.", flush=True)
-        for turn in itertools.count():
+        print(f"\n  The web UI is at {address}\n  Press Ctrl-C to stop.", flush=True)
+        for step in itertools.count():
             time.sleep(STEP_S)
-            breathe(address.removesuffix("/ui/"), turn)
+            toggle_check(address.removesuffix("/ui/"), step)
 
 
 if __name__ == "__main__":

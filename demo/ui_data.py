@@ -1,7 +1,7 @@
-"""What the demo of the web UI shows: a shop in four zones, with some troubles.
+"""Sample data for the web UI demo: an online shop in four zones, with some failures.
 
-The nodes have no agents, so the catalog alone tells of them. Everything is made of a
-fixed seed: pictures of two runs differ in their times only.
+The nodes are registered directly in the catalog and have no agents. The random seed is
+fixed, so screenshots from two runs differ only in their timestamps.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ ZONES = {
     "fra-a": (2.6, 1.9),
     "lon-a": (3.4, -0.9),
 }
-"""Where each zone is, in milliseconds one way."""
+"""The network coordinates of each zone, in milliseconds."""
 NODES = {"app": 8, "db": 4, "queue": 3, "batch": 3, "edge": 2}
 CALLS = {
     "web": ["checkout", "catalogue", "search", "accounts"],
@@ -32,7 +32,7 @@ CALLS = {
     "mailer": ["rabbitmq", "templates"],
     "legacy-soap": ["payments"],
 }
-"""Services with sidecars, and what these let them call."""
+"""The upstreams of each service that has a sidecar proxy."""
 OTHERS = {
     "batch": ["invoices", "reports"],
     "db": ["elasticsearch", "postgres", "redis", "vault"],
@@ -41,9 +41,9 @@ OTHERS = {
     "app": ["pricing", "fraud-check", "images", "templates", "sessions"],
 }
 COUNTS = {"legacy-soap": 1, "payments": 3, "catalogue": 4, "search": 3, "web": 5}
-"""Instances of some; the others have 2 to 4."""
+"""Instance counts. Services that are not listed have 2 to 4 instances."""
 TAGS = {"postgres": ["primary"], "web": ["http", "public"], "payments": ["http", "pci"]}
-TROUBLE = {
+SERVICE_FAILURES = {
     "payments-2": (
         "critical",
         "dial tcp 10.21.4.11:8083: connect: connection refused",
@@ -61,7 +61,7 @@ TROUBLE = {
         "HTTP GET http://10.23.4.12:8086/health: 429 Too Many Requests",
     ),
 }
-NODE_TROUBLE = {
+NODE_FAILURES = {
     "queue-ams-b-02": ("critical", "/ 100% used, 0 B free"),
     "db-fra-a-03": ("warning", "/ 91% used, 8.6 GiB free"),
 }
@@ -105,7 +105,7 @@ ENTRIES = [
         ],
     },
 ]
-"""Config entries: where requests to payments go."""
+"""Config entries that route requests to the payments service."""
 FLAPS = "images-2"
 """The instance that fails every few seconds."""
 KEYS = {
@@ -125,7 +125,7 @@ KEYS = {
 
 
 def registrations() -> Iterator[dict[str, Any]]:
-    """Yield the body of a ``PUT /v1/catalog/register`` for every part, all well."""
+    """Yield a healthy catalog registration for every node and service instance."""
     nodes = list(_nodes())
     for place, (node, zone, address) in enumerate(nodes):
         yield {
@@ -213,11 +213,13 @@ def _instance(
     }
 
 
-def troubles(known: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield what changes then: the checks that fail."""
+def failures(known: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Yield the registrations that set some checks to warning or critical."""
     for one in known:
         check, service = one["Check"], one.get("Service", {}).get("ID", "")
-        found = TROUBLE.get(service) or (not service and NODE_TROUBLE.get(one["Node"]))
+        found = SERVICE_FAILURES.get(service) or (
+            not service and NODE_FAILURES.get(one["Node"])
+        )
         if found:
             status, output = found
             own = {"Node": one["Node"], "Address": one["Address"]}
@@ -236,9 +238,9 @@ def coordinates() -> Iterator[dict[str, Any]]:
 
 
 def fill(address: str, datacenter: str = "dc1") -> None:
-    """Write it all to the agent at ``http://HOST:PORT``."""
+    """Write all sample data to the agent at ``http://HOST:PORT``."""
     known = list(registrations())
-    for one in (*known, *troubles(known)):
+    for one in (*known, *failures(known)):
         _put(address, "catalog/register", one | {"Datacenter": datacenter})
     for one in coordinates():
         _put(address, "coordinate/update", one)
@@ -258,13 +260,13 @@ def fill(address: str, datacenter: str = "dc1") -> None:
     _put(address, lock, b"ci-4711: v43\n")
 
 
-def breathe(address: str, turn: int) -> None:
-    """Change something: an instance fails, or passes again."""
+def toggle_check(address: str, step: int) -> None:
+    """Make the flapping instance fail on even steps and pass on odd steps."""
     known = [
         one for one in registrations() if one.get("Service", {}).get("ID") == FLAPS
     ]
     check = dict(known[0]["Check"])
-    if turn % 2 == 0:
+    if step % 2 == 0:
         check |= {"Status": "critical", "Output": "read: connection reset by peer"}
     own = {name: known[0][name] for name in ("Node", "Address")}
     _put(address, "catalog/register", own | {"SkipNodeUpdate": True, "Check": check})
@@ -272,5 +274,5 @@ def breathe(address: str, turn: int) -> None:
 
 def _put(address: str, path: str, value: Any) -> Any:
     body = value if isinstance(value, bytes) else json.dumps(value).encode()
-    with urlopen(Request(f"{address}/v1/{path}", body, method="PUT")) as answer:
-        return json.loads(answer.read() or b"null")
+    with urlopen(Request(f"{address}/v1/{path}", body, method="PUT")) as response:
+        return json.loads(response.read() or b"null")

@@ -1,4 +1,4 @@
-"""The demo of two datacenters: a service dies in one, DNS answers from the other.
+"""WAN federation demo: when a service fails, DNS fails over to another datacenter.
 
 Both agents run on free ports of 127.0.0.1 and are stopped at the end.
 """
@@ -14,26 +14,26 @@ from dnslib import DNSRecord
 from pyconsul.testing import Agent, run_agent
 
 NAME = "shop.query.consul"
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 def say(text: str) -> None:
-    """Print a step of the story."""
+    """Print the heading of a demo step."""
     print(f"\n==> {text}", flush=True)
 
 
 def until(what: str, is_reached: Callable[[], bool]) -> float:
-    """Wait for a condition; return how long it took."""
+    """Wait until a condition is true and return the elapsed seconds."""
     began = time.monotonic()
     while not is_reached():
-        if time.monotonic() - began > PATIENCE_S:
-            sys.exit(f"demo: not in time: {what}")
+        if time.monotonic() - began > TIMEOUT_S:
+            sys.exit(f"demo: timed out waiting for {what}")
         time.sleep(0.02)
     return time.monotonic() - began
 
 
 def look_up(agent: Agent) -> list[str]:
-    """Return the addresses that an agent's DNS has for the shop."""
+    """Resolve the shop's prepared query through an agent's DNS interface."""
     host, port = agent.dns_address
     reply = DNSRecord.parse(DNSRecord.question(NAME).send(host, port, timeout=5))
     return [str(record.rdata) for record in reply.rr]
@@ -47,24 +47,24 @@ def shop(agent: Agent, address: str) -> None:
 
 
 def play(here: Agent, there: Agent) -> None:
-    """Tell the whole story."""
+    """Run the steps of the demo."""
     say("joining the datacenters amsterdam and london")
     here.join_datacenter(there)
     here.request("PUT", "/v1/kv/greeting?dc=london", b"hello from amsterdam")
     found = there.request("GET", "/v1/kv/greeting?raw")
-    say(f"a key written in london by the agent in amsterdam: {found}")
+    say(f"the agent in amsterdam wrote a key in london: {found}")
 
-    say("the shop runs in both; a prepared query prefers the own datacenter")
+    say("the shop runs in both datacenters; a prepared query prefers the local one")
     shop(here, "10.1.0.1")
     shop(there, "10.2.0.1")
     service = {"Service": "shop", "Failover": {"NearestN": 1}}
     here.request("POST", "/v1/query", {"Name": "shop", "Service": service})
-    until("the shop is found", lambda: look_up(here) == ["10.1.0.1"])
+    until("the local instance", lambda: look_up(here) == ["10.1.0.1"])
     print(f"{NAME} in amsterdam: {', '.join(look_up(here))}")
 
-    say("the shop in amsterdam fails its check")
+    say("the shop's health check in amsterdam fails")
     here.request("PUT", "/v1/agent/check/fail/shop")
-    took = until("the other one is found", lambda: look_up(here) == ["10.2.0.1"])
+    took = until("the failover", lambda: look_up(here) == ["10.2.0.1"])
     print(f"{NAME} in amsterdam: {', '.join(look_up(here))}, after {took:.2f} s")
 
 

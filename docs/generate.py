@@ -1,4 +1,4 @@
-"""Write the pages of this folder that are made from the sources: ``make docs``."""
+"""Generate the reference pages that are derived from the source code: ``make docs``."""
 
 from __future__ import annotations
 
@@ -15,28 +15,30 @@ ROOT = Path(__file__).parents[1]
 LIMITS = """\
 # Limits
 
-`make docs` makes this page from the sources. Limits that a setting changes name it; the
-value is its default then. How much of a limit is in use, and how often it was reached,
-is in the [metrics](../how-to/operate/monitoring.md#metrics) of an agent.
+This page is generated from the source code by `make docs`. If a limit is configurable,
+its description includes the configuration key, and the value shown is the default.
+The agent's [metrics](../how-to/operate/monitoring.md#metrics) report the current usage
+of its limits and how often each one was reached.
 """
-COUNTED = """
-## Of an agent
+AGENT_INTRO = """
+## Agent limits
 
-The metric `limits.reached` counts each time, with the name as its label `limit`.
+The `limits.reached` metric increases each time a limit is reached. Its `limit` label
+contains the name of the limit.
 """
-TOLD = """
-## Of the tools and the client library
+TOOLS_INTRO = """
+## Tool and client library limits
 
-What is refused is named in an error or in the log.
+When one of these limits is exceeded, the program returns an error or logs a message.
 """
 HEAD = """
-| name | most | of what | what happens at it |
+| Name | Maximum | Applies to | Behaviour at the limit |
 |---|---|---|---|
 """
 
 
 def declared(*folders: str) -> Iterator[tuple[str, str, str]]:
-    """Yield file, name in the source and text of each ``Limit``."""
+    """Yield the file, constant name and docstring of each ``Limit``."""
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
             body = ast.parse(path.read_text("utf-8")).body
@@ -55,8 +57,10 @@ def declared(*folders: str) -> Iterator[tuple[str, str, str]]:
 
 
 def limits() -> str:
-    """Return the page of all limits."""
-    return LIMITS + COUNTED + _rows("server") + TOLD + _rows("tools", "client")
+    """Return the Markdown for the limits reference."""
+    return (
+        LIMITS + AGENT_INTRO + _rows("server") + TOOLS_INTRO + _rows("tools", "client")
+    )
 
 
 def _rows(*folders: str) -> str:
@@ -67,11 +71,11 @@ def _rows(*folders: str) -> str:
         limit = getattr(importlib.import_module(".".join(module)), constant)
         (name,) = (name for name, one in Limit.known.items() if one is limit)
         what, _, effect = text.removesuffix(".").partition("; ")
-        rows.append(f"| `{name}` | {_shown(name, limit)} | {what} | {effect} |")
+        rows.append(f"| `{name}` | {_format_value(name, limit)} | {what} | {effect} |")
     return HEAD + "\n".join(sorted(rows)) + "\n"
 
 
-def _shown(name: str, value: int) -> str:
+def _format_value(name: str, value: int) -> str:
     if value < 0:
         return "not set"
     if not name.endswith("_bytes"):
