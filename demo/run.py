@@ -320,9 +320,7 @@ def main() -> int:
         with Scene() as scene:
             play(scene)
             if options.keep:
-                say(
-                    f"the agent is still running at {scene.agent_url}; press Ctrl-C to stop"
-                )
+                say(f"still running at {scene.agent_url}; press Ctrl-C to stop")
                 signal.pause()
     except DemoError as error:
         print(f"demo: {error}", file=sys.stderr)
