@@ -1,6 +1,6 @@
-"""Make the pictures of the web UI anew, from the demo's cluster.
+"""Regenerate the web UI screenshots from the demo cluster.
 
-Wants Debian's ``chromium`` and ``fonts-inter``; other fonts would give other pictures.
+Requires Debian's ``chromium`` and ``fonts-inter``; other fonts change the images.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SHOTS = [
     ("routing", "services/payments/routing", "light", 1280, 640),
     ("phone", "overview", "dark", 390, 780),
 ]
-"""Name, address, scheme, width and height of each."""
+"""The name, URL path, colour scheme, width and height of each screenshot."""
 
 FONTS = """<?xml version="1.0"?><!DOCTYPE fontconfig SYSTEM "fonts.dtd">
 <fontconfig><dir>/usr/share/fonts</dir><cachedir>{0}</cachedir>
@@ -33,7 +33,7 @@ FONTS = """<?xml version="1.0"?><!DOCTYPE fontconfig SYSTEM "fonts.dtd">
 
 
 def take(browser: Any, address: str) -> None:
-    """Save all pictures."""
+    """Save all screenshots."""
     for name, path, scheme, width, height in SHOTS:
         page = browser.new_page(
             viewport={"width": width, "height": height}, color_scheme=scheme
@@ -47,13 +47,13 @@ def take(browser: Any, address: str) -> None:
 
 
 def main() -> None:
-    """Run the demo and take them."""
+    """Start the demo cluster and take the screenshots."""
     from playwright.sync_api import sync_playwright
     from ui import shop
 
     chromium = shutil.which("chromium")
     if chromium is None:
-        sys.exit("chromium is not there: apt-get install chromium fonts-inter")
+        sys.exit("chromium is not installed: apt-get install chromium fonts-inter")
     with tempfile.TemporaryDirectory() as folder, shop() as address:
         fonts = Path(folder, "fonts.conf")
         fonts.write_text(FONTS.format(folder), "utf-8")

@@ -1,7 +1,7 @@
-"""The web UI in Debian's Chromium: what holds for every page.
+"""Fixtures and checks for testing the web UI in Debian's Chromium.
 
-A test of a page is one row: see ``tests/e2e/ui/test_ui_pages.py``. One browser and one
-agent with the demo's data serve all rows of a file.
+To check a page, add its URL to ``tests/e2e/ui/test_ui_pages.py``. All tests in a file
+share one browser and one agent with the demo data.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import pytest
 from running_agent import RunningAgent
 
 CHROMIUM = shutil.which("chromium")
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="chromium is not there")
+needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="chromium is missing")
 
 ALL = {"resultTypes": ["violations"]}
 SIGHT = ALL | {"runOnly": ["color-contrast", "scrollable-region-focusable"]}
@@ -28,8 +28,8 @@ LOOKS: dict[tuple[str, int], dict[str, Any] | None] = {
     ("light", 390): None,
     ("dark", 390): SIGHT,
 }
-"""Schemes and widths, and what axe looks for there: all of it takes a second, and most
-is the same in each."""
+"""The axe options for each colour scheme and width. A full axe run takes a second and
+most findings are the same everywhere, so it runs only once."""
 HEADING = """text => new DOMParser().parseFromString(text, "text/html")
     .querySelector("h1").textContent.trim().replace(/\\s+/g, " ")"""
 _DEMO = Path(__file__).parents[2] / "demo/ui_data.py"
@@ -69,11 +69,11 @@ def browser() -> Iterator[Any]:
 
 
 def inspect(browser: Any, address: str, cookies: list[Any] | None = None) -> None:
-    """Look at a page as everybody does; fails with all that is wrong.
+    """Check a page's layout and accessibility, and report all problems together.
 
-    In both schemes, wide and narrow: nothing to scroll sideways, no finding of axe. No
-    message on the console, which is where the browser tells what the policy refused.
-    By keyboard the content comes first, and without scripts it is the same.
+    In both colour schemes, wide and narrow, the page must not scroll horizontally, have
+    axe violations or log to the console, where CSP violations appear. The first Tab
+    must lead to the content, and the heading must be the same without JavaScript.
     """
     from axe_playwright_python.sync_playwright import Axe
 

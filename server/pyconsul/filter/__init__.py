@@ -1,7 +1,7 @@
-"""Filter expressions (``?filter=``): text and schema in, predicate out.
+"""Compilation of filter expressions (``?filter=``) to predicates.
 
-``compile_filter(text, schema)`` keeps the latest compiled expressions, as the
-same few are sent over and over by watches.
+``compile_filter(text, schema)`` caches recent expressions, because watches send the
+same few repeatedly.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ __all__ = [
 
 _CACHED_MAX = 256
 _CACHED_CHARS_MAX = 2048
-"""Longer expressions are compiled each time rather than kept."""
+"""Length in characters above which a compiled expression is not cached."""
 
 
 class FilterError(ConsulError):
-    """The expression is wrong; ``detail`` is the text without its prefix."""
+    """A filter expression is invalid. ``detail`` is the message without its prefix."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(f"Failed to create boolean expression evaluator: {detail}")
@@ -57,30 +57,30 @@ class FilterError(ConsulError):
 
 
 class FilterCache:
-    """The ``size`` expressions used last, by text and schema."""
+    """An LRU cache of compiled filter expressions, keyed by text and schema."""
 
     def __init__(self, size: int = _CACHED_MAX) -> None:
         self._size = size
-        self._kept: OrderedDict[tuple[str, int], Predicate] = OrderedDict()
+        self._entries: OrderedDict[tuple[str, int], Predicate] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
     def compile(self, text: str, schema: Schema) -> Predicate:
-        """Compile, or return what was compiled before; see ``compile_filter``."""
+        """Return the predicate for an expression, compiling it if it is not cached."""
         key = (text, id(schema))
-        predicate = self._kept.get(key)
+        predicate = self._entries.get(key)
         if predicate is not None:
-            self._kept.move_to_end(key)
+            self._entries.move_to_end(key)
             return predicate
         try:
             predicate = compile_tree(parse(text), schema)
         except ExpressionError as error:
             raise FilterError(str(error)) from None
         if len(text) <= _CACHED_CHARS_MAX:
-            self._kept[key] = predicate
-            if len(self._kept) > self._size:
-                self._kept.popitem(last=False)
+            self._entries[key] = predicate
+            if len(self._entries) > self._size:
+                self._entries.popitem(last=False)
         return predicate
 
 
@@ -88,9 +88,10 @@ _CACHE = FilterCache()
 
 
 def compile_filter(text: str, schema: Schema) -> Predicate:
-    """Return a predicate over records of ``schema`` (a module constant).
+    """Compile a filter expression to a predicate over records of ``schema``.
 
-    Raises ``FilterError``; ``detail`` is its text without the usual prefix.
-    An empty ``text`` means no filter and is the caller's to test.
+    ``schema`` must be a module constant, because the cache uses its identity. Raise
+    ``FilterError`` if the expression is invalid. Callers must treat an empty ``text``
+    as "no filter" themselves.
     """
     return _CACHE.compile(text, schema)

@@ -1,4 +1,4 @@
-"""What can be selected from each kind of record."""
+"""The selectors that filter expressions can use on each type of record."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ def _identity(value: Any) -> Any:
 
 
 def _attribute(name: str) -> Callable[[Any], Any]:
-    """Read an attribute of a value that may be ``None``."""
+    """Return a getter for an attribute that returns ``None`` if the object is
+    ``None``.
+    """
     getter = attrgetter(name)
     return lambda value: None if value is None else getter(value)
 
 
 def _item(name: str) -> Callable[[Any], Any]:
-    """Read a key of a decoded wire map that may be ``None``."""
+    """Return a getter for a map key that returns ``None`` if the value is not a map."""
 
     def get(value: Any) -> Any:
         return value.get(name) if isinstance(value, Mapping) else None  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
@@ -92,7 +94,7 @@ _PROXY: Schema = {
 
 
 def _service(base: str, prefix: str) -> dict[str, Field]:
-    """Fields of a service instance at attribute path ``base``."""
+    """Return the selectors of a service instance at the attribute path ``base``."""
     connect = Field(attrgetter(base + "connect"), Kind.OBJECT, _CONNECT)
     override = Field(attrgetter(base + "enable_tag_override"), Kind.BOOL)
     weights = Field(attrgetter(base + "weights"), Kind.OBJECT, _WEIGHTS)
@@ -125,16 +127,18 @@ def _node(base: str, meta: str) -> dict[str, Field]:
 
 
 NODE: Schema = _node("", "Meta")
-"""``Node``: ``catalog/nodes``."""
+"""Selectors of ``Node``, for ``catalog/nodes``."""
 
 NODE_SERVICE: Schema = _service("", "")
-"""``NodeService``: ``catalog/node``, ``catalog/node-services``, ``agent/services``."""
+"""Selectors of ``NodeService``, for ``catalog/node``, ``catalog/node-services`` and
+``agent/services``.
+"""
 
 SERVICE_NODE: Schema = {
     **_node("node.", "NodeMeta"),
     **_service("service.", "Service"),
 }
-"""``ServiceInstance`` under its flattened names: ``catalog/service``."""
+"""Selectors of ``ServiceInstance`` under flattened names, for ``catalog/service``."""
 
 HEALTH_CHECK: Schema = {
     "Node": _string("node"),
@@ -151,14 +155,16 @@ HEALTH_CHECK: Schema = {
     "Timeout": _string("timeout"),
     "ExposedPort": _int("exposed_port"),
 }
-"""``HealthCheck``: ``health/node``, ``health/checks``, ``health/state``."""
+"""Selectors of ``HealthCheck``, for ``health/node``, ``health/checks`` and
+``health/state``.
+"""
 
 CHECK_SERVICE_NODE: Schema = {
     "Node": Field(attrgetter("node"), Kind.OBJECT, NODE),
     "Service": Field(attrgetter("service"), Kind.OBJECT, NODE_SERVICE),
     "Checks": Field(attrgetter("checks"), Kind.OBJECTS, HEALTH_CHECK),
 }
-"""``CheckServiceNode``: ``health/service`` and its kin."""
+"""Selectors of ``CheckServiceNode``, for ``health/service`` and similar endpoints."""
 
 NODE_INFO: Schema = {
     "ID": _string("id"),
@@ -169,7 +175,7 @@ NODE_INFO: Schema = {
     "Services": Field(attrgetter("services"), Kind.OBJECTS, NODE_SERVICE),
     "Checks": Field(attrgetter("checks"), Kind.OBJECTS, HEALTH_CHECK),
 }
-"""``NodeInfo``: ``internal/ui/nodes``."""
+"""Selectors of ``NodeInfo``, for ``internal/ui/nodes``."""
 
 INTENTION: Schema = {
     "ID": _string("id"),
@@ -183,7 +189,7 @@ INTENTION: Schema = {
     "Meta": _map("meta", _TEXT),
     "Precedence": _int("precedence"),
 }
-"""``Intention``: ``connect/intentions``."""
+"""Selectors of ``Intention``, for ``connect/intentions``."""
 
 MEMBER: Schema = {
     "Name": _key("Name"),
@@ -192,4 +198,4 @@ MEMBER: Schema = {
     "Status": _key("Status", Kind.INT),
     "Tags": Field(_item("Tags"), Kind.MAP, inner=_TEXT),
 }
-"""A member as ``agent/members`` tells it: for the command line."""
+"""Selectors of an ``agent/members`` entry, used by the CLI."""

@@ -1,1 +1,1 @@
-"""The HTTP face: connections, routes by noun, encoding."""
+"""The HTTP API: connections, routing, request handlers and JSON encoding."""

@@ -1,8 +1,8 @@
-"""The HTTP face without sockets: from a request's parts to an answer.
+"""The sans-IO HTTP application, which turns a parsed request into a response.
 
-``HttpApp.open`` resolves a target to a ``Request`` (whose ``early`` answer is set
-when no handler is needed), ``HttpApp.answer`` runs the handler, ``HttpApp.render``
-makes head and body for the wire.
+``HttpApp.open`` resolves a target to a ``Request``, and sets its ``early`` response if
+no handler is needed. ``HttpApp.answer`` runs the handler. ``HttpApp.render`` serializes
+the headers and body.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Caller
 
 GZIP_MIN = 1400
-"""Bytes from which a body is compressed for clients that accept it."""
+"""Minimum body size in bytes that is compressed for clients that accept gzip."""
 
 GZIP_LINE = b"Content-Encoding: gzip\r\n"
 
@@ -53,23 +53,24 @@ STATUS_LINES = {
     for status in HTTPStatus
 }
 FOREIGN = (
-    "Refused: a page of another site may not write here. To allow it, set "
-    "Access-Control-Allow-Origin in http_config.response_headers to its origin."
+    "Request rejected: cross-origin writes from a browser are not allowed. To allow "
+    "them, set Access-Control-Allow-Origin in http_config.response_headers to the "
+    "page's origin."
 )
 
 REBOUND = (
-    "Refused: a browser on the agent's own machine asks by a name that a page "
-    "elsewhere could have, too. Use localhost or HTTPS, or set "
+    "Request rejected: possible DNS rebinding. A browser on the agent's machine used a "
+    "public host name over plain HTTP. Use localhost or HTTPS, or set "
     "Access-Control-Allow-Origin in http_config.response_headers to http://NAME:PORT."
 )
 
 
 class HttpApp:
-    """Routes, options and kept answers over one ``Caller``.
+    """The routes, options and response caches of the HTTP API, on top of a ``Caller``.
 
-    ``default_token`` (the agent's) may be set at any time. ``hot`` and
-    ``recent`` are kept answers: the agent calls ``forget()`` when leadership,
-    tokens or settings change.
+    ``default_token`` (the agent's token) can be set at any time. ``hot`` and ``recent``
+    are response caches. The agent calls ``forget()`` when leadership, tokens or
+    settings change.
     """
 
     def __init__(self, caller: Caller, routes: Routes, options: HttpOptions) -> None:
@@ -82,13 +83,15 @@ class HttpApp:
             burst=options.cache_fetch_burst,
         )
         self.leads: Callable[[], bool] = lambda: False
-        """Says whether kept answers to default reads may be given: this agent's
-        server leads and holds its lease. Asked at most once a millisecond."""
+        """Returns whether this agent's server holds the leader lease, so that cached
+        responses can serve default reads. Called at most once per millisecond.
+        """
         self.contact_ms: Callable[[], int] = lambda: -1
-        """Milliseconds since this agent's server heard the leader, for kept
-        answers to stale reads; -1 if none may be given (no known leader)."""
+        """Returns the milliseconds since the last contact with the leader, for cached
+        stale reads, or -1 if there is no known leader and the cache must not be used.
+        """
         self.on_forget: Callable[[], None] | None = None
-        """Called when kept answers were dropped."""
+        """Called after the response cache is cleared."""
         self._default_token = ""
         self.options = options
         user = b"".join(
@@ -102,12 +105,16 @@ class HttpApp:
             + user
         )
         self._targets: dict[bytes, tuple[str, Query, Route, str]] = {}
-        """Targets resolved before (routes must be complete by then)."""
-        self._guarded = bool(options.block_endpoints or options.allow_write_from)
+        """Cache of resolved targets. All routes must be added before the first
+        request.
+        """
+        self._has_restrictions = bool(
+            options.block_endpoints or options.allow_write_from
+        )
 
     @property
     def default_token(self) -> str:
-        """The token of requests that bring none."""
+        """The ACL token used for requests that do not supply one."""
         return self._default_token
 
     @default_token.setter
@@ -117,7 +124,7 @@ class HttpApp:
             self.forget()
 
     def forget(self) -> None:
-        """Drop all kept answers."""
+        """Clear the response cache."""
         self.hot.clear()
         if self.on_forget is not None:
             self.on_forget()
@@ -129,7 +136,7 @@ class HttpApp:
         headers: Mapping[bytes, bytes],
         remote: str = "",
     ) -> Request:
-        """Return the request for a target such as ``/v1/kv/a?raw``."""
+        """Parse and route a target such as ``/v1/kv/a?raw``, and return its request."""
         known = self._targets.get(target)
         if known is not None:
             path, query, route, argument = known
@@ -183,12 +190,12 @@ class HttpApp:
         return request
 
     def answer(self, request: Request) -> Answer:
-        """Run the handler; expected and unexpected errors become answers."""
+        """Run the request's handler, converting any exception to an error response."""
         route = request.route
         if route is None:
             return request.early or Response(404)
-        if self._guarded:
-            refusal = self._guard(request)
+        if self._has_restrictions:
+            refusal = self._check_restrictions(request)
             if refusal is not None:
                 return refusal
         if (
@@ -222,7 +229,7 @@ class HttpApp:
             return error_response(error)
 
     def too_large(self, request: Request) -> Response:
-        """Return the 413 of a body above its route's limit."""
+        """Return the 413 response for a body that exceeds its route's limit."""
         DEFAULT_BODY_LIMIT.reached()
         assert request.route is not None
         limit = request.route.body_limit
@@ -233,7 +240,7 @@ class HttpApp:
             text += f" See https://www.consul.io/docs/agent/options.html#{option}."
         return text_response(413, text)
 
-    def _guard(self, request: Request) -> Response | None:
+    def _check_restrictions(self, request: Request) -> Response | None:
         options = self.options
         if request.path.startswith(options.block_endpoints):
             return text_response(403, "Endpoint is blocked by agent configuration")
@@ -245,16 +252,16 @@ class HttpApp:
             try:
                 address = ip_address(request.remote.partition("%")[0])
             except ValueError:
-                return None  # a Unix socket: its file mode is the guard
+                return None  # Unix sockets are protected by their file mode
             if not any(address in network for network in options.allow_write_from):
                 return text_response(403, "Access is restricted")
         return None
 
     def render(self, request: Request, response: Response) -> tuple[bytes, bytes]:
-        """Return the header lines after status and date, and the body.
+        """Return the header lines that follow the status and date, and the body.
 
-        Compresses the body when the client takes gzip. The blank line that
-        ends the head is not included, nor are ``Connection`` lines.
+        The body is compressed if the client accepts gzip. The result excludes
+        ``Connection`` headers and the blank line that ends the headers.
         """
         route = request.route
         v1 = route is not None and route.v1
@@ -276,7 +283,7 @@ class HttpApp:
 
 
 def accepts_gzip(request: Request) -> bool:
-    """Say whether the client takes gzip (``q=0`` refuses it)."""
+    """Return whether the client accepts gzip, honouring ``q=0``."""
     value = request.headers.get(b"accept-encoding")
     if not value or b"gzip" not in (value := value.lower()):
         return False
@@ -298,9 +305,11 @@ def _absolute(raw: bytes) -> bytes:
 
 
 def index_routes(routes: Routes, ui_path: str) -> None:
-    """Add ``/``: on to the UI when ``ui_path`` is given, else a greeting.
+    """Add ``/``, which redirects to ``ui_path`` if given and otherwise returns a
+    banner.
 
-    All methods are answered alike. Robots are sent away from the UI.
+    The route accepts all methods. With a UI, also add a ``robots.txt`` that disallows
+    crawling.
     """
 
     def index(request: Request) -> Response:

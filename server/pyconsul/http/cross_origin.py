@@ -1,9 +1,9 @@
-"""What a page of another site has a browser send is refused: writes, and reads of
-an agent on the browser's own machine under a name that was made to mean it.
+"""Protection against CSRF and DNS rebinding.
 
-Such a page could else change, or read, whatever its reader's machine can reach.
-Programs send neither ``Origin`` nor ``Accept-Language``, so that nothing changes for
-them.
+The agent rejects cross-origin writes from a browser, and requests from a browser on its
+own machine that use a public host name. Otherwise any web page could read or change an
+agent that its visitor can reach. Other clients are unaffected, because they send
+neither ``Origin`` nor ``Accept-Language``.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 _READS = frozenset(("GET", "HEAD", "OPTIONS"))
-_OWN = frozenset((b"same-origin", b"none"))
+_TRUSTED_FETCH_SITES = frozenset((b"same-origin", b"none"))
 _PRIVATE = frozenset((b"consul", b"internal", b"lan", b"local", b"localhost", b"test"))
-"""Last parts of names that nobody can register."""
+"""Top-level domains that cannot be registered publicly."""
 
 
 def is_foreign(
@@ -22,10 +22,10 @@ def is_foreign(
     allowed: Mapping[str, str],
     remote: str = "",
 ) -> bool:
-    """Tell whether a request is a write that another site's page has sent.
+    """Return whether a request is a cross-origin write from a browser.
 
-    ``allowed`` are the headers of answers: the origin that they let read may write.
-    ``remote`` is the address of the browser.
+    ``allowed`` is the configured response headers; the origin in their
+    ``Access-Control-Allow-Origin`` can also write. ``remote`` is the client's address.
     """
     if method in _READS:
         return False
@@ -33,13 +33,13 @@ def is_foreign(
     if origin is None:
         return False
     site = headers.get(b"sec-fetch-site")
-    if site is not None and site.strip().lower() in _OWN:
+    if site is not None and site.strip().lower() in _TRUSTED_FETCH_SITES:
         return False
     scheme, _, host = origin.lower().partition(b"://")
     if (
         site is None
         and host == _host(headers)
-        and not (scheme == b"http" and _is_loopback(remote) and _is_anybodys(host))
+        and not (scheme == b"http" and _is_loopback(remote) and _is_public_name(host))
     ):
         return False
     for name, value in allowed.items():
@@ -51,12 +51,12 @@ def is_foreign(
 def is_rebound(
     headers: Mapping[bytes, bytes], allowed: Mapping[str, str], remote: str
 ) -> bool:
-    """Tell whether a browser reads from its own machine under a name of somebody's.
+    """Return whether a request from a local browser looks like DNS rebinding.
 
-    To the browser that is a request of the page to its own server: no ``Origin``, and
-    without TLS no ``Sec-Fetch-Site`` either. A page cannot keep ``Accept-Language``
-    from being sent, nor add the other. Node's ``fetch`` sends ``Accept-Language``, too,
-    with a ``Sec-Fetch-Mode`` that no browser has there.
+    The browser treats such a request as same-origin, so it sends no ``Origin``, and
+    without TLS no ``Sec-Fetch-Site``. A page can neither remove ``Accept-Language`` nor
+    add ``Sec-Fetch-*`` headers. Node's ``fetch`` also sends ``Accept-Language``, but
+    with a ``Sec-Fetch-Mode`` that browsers omit in this case.
     """
     if (
         b"accept-language" not in headers
@@ -65,7 +65,7 @@ def is_rebound(
     ):
         return False
     host = _host(headers)
-    if not _is_loopback(remote) or not _is_anybodys(host):
+    if not _is_loopback(remote) or not _is_public_name(host):
         return False
     own = f"http://{host.decode('latin-1')}"
     return not any(
@@ -78,11 +78,11 @@ def _is_loopback(remote: str) -> bool:
     return remote.startswith("127.") or remote in ("::1", "::ffff:127.0.0.1")
 
 
-def _is_anybodys(host: bytes) -> bool:
-    """Tell whether somebody else may own this name, and have it mean this machine.
+def _is_public_name(host: bytes) -> bool:
+    """Return whether a host is a public name that an attacker could point here.
 
-    A page there would be of the same origin as the agent (DNS rebinding). By HTTPS
-    it could not: it has no certificate that the browser takes for the name.
+    A page under that name would share the agent's origin (DNS rebinding). HTTPS
+    prevents this, because the agent has no valid certificate for the name.
     """
     name = host.rpartition(b":")[0] or host
     last = name.rpartition(b".")[2]

@@ -1,8 +1,8 @@
-"""The one table from errors to statuses.
+"""The mapping from exceptions to HTTP status codes.
 
-The nearest ancestor in the table decides. Texts relayed from another server
-keep their meaning: one that says ``Permission denied`` is a 403 whatever its
-class, because clients match on the text and the status alike.
+The closest base class in the table determines the status. Errors forwarded from another
+server are also classified by message: ``Permission denied`` is a 403 rather than a 500,
+because clients match on both the message and the status.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ STATUSES: dict[type[BaseException], int] = {
 
 
 def status_of(error: BaseException) -> int:
-    """Return the status an error is answered with."""
+    """Return the HTTP status code for an exception."""
     for ancestor in type(error).__mro__:
         status = STATUSES.get(ancestor)
         if status is not None:
@@ -52,7 +52,7 @@ def status_of(error: BaseException) -> int:
 
 
 def error_response(error: BaseException) -> Response:
-    """Return the answer to an error; unexpected ones are logged."""
+    """Return the HTTP response for an exception, and log unexpected exceptions."""
     if isinstance(error, ConsulError):
         return text_response(status_of(error), str(error))
     _log.error("http: a handler failed", exc_info=error)

@@ -1,4 +1,4 @@
-"""Settings of the HTTP face."""
+"""Settings of the HTTP API."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from ipaddress import IPv4Network, IPv6Network
 from pyconsul_client.limits import Limit
 
 DEFAULT_HEAD_BYTES = Limit(1 << 20, "http_head_bytes")
-"""A request's line and headers (`http_config.max_header_bytes`); a 431."""
+"""Size of a request line and its headers (`http_config.max_header_bytes`); larger
+requests get status 431.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpOptions:
-    """Settings of the face; durations in nanoseconds, sizes in bytes."""
+    """Settings of the HTTP API. Durations are in nanoseconds and sizes in bytes."""
 
     node_name: str = ""
     datacenter: str = ""
@@ -29,22 +31,24 @@ class HttpOptions:
     max_conns_per_client: int = 200
     discovery_max_stale: int = 0
     default_query_time: int = 300 * 10**9
-    """How long a blocking query without ``wait`` waits."""
+    """Timeout of a blocking query that has no ``wait`` parameter."""
     max_query_time: int = 600 * 10**9
     use_cache: bool = True
     cache_fetch_rate: float = math.inf
-    """How often a second one request of ``?cached`` asks servers."""
+    """Maximum refreshes per second of each ``?cached`` entry from the servers."""
     cache_fetch_burst: int = 2
     response_headers: Mapping[str, str] = field(default_factory=dict[str, str])
     dns_domain: str = "consul"
-    """Without dots at its ends."""
+    """The DNS domain, without leading or trailing dots."""
     block_endpoints: tuple[str, ...] = ()
     allow_write_from: tuple[IPv4Network | IPv6Network, ...] = ()
     unprintable_char_filter: bool = True
     disable_coordinates: bool = False
     max_head_bytes: int = DEFAULT_HEAD_BYTES
-    """Of a request's line and headers; above that the answer is a 431."""
+    """Maximum size of a request line and its headers. Larger requests get a 431."""
     translate_wan_addrs: bool = False
-    """What lives in another datacenter is shown with its WAN addresses."""
+    """Whether to return WAN addresses for nodes and services in other datacenters."""
     server: bool = True
-    """This agent is a server; a client answers some operator calls otherwise."""
+    """Whether this agent is a server. Clients handle some operator calls
+    differently.
+    """

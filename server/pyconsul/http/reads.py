@@ -1,8 +1,8 @@
-"""Parameters that nearly all endpoints share, and the headers of reads (1.2-1.5).
+"""Query parameters shared by most endpoints, and the handling of read requests.
 
-``read_options`` and ``write_options`` return keyword arguments for the request
-records of ``types/messages.py``. ``read`` calls and turns the reply into an
-answer with its index headers.
+``read_options`` and ``write_options`` return keyword arguments for the request records
+in ``types/messages.py``. ``read`` makes the RPC and converts its reply to a response
+with index headers.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from pyconsul.types.messages import NOWHERE, QueryOptions, QuerySource, Reply, R
 
 _MS = 1_000_000
 _QUERY = "PreparedQuery."
-_SHARED = ("KVS.Get", "Catalog.", "Health.")
-"""Reads whose answer is made in the turn in which the state is read."""
-_TELLING = (
+_COALESCED_METHODS = ("KVS.Get", "Catalog.", "Health.")
+"""Reads whose response is built in the same loop iteration that reads the state."""
+_INDEXED_ERROR_METHODS = (
     "Catalog.",
     "Health.",
     "Session.",
@@ -42,16 +42,20 @@ _TELLING = (
     "DiscoveryChain.",
     _QUERY,
 )
-"""Reads whose errors have index headers, too (observed: Consul 1.8)."""
+"""Reads whose error responses also have index headers (observed in Consul 1.8)."""
 _TRUE = ("1", "t", "T", "TRUE", "true", "True")
 _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 View = Callable[[Request, Reply, bytes], Answer]
-"""Makes the answer of a request, a reply and the header lines of reads."""
+"""Builds a response from a request, an RPC reply and the read's header lines."""
 
 
 def token_of(request: Request) -> str:
-    """Return the token: query, header, bearer, then the agent's own."""
+    """Return the request's ACL token.
+
+    The precedence is ``?token``, ``X-Consul-Token``, a bearer token, and then the
+    agent's default token.
+    """
     query, headers = request.query, request.headers
     if query:
         token = query.get("token")
@@ -69,7 +73,7 @@ def token_of(request: Request) -> str:
 
 
 def check_edition(request: Request) -> None:
-    """Refuse namespaces, which this edition does not have."""
+    """Reject a request that specifies a namespace, which is an Enterprise feature."""
     if request.query and request.query.get("ns"):
         raise BadRequestError(
             'Bad request: Invalid query parameter: "ns" - '
@@ -83,13 +87,13 @@ def check_edition(request: Request) -> None:
 
 
 def write_options(request: Request) -> dict[str, Any]:
-    """Return ``datacenter`` and ``token`` of a write."""
+    """Return the ``datacenter`` and ``token`` arguments of a write request."""
     check_edition(request)
     return {"datacenter": request.query.get("dc"), "token": token_of(request)}
 
 
 def checked_write_options(request: Request) -> dict[str, Any]:
-    """Return the options of a write that refuses bad parameters of reads, too."""
+    """Return the write options, and also reject invalid read parameters."""
     if request.query or b"cache-control" in request.headers:
         read_options(request)
     return write_options(request)
@@ -98,10 +102,10 @@ def checked_write_options(request: Request) -> dict[str, Any]:
 def read_options(
     request: Request, *, discovery: bool = False, filtered: bool = False
 ) -> dict[str, Any]:
-    """Return the options of a read.
+    """Parse a read request's token, datacenter, consistency and blocking options.
 
-    ``discovery`` for catalog and health, where ``discovery_max_stale``
-    applies; ``filtered`` for endpoints that take ``?filter``.
+    ``discovery`` applies ``discovery_max_stale``, for catalog and health endpoints.
+    ``filtered`` accepts ``?filter``.
     """
     check_edition(request)
     options: dict[str, Any] = {"token": token_of(request)}
@@ -147,7 +151,7 @@ def _max_stale(text: str) -> int:
 
 
 def wait_options(request: Request) -> dict[str, Any]:
-    """Return the options of a blocking query: index, and how long to wait."""
+    """Parse the ``index`` and ``wait`` parameters of a blocking query."""
     options: dict[str, Any] = {}
     query = request.query
     index = query.get("index")
@@ -168,7 +172,7 @@ def wait_options(request: Request) -> dict[str, Any]:
 
 
 def cache_control(request: Request) -> bool:
-    """Return whether a cached answer must be made anew; checks the header."""
+    """Validate ``Cache-Control`` and return whether it forces a cache refresh."""
     revalidate = False
     for part in request.header(b"cache-control").lower().split(","):
         name, given, value = part.strip().partition("=")
@@ -184,7 +188,7 @@ def cache_control(request: Request) -> bool:
 
 
 def node_meta(request: Request) -> dict[str, str] | None:
-    """Return the ``node-meta`` filters, ``None`` when there are none."""
+    """Return the ``?node-meta`` filters, or ``None`` if there are none."""
     pairs = request.query.all("node-meta")
     if not pairs:
         return None
@@ -192,7 +196,7 @@ def node_meta(request: Request) -> dict[str, str] | None:
 
 
 def source_of(request: Request) -> QuerySource:
-    """Return where ``?near`` wants distances to begin; ``_agent`` is this agent."""
+    """Return the node that ``?near`` sorts by RTT from; ``_agent`` is this agent."""
     near = request.query.get("near") if request.query else ""
     if not near:
         return NOWHERE
@@ -205,12 +209,15 @@ def source_of(request: Request) -> QuerySource:
 
 
 def parse_bool(text: str) -> bool | None:
-    """Return Go's reading of a boolean, ``None`` if it is none."""
+    """Parse a boolean as Go does, or return ``None`` if it is invalid."""
     return True if text in _TRUE else False if text in _FALSE else None
 
 
 def meta_headers(reply: Reply, mode: bytes | None = None) -> bytes:
-    """Return index, leader and contact lines; ``mode`` is the consistency."""
+    """Return the index, leader and last-contact headers of a read.
+
+    If ``mode`` is given, also include the effective consistency mode.
+    """
     lines = (
         b"X-Consul-Index: %d\r\n"
         b"X-Consul-Knownleader: %b\r\nX-Consul-Lastcontact: %d\r\n"
@@ -240,40 +247,40 @@ def read(
     discovery: bool = False,
     cacheable: bool = False,
 ) -> Answer:
-    """Call a read and answer with ``view``; may answer later.
+    """Make a read RPC and return the response that ``view`` builds, or its future.
 
-    ``discovery`` adds the consistency header; ``cacheable`` heeds ``?cached``.
+    ``discovery`` adds the consistency header. ``cacheable`` honours ``?cached``.
     """
     if cacheable and "cached" in request.query and request.app.options.use_cache:
         return read_cached(request, method, args, view, discovery)
     if args.max_stale_duration and (discovery or method.startswith(_QUERY)):
         return _read_bounded(request, method, args, view, discovery)
-    failed = _failed if method.startswith(_TELLING) else None
+    failed = _failed if method.startswith(_INDEXED_ERROR_METHODS) else None
     try:
         reply = request.app.caller.call(method, args)
     except ConsulError as error:
         if failed is None:
             raise
-        return _refusal(error)
+        return _indexed_error_response(error)
     if isinstance(reply, Reply):
         return _finish(request, args, view, discovery, reply)
-    if args.min_query_index and method.startswith(_SHARED):
-        _let_share(request, args)
+    if args.min_query_index and method.startswith(_COALESCED_METHODS):
+        _allow_coalescing(request, args)
     return then(reply, partial(_finish, request, args, view, discovery), failed)
 
 
 def _failed(error: BaseException) -> Response | BaseException:
-    return _refusal(error) if isinstance(error, ConsulError) else error
+    return _indexed_error_response(error) if isinstance(error, ConsulError) else error
 
 
-def _refusal(error: ConsulError) -> Response:
-    answer = error_response(error)
-    answer.headers = meta_headers(Reply(None, known_leader=False))
-    return answer
+def _indexed_error_response(error: ConsulError) -> Response:
+    response = error_response(error)
+    response.headers = meta_headers(Reply(None, known_leader=False))
+    return response
 
 
-def _let_share(request: Request, args: QueryOptions) -> None:
-    """Say how long equal requests may wait along with a blocking read."""
+def _allow_coalescing(request: Request, args: QueryOptions) -> None:
+    """Set how long identical requests can be coalesced with this blocking query."""
     if not (args.allow_stale or args.require_consistent):
         options = request.app.options
         wait = args.max_query_time or options.default_query_time
@@ -283,15 +290,15 @@ def _let_share(request: Request, args: QueryOptions) -> None:
 def _read_bounded(
     request: Request, method: str, args: QueryOptions, view: View, discovery: bool
 ) -> Answer:
-    """Answer a stale read; one older than ``max_stale`` is asked of the leader."""
+    """Make a stale read, and retry it on the leader if it exceeds ``max_stale``."""
 
-    def judge(reply: Reply) -> Answer:
+    def check_staleness(reply: Reply) -> Answer:
         if reply.last_contact_ms * _MS <= args.max_stale_duration:
             return _finish(request, args, view, discovery, reply)
-        anew = replace(args, allow_stale=False, max_stale_duration=0)
-        return read(request, method, anew, view, discovery=discovery)
+        leader_args = replace(args, allow_stale=False, max_stale_duration=0)
+        return read(request, method, leader_args, view, discovery=discovery)
 
-    return then(request.app.caller.call(method, args), judge)
+    return then(request.app.caller.call(method, args), check_staleness)
 
 
 def _finish(
@@ -299,9 +306,9 @@ def _finish(
 ) -> Answer:
     request.shares_s = 0.0
     headers = meta_headers(reply, _mode(args) if discovery else None)
-    answer = view(request, reply, headers)
-    if not isinstance(answer, Response):
-        return answer  # made by turns; at the next time it is there at once
+    response = view(request, reply, headers)
+    if not isinstance(response, Response):
+        return response  # still being encoded; the next request gets it immediately
     if (
         reply.cells
         and reply.keeps
@@ -309,11 +316,11 @@ def _finish(
         and not args.min_query_index
         and not args.require_consistent
     ):
-        answer.cells = reply.cells
+        response.cells = reply.cells
         if args.allow_stale:
             bound = args.max_stale_duration
-            answer.max_contact_ms = bound // _MS if bound else ANY_CONTACT
-    return answer
+            response.max_contact_ms = bound // _MS if bound else ANY_CONTACT
+    return response
 
 
 def read_cached(
@@ -323,11 +330,14 @@ def read_cached(
     view: View,
     discovery: bool = False,
 ) -> Answer:
-    """Answer from the agent cache: true replies, or the last when a call fails."""
+    """Serve a read from the agent cache.
+
+    A stale entry is refreshed, but is still served if the RPC fails or is rate limited.
+    """
     recent = request.app.recent
-    # A waiting read and its plain form share one view of the data.
-    asked = request.query.encode(("index", "wait"))
-    key = (method, request.path, asked, token_of(request))
+    # A blocking query and its non-blocking form share one cache entry.
+    query_key = request.query.encode(("index", "wait"))
+    key = (method, request.path, query_key, token_of(request))
     known = recent.get(key)
     if cache_control(request):
         known = None
@@ -362,20 +372,20 @@ def read_cached(
         return then(reply, fresh)
     last = known
 
-    def older(error: BaseException) -> Answer | BaseException:
-        """Answer with the last reply when the call fails."""
-        is_refusal = isinstance(error, BadRequestError | PermissionDeniedError)
-        if is_refusal or not isinstance(error, ConsulError):
+    def fall_back(error: BaseException) -> Answer | BaseException:
+        """Fall back to the cached reply when the RPC fails."""
+        is_client_error = isinstance(error, BadRequestError | PermissionDeniedError)
+        if is_client_error or not isinstance(error, ConsulError):
             return error
         return finish(last.reply, recent.age(last))
 
-    return then(reply, fresh, older)
+    return then(reply, fresh, fall_back)
 
 
 def by_datacenter(near: View, far: View) -> View:
-    """Return the view of a read: ``far`` when ``?dc`` names another datacenter.
+    """Return a view that selects ``far`` if ``?dc`` names another datacenter.
 
-    Only with ``translate_wan_addrs``; else ``near`` always.
+    Without ``translate_wan_addrs``, the view always uses ``near``.
     """
 
     def view(request: Request, reply: Reply, headers: bytes) -> Answer:
@@ -390,7 +400,7 @@ def by_datacenter(near: View, far: View) -> View:
 
 
 def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
-    """Return the view of a long value; equal waiters share what ``make`` returns."""
+    """Return a view for a large result. Identical waiters share the encoded stream."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Answer:
         encoded: tuple[object, JsonStream[Any]] | None = reply.encoded
@@ -403,7 +413,7 @@ def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
 
 
 def rows_view(encoder: Callable[[Any], bytes]) -> View:
-    """Return the view of a list of rows."""
+    """Return a view that encodes each row of a list with ``encoder``."""
 
     def write(rows: Sequence[Row]) -> bytes:
         return b",".join([row.json(encoder) for row in rows])
@@ -412,12 +422,12 @@ def rows_view(encoder: Callable[[Any], bytes]) -> View:
 
 
 def list_view(convert: Callable[[Any], Any]) -> View:
-    """Return the view of a list whose items ``convert`` makes JSON-like."""
+    """Return a view that encodes ``convert(item)`` for each item as a JSON array."""
     return listing_view(lambda items: list_listing(items, convert))
 
 
 def value_view(convert: Callable[[Any], Any]) -> View:
-    """Return the view of a short value that ``convert`` makes JSON-like."""
+    """Return a view that encodes ``convert(value)`` as JSON, for small results."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         encoded: tuple[object, bytes] | None = reply.encoded
@@ -430,7 +440,7 @@ def value_view(convert: Callable[[Any], Any]) -> View:
 
 
 def bool_parameter(request: Request, name: str) -> bool:
-    """Return a required boolean; raises ``BadRequestError``."""
+    """Parse a required boolean query parameter, or raise ``BadRequestError``."""
     if name not in request.query:
         raise BadRequestError(f"Missing value for {name}")
     text = request.query.get(name)

@@ -1,12 +1,12 @@
-"""Answers kept while nothing they read has changed.
+"""Caches of HTTP responses, invalidated when the data that they read changes.
 
-``ResponseCache`` maps the bytes of a whole request to the bytes of its answer. An
-answer is kept from the second time a request is seen, and dropped when one of
-the cells it read fires, so an identical request costs one look-up and one
-write. What cells do not tell (leadership, ACL changes, reload) must call
-``clear()``; that default answers need the leader's lease, and that a stale one
-tells the time since the leader was heard, is seen to at every use.
-``AgentCache`` is the agent cache of ``?cached`` (1.5).
+``ResponseCache`` maps the bytes of a whole request to the bytes of its response, so a
+repeated request costs one lookup and one write. A response is cached the second time
+its request is seen, and dropped when one of its watch cells fires. Changes that cells
+do not cover (leadership, ACLs, reloads) must call ``clear()``. Each hit checks the
+leader lease for a default read, or fills in the last-contact time for a stale read.
+
+``AgentCache`` is the agent cache behind ``?cached``.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from typing import Protocol
 from pyconsul.types.messages import Cell, Reply
 
 MAX_REQUEST = 2048
-"""Requests above this many bytes are not looked up."""
+"""Size in bytes above which a request bypasses the cache."""
 
 MAX_ANSWER = 1 << 20
-"""Answers above this many bytes are not kept."""
+"""Size in bytes above which a response is not cached."""
 
 ANY_CONTACT = 1 << 62
-"""A stale answer may be however old (milliseconds)."""
+"""The ``max_contact_ms`` of a stale read that has no staleness limit."""
 
 TIMED_HITS = 256
-"""One in so many uses of a kept answer is timed, and speaks for the others."""
+"""One in this many cache hits is timed. The others report the same duration."""
 
 _CONTACT = b"X-Consul-Lastcontact: "
 _MAX_SEEN = 8192
-_OVERHEAD = 512  # bytes for the objects around one answer
-_JOINED = 4096  # up to here head and body are kept as one piece
+_OVERHEAD = 512  # estimated bytes of Python objects per entry
+_MAX_JOINED_BODY = 4096  # bodies up to this size are stored joined to the head
 
 
 class RequestCounter(Protocol):
-    """Counts requests of one kind with the time they took."""
+    """A metric that counts one kind of request and its duration."""
 
     def add_many(self, count: int, value: float) -> None:
         """Add ``count`` requests that took ``value`` milliseconds each."""
@@ -44,17 +44,17 @@ class RequestCounter(Protocol):
 
 
 class CachedResponse:
-    """A kept answer: what follows the status and date lines, then the body.
+    """A cached response: the headers after the status and date lines, and the body.
 
-    ``body`` is ``None`` when it is part of the head (small answers). ``tail``
-    is ``None`` for a default answer; of a stale one it is what follows the value
-    of ``X-Consul-LastContact``, where ``head`` ends.
+    A small body is appended to ``head``, and ``body`` is then ``None``. For a stale
+    read, ``head`` ends before the value of ``X-Consul-LastContact`` and ``tail`` is the
+    rest. For a default read, ``tail`` is ``None``.
     """
 
     __slots__ = (
+        "_counter",
         "_owner",
-        "_tally",
-        "_told",
+        "_reported_hits",
         "body",
         "cells",
         "head",
@@ -79,8 +79,8 @@ class CachedResponse:
         tally: RequestCounter | None = None,
     ) -> None:
         self._owner = owner
-        self._tally = tally
-        self._told = 0
+        self._counter = tally
+        self._reported_hits = 0
         self.hits = 0
         self.seconds = 0.0
         self.key = key
@@ -89,7 +89,7 @@ class CachedResponse:
         self.size = len(key) + len(head) + len(body) + _OVERHEAD
         self.max_contact_ms = max_contact_ms
         self.body: bytes | None = body
-        if len(body) <= _JOINED:
+        if len(body) <= _MAX_JOINED_BODY:
             head += body
             self.body = None
         self.tail: bytes | None = None
@@ -101,23 +101,23 @@ class CachedResponse:
         self.head = head
 
     def fire(self) -> None:
-        """A cell changed: the answer is no longer true."""
+        """Drop this response from the cache because a watched cell changed."""
         self._owner.drop(self)
 
     def tell(self) -> None:
-        """Have the uses since the last time counted."""
-        count = self.hits - self._told
-        if count and self._tally is not None:
-            self._told = self.hits
-            self._tally.add_many(count, self.seconds * 1000)
+        """Report the hits since the last report to the request counter."""
+        count = self.hits - self._reported_hits
+        if count and self._counter is not None:
+            self._reported_hits = self.hits
+            self._counter.add_many(count, self.seconds * 1000)
 
 
 class ResponseCache:
-    """Kept answers by request bytes, bounded in bytes, oldest out first."""
+    """Cached responses by request bytes, limited in size and evicted oldest first."""
 
     def __init__(self, max_bytes: int = 32 << 20) -> None:
         self.answers: dict[bytes, CachedResponse] = {}
-        """Looked up directly by connections."""
+        """The entries. Connections read this dict directly, for speed."""
         self._seen: set[int] = set()
         self._bytes = 0
         self._max_bytes = max_bytes
@@ -132,66 +132,67 @@ class ResponseCache:
         max_contact_ms: int = -1,
         tally: RequestCounter | None = None,
     ) -> None:
-        """Keep an answer if its request was seen before."""
+        """Cache a response if its request has been seen before."""
         if len(body) > MAX_ANSWER or key in self.answers:
             return
         if max_contact_ms >= 0 and _CONTACT not in head:
-            # A stale answer that does not tell how old it is.
+            # A stale response without a last-contact header cannot report its age.
             return
         mark = hash(key)
         if mark not in self._seen:
-            # Requests made once must not pay for subscriptions.
+            # Avoid the cost of subscriptions for requests that occur only once.
             if len(self._seen) >= _MAX_SEEN:
                 self._seen.clear()
             self._seen.add(mark)
             return
-        answer = CachedResponse(
+        response = CachedResponse(
             self, key, status, head, body, cells, max_contact_ms, tally
         )
-        if answer.size > self._max_bytes:
+        if response.size > self._max_bytes:
             return
-        while self._bytes + answer.size > self._max_bytes:
+        while self._bytes + response.size > self._max_bytes:
             self.drop(next(iter(self.answers.values())))
-        self.answers[key] = answer
-        self._bytes += answer.size
+        self.answers[key] = response
+        self._bytes += response.size
         for cell in cells:
-            cell.subscribe(answer)
+            cell.subscribe(response)
 
-    def drop(self, answer: CachedResponse) -> None:
-        """Forget an answer and leave its cells."""
-        if self.answers.get(answer.key) is not answer:
+    def drop(self, response: CachedResponse) -> None:
+        """Remove a cached response and unsubscribe it from its cells."""
+        if self.answers.get(response.key) is not response:
             return
-        del self.answers[answer.key]
-        answer.tell()
-        self._bytes -= answer.size
-        for cell in answer.cells:
-            cell.unsubscribe(answer)
+        del self.answers[response.key]
+        response.tell()
+        self._bytes -= response.size
+        for cell in response.cells:
+            cell.unsubscribe(response)
 
     def clear(self) -> None:
-        """Forget everything (leader change, ACL change, reload)."""
-        for answer in list(self.answers.values()):
-            self.drop(answer)
+        """Remove all cached responses, after a leader change, ACL change or reload."""
+        for response in list(self.answers.values()):
+            self.drop(response)
 
     def tell(self) -> None:
-        """Have all uses of kept answers counted; once an interval."""
-        for answer in self.answers.values():
-            answer.tell()
+        """Report all cache hits to the metrics. Called once per metrics interval."""
+        for response in self.answers.values():
+            response.tell()
 
     @property
     def kept_bytes(self) -> int:
-        """Bytes held at present."""
+        """The current size of the cache in bytes."""
         return self._bytes
 
     @property
     def max_bytes(self) -> int:
-        """Bytes that may be held."""
+        """The size limit of the cache in bytes."""
         return self._max_bytes
 
 
 class AgentCacheEntry:
-    """The last reply of a cached request; ``at`` in monotonic seconds.
+    """The latest reply to a ``?cached`` request.
 
-    ``tokens`` are the fetches it had left then.
+    ``at`` is the fetch time in monotonic seconds, and ``tokens`` is the rate limiter's
+    remaining fetches at that time.
     """
 
     __slots__ = ("_reply", "at", "fresh", "tokens")
@@ -206,25 +207,25 @@ class AgentCacheEntry:
 
     @property
     def reply(self) -> Reply:
-        """The reply as it was."""
+        """The cached RPC reply."""
         return self._reply
 
     def fire(self) -> None:
-        """Something the reply read has changed."""
+        """Mark the entry as stale because a watched cell changed."""
         self.fresh = False
         self.release()
 
     def release(self) -> None:
-        """Leave the cells."""
+        """Unsubscribe from the reply's watch cells."""
         for cell in self._reply.cells:
             cell.unsubscribe(self)
 
 
 class AgentCache:
-    """The agent cache: last replies by request, oldest out first.
+    """The agent cache: the latest reply per request, evicted oldest first.
 
-    ``rate`` and ``burst`` are fetches a second for one request, those of
-    ``cache.entry_fetch_rate`` and ``entry_fetch_max_burst``.
+    ``rate`` (fetches per second) and ``burst`` limit the refreshes of each entry. They
+    come from ``cache.entry_fetch_rate`` and ``cache.entry_fetch_max_burst``.
     """
 
     def __init__(
@@ -240,12 +241,12 @@ class AgentCache:
         self.limit(rate, burst)
 
     def limit(self, rate: float, burst: int) -> None:
-        """Take new limits of fetching."""
+        """Set the rate limit for refreshing each entry."""
         self._rate = rate
         self._burst = float(burst)
 
     def may_fetch(self, entry: AgentCacheEntry) -> bool:
-        """Say whether a reply that is known may be fetched anew by now."""
+        """Return whether the rate limit allows refreshing an entry now."""
         return self._tokens(entry) >= 1.0
 
     def _tokens(self, entry: AgentCacheEntry) -> float:
@@ -255,11 +256,11 @@ class AgentCache:
         return min(entry.tokens + earned, self._burst)
 
     def get(self, key: object) -> AgentCacheEntry | None:
-        """Return what is known of a request."""
+        """Return the cache entry for a request key, or ``None``."""
         return self._entries.get(key)
 
     def put(self, key: object, reply: Reply) -> None:
-        """Remember a reply."""
+        """Store a reply, using one token of the entry's rate limit."""
         old = self._entries.pop(key, None)
         tokens = self._burst
         if old is not None:
@@ -272,5 +273,5 @@ class AgentCache:
         )
 
     def age(self, entry: AgentCacheEntry) -> int:
-        """Return whole seconds since a reply was fetched; 0 while it is true."""
+        """Return an entry's age in whole seconds, or 0 if it is known to be current."""
         return 0 if entry.fresh else int(self._clock() - entry.at)

@@ -1,13 +1,12 @@
-"""Requests, answers and the route table.
+"""Requests, responses and the route table (sans-IO).
 
-Register with ``Routes.add("kv/", GET=read, PUT=write)``: a pattern is below
-``/v1/`` unless it starts with ``/``; one that ends in a slash matches every
-longer path and its handler finds the rest in ``Request.argument``; the order
-of the keywords is the order of the ``Allow`` header. A handler is a plain
-function ``(Request) -> Response | Future[Response]``; it may raise
-``ConsulError``s, which ``errors.py`` turns into answers.
+Register a route with ``Routes.add("kv/", GET=read, PUT=write)``. A pattern is relative
+to ``/v1/`` unless it starts with ``/``. A pattern that ends in a slash is a prefix, and
+the rest of the path is in ``Request.argument``. The order of the keywords is the order
+of the ``Allow`` header.
 
-No sockets here: everything can be driven with plain values.
+A handler is a plain function ``(Request) -> Response | Future[Response]``. It can raise
+``ConsulError``, which ``errors.py`` converts to a response.
 """
 
 from __future__ import annotations
@@ -31,44 +30,49 @@ HTML = b"Content-Type: text/html; charset=utf-8\r\n"
 NO_TYPE = b""
 
 DEFAULT_BODY_LIMIT = Limit(8 << 20, "http_body_bytes")
-"""A request's body (else `limits.kv_max_value_size`, `txn_max_req_len`); a 413."""
+"""Size of a request body, except where `limits.kv_max_value_size` or `txn_max_req_len`
+applies; larger bodies get status 413.
+"""
 
 T = TypeVar("T")
 
 
 class StreamSink(Protocol):
-    """Where a streaming answer goes: chunks, until one side closes."""
+    """The destination of a streaming response's chunks."""
 
     def write(self, data: bytes) -> None:
-        """Send a piece (nothing happens once the client has gone)."""
+        """Send a chunk, or do nothing if the client has disconnected."""
         ...
 
     def close(self) -> None:
-        """End the answer."""
+        """Finish the response normally."""
         ...
 
     def abort(self) -> None:
-        """Break off: the client must see that the answer is not whole."""
+        """Abort the response, so that the client sees that it is incomplete."""
         ...
 
     async def drain(self) -> None:
-        """Wait until the client has read enough, or has gone."""
+        """Wait until the write buffer has drained or the client has disconnected."""
         ...
 
     def on_close(self, callback: Callable[[], None]) -> None:
-        """Call back once when the client goes or ``close`` was called."""
+        """Register a callback for when the client disconnects or the stream is
+        closed.
+        """
         ...
 
 
 class Response:
-    """An answer: status, body, the content type line, further header lines.
+    """An HTTP response: status, body, content type line and other header lines.
 
-    ``headers`` is ready-made lines, each ended by CRLF. ``cells`` (a read's,
-    when its answer may be kept) is for ``response_cache.py``; ``max_contact_ms`` is how
-    old the last contact with the leader may be for a kept stale answer, -1 for an
-    answer that only the leader may give. A ``packed`` body is compressed already.
-    With ``stream`` the body is ignored and the function is given the ``StreamSink``
-    after the head is sent; it may be called for several clients.
+    - ``headers`` contains encoded header lines, each ending in CRLF.
+    - ``cells`` are the watch cells of a cacheable read (see ``response_cache.py``).
+    - ``max_contact_ms`` is the maximum time since leader contact at which a cached
+      stale read can be served, or -1 if only the leader can serve the response.
+    - ``packed`` means that the body is already compressed.
+    - ``stream`` replaces the body. It is called with a ``StreamSink`` after the headers
+      are sent, possibly once for each of several clients.
     """
 
     __slots__ = (
@@ -106,18 +110,18 @@ Handler: TypeAlias = "Callable[[Request], Answer]"
 
 
 def text_response(status: int, text: str) -> Response:
-    """Return a plain text answer, as errors are sent."""
+    """Return a plain-text response, the format used for errors."""
     return Response(status, replace_invalid_utf8(text).encode(), TEXT)
 
 
 def header_line(name: str, value: str) -> bytes:
-    """Return one header line; line breaks in the value become blanks."""
+    """Encode one header line, replacing line breaks in the value with spaces."""
     clean = value.replace("\r", " ").replace("\n", " ")
     return f"{name}: {clean}\r\n".encode("utf-8", "replace")
 
 
 class Query:
-    """Parameters of a query string, in Go's way: first value, or all."""
+    """The parameters of a query string. As in Go, ``get`` returns the first value."""
 
     __slots__ = ("_values",)
 
@@ -157,11 +161,11 @@ NO_QUERY = Query({})
 
 
 class MalformedQuery(ValueError):
-    """A percent-escape in the query string is broken."""
+    """The query string contains an invalid percent escape."""
 
 
 class MalformedPath(ValueError):
-    """A percent-escape in the path is broken, or it is no UTF-8."""
+    """The path contains an invalid percent escape or is not valid UTF-8."""
 
 
 def _valid_escapes(data: bytes) -> bool:
@@ -185,16 +189,16 @@ def parse_query(raw: bytes) -> Query:
         if not part:
             continue
         name, _, value = part.partition(b"=")
-        errors = "surrogateescape" if name in _OF_KEYS else "replace"
-        values.setdefault(_plus(name), []).append(_plus(value, errors))
+        errors = "surrogateescape" if name in _BINARY_PARAMETERS else "replace"
+        values.setdefault(_unquote_plus(name), []).append(_unquote_plus(value, errors))
     return Query(values)
 
 
-_OF_KEYS = frozenset((b"separator", b"seperator"))
-"""Parameters that are a part of keys, and so may be any bytes."""
+_BINARY_PARAMETERS = frozenset((b"separator", b"seperator"))
+"""Parameters that are part of a KV key and can therefore contain any bytes."""
 
 
-def _plus(raw: bytes, errors: str = "replace") -> str:
+def _unquote_plus(raw: bytes, errors: str = "replace") -> str:
     if b"+" in raw:
         raw = raw.replace(b"+", b" ")
     if b"%" in raw:
@@ -203,7 +207,7 @@ def _plus(raw: bytes, errors: str = "replace") -> str:
 
 
 def decode_path(raw: bytes) -> str:
-    """Percent-decode a path; raises ``MalformedPath``. Keys may be any bytes."""
+    """Percent-decode a path, or raise ``MalformedPath``. KV keys can be any bytes."""
     if b"%" in raw:
         if not _valid_escapes(raw):
             raise MalformedPath
@@ -218,22 +222,22 @@ def decode_path(raw: bytes) -> str:
 
 def clean_path(path: str) -> str:
     """Return the path without ``//``, ``/./`` and ``/../``."""
-    kept: list[str] = []
+    segments: list[str] = []
     parts = path.split("/")
     for part in parts:
         if part == "..":
-            if kept:
-                kept.pop()
+            if segments:
+                segments.pop()
         elif part and part != ".":
-            kept.append(part)
-    cleaned = "/" + "/".join(kept)
+            segments.append(part)
+    cleaned = "/" + "/".join(segments)
     if cleaned != "/" and path.endswith("/"):
         cleaned += "/"
     return cleaned
 
 
 def redirect(path: str, raw_query: bytes, method: str) -> Response:
-    """Return a 301 to a path with the query kept."""
+    """Return a 301 redirect to ``path`` that preserves the query string."""
     location = quote(path, safe="/$&+,:;=@~-._", errors="surrogateescape")
     if raw_query:
         location += "?" + raw_query.decode("latin-1")
@@ -246,12 +250,12 @@ def redirect(path: str, raw_query: bytes, method: str) -> Response:
 
 
 class Route:
-    """A pattern's handlers by method, and the limit of its bodies.
+    """The handlers of one path pattern, by HTTP method, and its body size limit.
 
-    ``body_option`` is the configuration key named when a body is too large.
-    A ``spooled`` body goes to a file, ``Request.upload``. ``other`` answers the
-    methods without a handler, in place of the common 405 and ``OPTIONS``. Of
-    ``own_forms`` the handler itself knows which page sent them.
+    - ``body_option`` is the configuration key to mention if a body is too large.
+    - ``spooled`` writes the body to a file, ``Request.upload``.
+    - ``other`` handles all other methods, replacing the default 405 and ``OPTIONS``.
+    - ``own_forms`` skips the cross-origin check, as the handler has CSRF protection.
     """
 
     __slots__ = (
@@ -286,7 +290,7 @@ class Route:
 
 
 class Routes:
-    """The route table: exact patterns, and prefixes by noun, longest first."""
+    """The route table. Exact patterns are tried first, then the longest prefix."""
 
     def __init__(self) -> None:
         self._exact: dict[str, Route] = {}
@@ -317,7 +321,7 @@ class Routes:
             own_forms,
         )
         if path.endswith("/") and path != "/":
-            entries = self._prefixes.setdefault(_noun(path), [])
+            entries = self._prefixes.setdefault(_group_key(path), [])
             entries.append((path, route))
             entries.sort(key=lambda entry: -len(entry[0]))
             self._all_prefixes.add(path)
@@ -325,25 +329,25 @@ class Routes:
             self._exact[path] = route
 
     def find(self, path: str) -> tuple[Route, str] | None:
-        """Return the route and the argument (rest of the path)."""
+        """Return the route for a path and the rest of the path, or ``None``."""
         route = self._exact.get(path)
         if route is not None:
             return route, ""
         if path + "/" in self._all_prefixes:
-            # Not the argument of a shorter prefix: only its slash is missing.
+            # The path only lacks its trailing slash, so do not match a shorter prefix.
             return None
-        for prefix, prefixed in self._prefixes.get(_noun(path), ()):
+        for prefix, prefixed in self._prefixes.get(_group_key(path), ()):
             if path.startswith(prefix):
                 return prefixed, path[len(prefix) :]
         return None
 
     def wants_slash(self, path: str) -> bool:
-        """Say whether only the slash is missing."""
+        """Return whether the path would match a prefix route with a trailing slash."""
         return path + "/" in self._all_prefixes
 
 
-def _noun(path: str) -> str:
-    """Return the word that groups patterns: ``kv`` of ``/v1/kv/a``."""
+def _group_key(path: str) -> str:
+    """Return the path segment that groups prefix routes: ``kv`` for ``/v1/kv/a``."""
     if not path.startswith("/v1/"):
         return path[: path.find("/", 1) + 1]
     end = path.find("/", 4)
@@ -351,7 +355,7 @@ def _noun(path: str) -> str:
 
 
 class AppContext(Protocol):
-    """What handlers use of the ``HttpApp``."""
+    """The parts of ``HttpApp`` that handlers use."""
 
     caller: Caller
     options: HttpOptions
@@ -359,16 +363,16 @@ class AppContext(Protocol):
 
     @property
     def default_token(self) -> str:
-        """The token of requests that bring none."""
+        """The ACL token used for requests that do not supply one."""
         ...
 
 
 class Request:
-    """A request as handlers see it.
+    """A parsed HTTP request, as passed to handlers.
 
-    ``headers`` has lower-case names; ``body_length`` is what the client sent
-    (``body`` is empty when that exceeded the route's limit); ``remote`` is the
-    peer's address, empty on a Unix socket; ``chunked`` bodies had no length.
+    ``headers`` has lower-case names. ``body_length`` is the size that the client sent;
+    ``body`` is empty if that exceeds the route's limit. ``remote`` is the peer address,
+    or empty on a Unix socket. ``chunked`` means that the body had no declared length.
     """
 
     __slots__ = (
@@ -407,17 +411,22 @@ class Request:
         self.argument = ""
         self.body: bytes = b""
         self.upload: BinaryIO | None = None
-        """The body where the route is ``spooled``; who takes it closes it."""
+        """The body file of a ``spooled`` route. A handler that takes it must close
+        it.
+        """
         self.body_length = 0
         self.chunked = False
         self.route: Route | None = None
         self.left_s = 0.0
-        """Seconds that a blocking read still has of its ``wait``; 0: all of them."""
+        """The remaining ``wait`` of a blocking query in seconds; 0 means the full
+        time.
+        """
         self.shares_s = 0.0
-        """Seconds for which equal requests may wait along with a blocking read; 0 for
-        others, and once the state was read for its answer."""
+        """How long identical requests can be coalesced with this blocking query, in
+        seconds. It is 0 for other requests, and after the state has been read.
+        """
         self.early: Response | None = None
-        """The answer when no handler has to be asked (404, 301, ...)."""
+        """The response if no handler needs to run, such as a 404 or a 301."""
 
     def header(self, name: bytes) -> str:
         """Return a header by its lower-case name, or ``""``."""

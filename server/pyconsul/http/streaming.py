@@ -1,4 +1,4 @@
-"""Long answers that a task writes as their client reads them."""
+"""Streaming responses that a task writes at the client's pace."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ Copy = Callable[[StreamSink], Coroutine[Any, Any, None]]
 
 
 def streamed(copy: Copy) -> Callable[[StreamSink], None]:
-    """Return the ``stream`` of a ``Response`` that ``copy`` writes.
+    """Wrap the coroutine function ``copy`` as the ``stream`` of a ``Response``.
 
-    It ends when the client goes. An error breaks the answer off: the client must
-    see that it is not whole.
+    The task is cancelled if the client disconnects. An exception aborts the response,
+    so that the client sees that it is incomplete.
     """
 
     async def run(sink: StreamSink) -> None:
         try:
             await copy(sink)
         except Exception as error:
-            _log.warning("http: an answer broke off: %r", error)
+            _log.warning("http: a streaming response was aborted: %r", error)
             sink.abort()
         else:
             sink.close()

@@ -1,1 +1,1 @@
-"""The web UI: pages that a server renders, and the little that a browser adds."""
+"""The web UI: server-rendered pages with a little optional JavaScript."""

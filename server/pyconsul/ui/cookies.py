@@ -1,8 +1,9 @@
-"""Cookies of the UI: the visitor's token, the guard of forms, the colour scheme.
+"""The UI's cookies: the ACL token, the CSRF token and the colour theme.
 
-The token names no path: the browser takes the folder of the address that set it, which
-is the UI's behind any proxy, and sends it to nothing else there. The guard is for forms
-that lead out of their folder. Scripts see none of them, other sites' pages send none.
+The ACL token cookie has no ``Path``, so the browser scopes it to the directory of the
+URL that set it. That is the UI's directory behind any proxy, so other applications on
+the host do not receive the token. The CSRF cookie has ``Path=/`` because forms can post
+outside their directory. All cookies are ``HttpOnly`` and ``SameSite=Strict``.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _YEAR_S = 365 * 86400
 
 
 def cookies(request: Request) -> dict[str, list[str]]:
-    """Return all cookies; one name may come of several folders, the nearest first."""
+    """Return all cookie values by name, with the most specific path first."""
     found: dict[str, list[str]] = {}
     given = request.header(b"cookie")
     for part in given.split(";") if given else ():
@@ -29,12 +30,12 @@ def cookies(request: Request) -> dict[str, list[str]]:
 
 
 def cookie(request: Request, name: str) -> str:
-    """Return one cookie, ``""`` if there is none."""
+    """Return the value of a cookie, or ``""`` if it is not set."""
     return next(iter(cookies(request).get(name, ())), "")
 
 
 def set_cookie(request: Request, name: str, value: str) -> bytes:
-    """Return the header that sets a cookie, or takes it away if it is empty."""
+    """Return a ``Set-Cookie`` header line. An empty value deletes the cookie."""
     line = f"{name}={quote(value)}; HttpOnly; SameSite=Strict"
     if name == FORM:
         line += "; Path=/"

@@ -1,4 +1,4 @@
-"""How templates say times, sizes and states."""
+"""Template filters that format times, sizes and counts, and health state ordering."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Any
 from markupsafe import Markup
 
 STATES = ("critical", "warning", "passing", "unknown")
-"""Worst first."""
+"""Health states, worst first."""
 
 _STEPS = ((120, 1, "s"), (7200, 60, "min"), (172800, 3600, "h"), (1209600, 86400, "d"))
 
 
 def worst(states: Iterable[str]) -> str:
-    """Return the worst of some states; ``unknown`` for none."""
+    """Return the worst health state, or ``unknown`` if there are none."""
     return min(states, key=rank, default="unknown")
 
 
 def rank(state: str) -> int:
-    """Return the place of a state among ``STATES``; maintenance is critical."""
+    """Return a health state's index in ``STATES``; maintenance ranks as critical."""
     return STATES.index(state) if state in STATES else 0
 
 
 def span(seconds: float) -> str:
-    """Return a length of time in one unit: ``12 min``."""
+    """Format a duration in a single unit, such as ``12 min``."""
     for limit, unit, name in _STEPS:
         if seconds < limit:
             return f"{max(int(seconds), 0) // unit} {name}"
@@ -33,7 +33,7 @@ def span(seconds: float) -> str:
 
 
 def ago(then: float, now: float) -> Markup:
-    """Return how long ago something was, with the exact time."""
+    """Return a ``<time>`` element with the elapsed time and an exact tooltip."""
     exact = datetime.fromtimestamp(then, UTC)
     return Markup('<time datetime="{}" title="{}">{}</time>').format(
         exact.strftime("%Y-%m-%dT%H:%M:%SZ"),
@@ -43,7 +43,7 @@ def ago(then: float, now: float) -> Markup:
 
 
 def size(count: int) -> str:
-    """Return a number of bytes: ``390 kB``."""
+    """Format a byte count, such as ``390 kB``."""
     for unit in ("B", "kB", "MB"):
         if count < 1000:
             return f"{count} {unit}"
@@ -52,12 +52,12 @@ def size(count: int) -> str:
 
 
 def counted(count: int, one: str, many: str = "") -> str:
-    """Return a number with its noun: ``1 node``, ``2,000 nodes``."""
+    """Format a count with its noun: ``1 node``, ``2,000 nodes``."""
     return f"{count:,} {one if count == 1 else many or one + 's'}"
 
 
 def ms(seconds: float) -> str:
-    """Return a round trip in milliseconds, with two digits that matter."""
+    """Format seconds as milliseconds, with one decimal below 10 ms."""
     value = seconds * 1000
     return f"{value:.1f} ms" if value < 10 else f"{value:.0f} ms"
 

@@ -1,4 +1,4 @@
-"""What a form sends: fields and files, as browsers write them. No input or output."""
+"""Parsing of URL-encoded and multipart HTML forms (sans-IO)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pyconsul.http.routing import MalformedQuery, parse_query
 from pyconsul.types.errors import BadRequestError
 
 TOKEN_FIELD = "form"
-"""Repeats the cookie that another site's page can neither send nor read."""
+"""Name of the CSRF field, whose value must equal the CSRF cookie."""
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The fields of a form; a file has its bytes in ``files``."""
+    """A submitted form: its text fields and the contents of its uploaded files."""
 
     fields: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
@@ -25,7 +25,7 @@ class Form:
         return values[0] if values else ""
 
     def all(self, name: str) -> list[str]:
-        """Return all values of a field, as of several boxes of one name."""
+        """Return all values of a field, such as a group of checkboxes."""
         return self.fields.get(name, [])
 
     def __contains__(self, name: str) -> bool:
@@ -33,7 +33,7 @@ class Form:
 
 
 def read_form(content_type: str, body: bytes) -> Form:
-    """Return the form of a request; raises ``BadRequestError``."""
+    """Parse a request body as a form; raise ``BadRequestError`` if it is malformed."""
     head = Message()
     head["Content-Type"] = content_type
     kind = head.get_content_type()
@@ -41,20 +41,26 @@ def read_form(content_type: str, body: bytes) -> Form:
         try:
             query = parse_query(body)
         except MalformedQuery:
-            raise BadRequestError("The form has a broken escape (%)") from None
+            raise BadRequestError(
+                "The form contains an invalid percent escape"
+            ) from None
         return Form({name: query.all(name) for name in query.names()})
     boundary = str(head.get_param("boundary") or "")
     if kind != "multipart/form-data" or not boundary:
-        raise BadRequestError(f"A form cannot be sent as {kind}")
-    return _parts(b"\r\n" + body, b"\r\n--" + boundary.encode("latin-1", "replace"))
+        raise BadRequestError(f"Unsupported content type for a form: {kind}")
+    return _parse_multipart(
+        b"\r\n" + body, b"\r\n--" + boundary.encode("latin-1", "replace")
+    )
 
 
-def _parts(body: bytes, mark: bytes) -> Form:
+def _parse_multipart(body: bytes, delimiter: bytes) -> Form:
     form = Form()
-    for part in body.split(mark)[1:-1]:
+    for part in body.split(delimiter)[1:-1]:
         head, found, data = part.removeprefix(b"\r\n").partition(b"\r\n\r\n")
         if not found:
-            raise BadRequestError("A part of the form has no end of its head")
+            raise BadRequestError(
+                "A part of the multipart form has unterminated headers"
+            )
         about = Message()
         for line in head.decode("utf-8", "replace").split("\r\n"):
             name, _, value = line.partition(":")

@@ -1,4 +1,6 @@
-"""What a page is, and what it is given: see ``docs/design/ui.md``."""
+"""Page definitions, their request object and their responses
+(``docs/design/ui.md``).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ W = TypeVar("W", bound=WriteOptions)
 
 
 class DeniedError(PermissionDeniedError):
-    """The visitor's token may not do this; ``rule`` is what it needs."""
+    """The user's token lacks a permission; ``rule`` is the ACL rule that it needs."""
 
     def __init__(self, rule: str, what: str = "") -> None:
         super().__init__()
@@ -38,7 +40,7 @@ class DeniedError(PermissionDeniedError):
 
 @dataclass(frozen=True, slots=True)
 class TemplateResponse:
-    """A template and what it is given, which ``make`` returns beside the event loop."""
+    """A template to render. ``make`` builds its context in the UI's worker thread."""
 
     template: str
     make: Callable[[], Mapping[str, Any]]
@@ -47,9 +49,9 @@ class TemplateResponse:
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """On to another page; ``address`` is relative to this one.
+    """A redirect to ``address``, which is relative to the current page.
 
-    An empty cookie is taken away.
+    ``cookies`` are set with the redirect. An empty value deletes the cookie.
     """
 
     address: str
@@ -58,7 +60,7 @@ class Redirect:
 
 @dataclass(frozen=True, slots=True)
 class Download:
-    """Bytes for a file of the visitor; of a page that is not live."""
+    """A file download. Only pages without live updates can return one."""
 
     name: str
     data: bytes
@@ -69,12 +71,12 @@ Outcome = TemplateResponse | Redirect | Download
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page below ``/ui/DATACENTER/``.
+    """A UI page under ``/ui/DATACENTER/``.
 
-    In ``path`` a part ``{}`` stands for any name, and ``*`` at the end for all that
-    follows; ``PageRequest.names`` has them. With ``menu`` it is in the navigation, at
-    ``place``. ``act`` takes its forms. Where ``live`` is false the page stays as it
-    was loaded, which forms need.
+    In ``path``, a ``{}`` segment matches any name and a final ``*`` matches the rest;
+    the matches are in ``PageRequest.names``. ``menu`` is the page's label in the
+    navigation, ordered by ``place``. ``act`` handles form submissions. ``live=False``
+    disables live updates, as pages with forms require.
     """
 
     path: str
@@ -87,25 +89,25 @@ class Page:
 
 @dataclass(slots=True)
 class PageRequest:
-    """One look at a page: whose it is, what it asks for, and what it has read."""
+    """A request for a UI page: the user's token, the URL and the reads made so far."""
 
     caller: Caller
     options: HttpOptions
     path: str
-    """Below the UI's path: ``dc1/services/web``."""
+    """The path relative to the UI's root, such as ``dc1/services/web``."""
     datacenter: str
     names: tuple[str, ...]
     query: Query
     token: str = ""
     logged_in: bool = False
-    """The token is the visitor's own, not the agent's."""
+    """Whether the token comes from the user's login cookie."""
     theme: str = ""
     strict: bool = False
-    """Read what the leader has, for who has just written."""
+    """Whether to read from the leader, so that a user sees their own writes."""
     replies: list[tuple[str, QueryOptions, Reply]] = field(
         default_factory=list[tuple[str, QueryOptions, Reply]]
     )
-    """What a change of the page shows in."""
+    """The reads to watch for changes, as ``(method, arguments, reply)``."""
     has_leader: bool = True
 
     # -- data
@@ -120,10 +122,10 @@ class PageRequest:
         follow: bool = True,
         **fields: Any,
     ) -> Any:
-        """Return what a call answers, with the visitor's token.
+        """Call a read RPC with the user's token and return its result.
 
-        ``rule`` is what a token needs for it, told to who may not. With ``follow``
-        the page is made anew when the answer changes.
+        ``rule`` is the ACL rule to show if the call is denied. With ``follow``, the
+        page is rendered again when the result changes.
         """
         fields.setdefault("datacenter", self.datacenter)
         fields.setdefault("allow_stale", not self.strict)
@@ -143,9 +145,9 @@ class PageRequest:
         /,
         **fields: Any,
     ) -> T:
-        """Return what a call answers, or the default where the page can do without.
+        """Read optional data, returning ``default`` on an error or timeout.
 
-        It is not waited for long: without a leader some calls take seconds to fail.
+        The timeout is short because some calls take seconds to fail without a leader.
         """
         try:
             async with asyncio.timeout(PATIENCE_S):
@@ -154,9 +156,9 @@ class PageRequest:
             return default
 
     def need(self, found: object, rule: str) -> None:
-        """Refuse the page where an empty list can only mean a lack of rights.
+        """Raise ``DeniedError`` if ACLs are enabled and ``found`` is empty.
 
-        Lists leave out what a token may not see, and say nothing of it.
+        Use this for lists that are never really empty: ACLs filter lists silently.
         """
         if not found and self.options.acl_enabled:
             raise DeniedError(rule)
@@ -164,7 +166,7 @@ class PageRequest:
     async def write(
         self, method: str, kind: type[W], /, *, rule: str = "", **fields: Any
     ) -> Any:
-        """Change something with the visitor's token; return what the call answers."""
+        """Call a write RPC with the user's token and return its result."""
         fields.setdefault("datacenter", self.datacenter)
         reply = await self._call(method, kind(token=self.token, **fields), rule)
         return reply.value
@@ -178,17 +180,17 @@ class PageRequest:
                 raise DeniedError(rule) from error
             raise
 
-    # -- addresses
+    # -- URLs
 
     @property
     def root(self) -> str:
-        """The way from here to the UI's path, where files are."""
+        """The relative URL of the UI's root, where the static files are served."""
         return up(self.path)
 
     def link(self, *names: str, rest: str | None = None, **values: object) -> str:
-        """Return the address of a page: ``link("services", name, state="critical")``.
+        """Return a page's relative URL: ``link("services", name, state="critical")``.
 
-        ``rest`` is a name with slashes, such as a key, that ends the path.
+        ``rest`` ends the path and can contain slashes, as a key does.
         """
         parts = [self.datacenter, *names]
         address = self.root + "/".join(segment(part) for part in parts)
@@ -197,11 +199,11 @@ class PageRequest:
         return address + query_text(values) if values else address
 
     def here(self, **values: object) -> str:
-        """Return the address of this page with some parameters changed.
+        """Return the current page's URL with some query parameters changed.
 
-        What follows from them, the number of the table's page, is dropped.
+        The ``page`` and ``index`` parameters are dropped unless given.
         """
-        kept = {name: self.query.get(name) for name in self.query.names()}
+        params = {name: self.query.get(name) for name in self.query.names()}
         for name in ("index", "page"):
-            kept.pop(name, None)
-        return query_text(kept | values)
+            params.pop(name, None)
+        return query_text(params | values)

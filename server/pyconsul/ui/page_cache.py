@@ -1,7 +1,8 @@
-"""Pages that are looked at: made once for all who see the same, anew on a change.
+"""A cache of rendered pages, shared by identical requests and refreshed on change.
 
-A view watches what its page has read. While somebody waits for a change, the page is
-made again, at most once in ``GAP_S``; who waits is answered if it differs.
+A cached page watches the data that it read. While a browser is long-polling, the page
+is rendered again at most once per ``GAP_S``, and the poll returns if the content
+differs.
 """
 
 from __future__ import annotations
@@ -20,23 +21,24 @@ from pyconsul_client.limits import Limit
 
 GAP_S = 0.5
 HOLD_S = 50.0
-"""A waiting browser hears after that time that nothing has changed: many proxies give
-up after a minute."""
+"""Seconds until a long poll returns unchanged. Many proxies time out after a minute."""
 LINGER_S = 5.0
-"""A view without visitors stays that long."""
+"""Seconds that a page stays cached after its last request."""
 AGE_S = 60.0
-"""A page that is looked at is made anew after that: ages in it have changed."""
+"""Seconds until a watched page is rendered again to update its relative times."""
 
 VIEWS = Limit(500, "ui_views")
-"""Pages of the UI that are watched at once; one more waits for nobody's changes."""
+"""UI pages that are cached and watched for changes; additional pages are polled
+instead.
+"""
 
 Made = Rendered | Redirect | Download
 Make = Callable[[bool], Awaitable[tuple[PageRequest, Made]]]
-"""Reads and renders; the argument says whether only the leader's word counts."""
+"""Reads data and renders a page. The argument selects reading from the leader."""
 
 
 class PageCache:
-    """All views, by what tells one page's content from another's."""
+    """Cached pages, keyed by everything in a request that affects the content."""
 
     def __init__(self) -> None:
         self._views: dict[object, CachedPage] = {}
@@ -45,7 +47,7 @@ class PageCache:
         return len(self._views)
 
     async def show(self, key: object, caller: Caller, make: Make) -> Made:
-        """Return a page as it is now."""
+        """Return the current content of a page, rendering it if necessary."""
         view = self._views.get(key)
         if view is None:
             if VIEWS.is_full(len(self._views)):
@@ -56,7 +58,9 @@ class PageCache:
     async def wait(
         self, key: object, caller: Caller, make: Make, index: str
     ) -> Made | None:
-        """Return a page once it differs from ``index``; ``None`` if it does not."""
+        """Wait until a page's index differs from ``index``; return ``None`` on
+        timeout.
+        """
         view = self._views.get(key)
         made = (view and view.made) or await self.show(key, caller, make)
         if not isinstance(made, Rendered) or made.index != index:
@@ -68,7 +72,9 @@ class PageCache:
         return None
 
     def outdate(self) -> None:
-        """Somebody has written here: who looks next sees that."""
+        """Invalidate all pages after a write, so that the next request sees the
+        write.
+        """
         for view in self._views.values():
             view.outdate()
 
@@ -77,7 +83,7 @@ class PageCache:
 
 
 class CachedPage:
-    """One page's content for all who see the same."""
+    """One rendered page, shared by identical requests and invalidated on change."""
 
     def __init__(self, caller: Caller, make: Make, drop: Callable[[], None]) -> None:
         self._caller = caller
@@ -85,129 +91,132 @@ class CachedPage:
         self._drop = drop
         self._loop = asyncio.get_running_loop()
         self.made: Made | None = None
-        """As it was made last."""
-        self._true = False
-        """What the page read has not changed since."""
+        """The most recently rendered content."""
+        self._is_fresh = False
+        """Whether the data that the page read is known to be unchanged."""
         self._strict = False
-        self._at = 0.0
-        self._left_at = 0.0
+        self._rendered_at = 0.0
+        self._idle_since = 0.0
         self._task: Task[None] | None = None
-        self._again: asyncio.TimerHandle | None = None
+        self._render_timer: asyncio.TimerHandle | None = None
         self._due = 0.0
         self._cells: list[Cell] = []
         self._calls: list[Future[Reply]] = []
         self._waiters: set[Future[Made | None]] = set()
-        self._asking: set[Future[Made | None]] = set()
+        self._requests: set[Future[Made | None]] = set()
 
-    # -- visitors
+    # -- requests
 
     async def current(self) -> Made:
-        """Return the page as it is now."""
-        if self._true and self.made is not None:
-            self._rest()
+        """Return the page's current content, rendering it if it is stale."""
+        if self._is_fresh and self.made is not None:
+            self._schedule_eviction()
             return self.made
         future: Future[Made | None] = self._loop.create_future()
-        self._asking.add(future)
+        self._requests.add(future)
         try:
             self._start()
             made = await future
         finally:
-            self._asking.discard(future)
-            self._rest()
+            self._requests.discard(future)
+            self._schedule_eviction()
         assert made is not None
         return made
 
     async def next(self) -> Made | None:
-        """Return the page at its next change, ``None`` if there is none for long."""
+        """Wait for the page to change; return ``None`` after ``HOLD_S`` without a
+        change.
+        """
         future: Future[Made | None] = self._loop.create_future()
         self._waiters.add(future)
-        timer = self._loop.call_later(HOLD_S, _settle, future, None)
-        if not self._true and not self._calls:
+        timer = self._loop.call_later(HOLD_S, _resolve, future, None)
+        if not self._is_fresh and not self._calls:
             self.fire()
-        self._plan(AGE_S)
+        self._schedule(AGE_S)
         try:
             return await future
         finally:
             timer.cancel()
             self._waiters.discard(future)
-            self._rest()
+            self._schedule_eviction()
 
     def outdate(self) -> None:
-        """Make the page anew from what the leader has."""
+        """Invalidate the page and make its next render read from the leader."""
         self._strict = True
         self.fire()
 
     # -- changes
 
     def fire(self) -> None:
-        """Something that the page read has changed."""
-        self._true = False
+        """Mark the page as stale, and schedule a render if a browser is waiting."""
+        self._is_fresh = False
         if self._waiters:
-            self._plan(self._at + GAP_S - self._loop.time())
+            self._schedule(self._rendered_at + GAP_S - self._loop.time())
 
-    def _plan(self, in_s: float) -> None:
-        """Make the page anew by then."""
+    def _schedule(self, in_s: float) -> None:
+        """Schedule a render within ``in_s`` seconds."""
         due = self._loop.time() + max(in_s, 0.0)
-        if self._again is not None:
+        if self._render_timer is not None:
             if self._due <= due:
                 return
-            self._again.cancel()
-        self._due = due  # handles of uvloop do not always know it
-        self._again = self._loop.call_at(due, self._start)
+            self._render_timer.cancel()
+        self._due = due  # uvloop's timer handles do not always expose their due time
+        self._render_timer = self._loop.call_at(due, self._start)
 
     def _start(self) -> None:
-        if self._again is not None:
-            self._again.cancel()
-            self._again = None
+        if self._render_timer is not None:
+            self._render_timer.cancel()
+            self._render_timer = None
         if self._task is None:
             self._task = self._loop.create_task(self._run())
 
     async def _run(self) -> None:
-        asked = set(self._asking)
+        pending = set(self._requests)
         strict, self._strict = self._strict, False
-        self._at = self._loop.time()
+        self._rendered_at = self._loop.time()
         try:
             visit, made = await self._make(strict)
         except Exception as error:
             self._task = None
-            for future in (*self._asking, *self._waiters):
+            for future in (*self._requests, *self._waiters):
                 if not future.done():
                     future.set_exception(error)
             return
         except BaseException:
             self._task = None
-            for future in (*self._asking, *self._waiters):
+            for future in (*self._requests, *self._waiters):
                 future.cancel()
             raise
         old, self.made = self.made, made
         self._task = None
         self._watch(visit)
-        for future in asked:
-            _settle(future, made)
+        for future in pending:
+            _resolve(future, made)
         if not (
             isinstance(old, Rendered)
             and isinstance(made, Rendered)
             and old.index == made.index
         ):
             for future in list(self._waiters):
-                _settle(future, made)
-        if self._asking - asked:
-            self._start()  # who came meanwhile may have written before
+                _resolve(future, made)
+        if self._requests - pending:
+            # requests that arrived during the render might follow a write
+            self._start()
         elif self._waiters:
-            self._plan(AGE_S)
+            self._schedule(AGE_S)
 
     def _watch(self, visit: PageRequest) -> None:
-        self._leave()
-        # Only what this server has itself is known to be true until a cell fires.
+        self._unwatch()
+        # Only local reads have watch cells, so only they are valid until a cell fires.
         replies = visit.replies
-        self._true = bool(replies) and all(reply.cells for _, _, reply in replies)
+        self._is_fresh = bool(replies) and all(reply.cells for _, _, reply in replies)
         self._cells = [cell for _, _, reply in visit.replies for cell in reply.cells]
         for cell in self._cells:
             cell.subscribe(self)
         if self._waiters:
-            self._ask(visit)
+            self._start_blocking_queries(visit)
 
-    def _ask(self, visit: PageRequest) -> None:
+    def _start_blocking_queries(self, visit: PageRequest) -> None:
         for method, args, reply in visit.replies:
             if reply.cells:
                 continue
@@ -222,15 +231,15 @@ class CachedPage:
                 self.fire()
             else:
                 self._calls.append(call)
-                call.add_done_callback(self._answered)
+                call.add_done_callback(self._on_query_done)
 
-    def _answered(self, call: Future[Reply]) -> None:
+    def _on_query_done(self, call: Future[Reply]) -> None:
         if not call.cancelled() and call in self._calls:
             self._calls.remove(call)
             call.exception()
             self.fire()
 
-    def _leave(self) -> None:
+    def _unwatch(self) -> None:
         for cell in self._cells:
             cell.unsubscribe(self)
         self._cells = []
@@ -238,24 +247,24 @@ class CachedPage:
         for call in calls:
             call.cancel()
 
-    def _rest(self) -> None:
-        """Go once nobody has come for a while."""
-        if not self._waiters and not self._asking:
-            self._left_at = self._loop.time()
+    def _schedule_eviction(self) -> None:
+        """Schedule the page's eviction if no request is pending."""
+        if not self._waiters and not self._requests:
+            self._idle_since = self._loop.time()
             self._loop.call_later(LINGER_S, self._close)
 
     def _close(self) -> None:
-        if self._waiters or self._asking or self._task is not None:
+        if self._waiters or self._requests or self._task is not None:
             return
-        if self._loop.time() - self._left_at < LINGER_S - 0.1:
-            return  # somebody was here since
-        if self._again is not None:
-            self._again.cancel()
-            self._again = None
-        self._leave()
+        if self._loop.time() - self._idle_since < LINGER_S - 0.1:
+            return  # the page was requested again in the meantime
+        if self._render_timer is not None:
+            self._render_timer.cancel()
+            self._render_timer = None
+        self._unwatch()
         self._drop()
 
 
-def _settle(future: Future[Any], value: Any) -> None:
+def _resolve(future: Future[Any], value: Any) -> None:
     if not future.done():
         future.set_result(value)

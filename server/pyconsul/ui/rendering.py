@@ -1,4 +1,4 @@
-"""Templates and files, and the one thread that makes pages beside the event loop."""
+"""Page lookup, static files and template rendering in the UI's worker thread."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from typing import Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from pyconsul.ui import pages as pages_room
+from pyconsul.ui import pages as pages_package
 from pyconsul.ui.filters import FILTERS
 from pyconsul.ui.page import Page, PageRequest, TemplateResponse
 from pyconsul.ui.urls import named
 
 HERE = Path(__file__).parent
 THREAD = ThreadPoolExecutor(1, "ui")
-"""One: more would keep the event loop from the interpreter, not make pages faster."""
+"""A single worker. More threads would only compete with the event loop for the GIL."""
 
 FORM_MARK = token_hex(16)
-"""Stands in kept pages where each visitor's form token goes."""
+"""Placeholder in cached pages that is replaced by each user's CSRF token."""
 _INDEX_MARK = token_hex(16)
-_KINDS = {
+_CONTENT_TYPES = {
     ".css": "text/css; charset=utf-8",
     ".mjs": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
@@ -37,7 +37,7 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """A file of the UI, under a name that changes with it."""
+    """A static file, plain and gzipped. Its name includes a hash of its content."""
 
     name: str
     kind: str
@@ -47,7 +47,7 @@ class File:
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """A page as it is sent; ``index`` changes with what it shows."""
+    """A rendered page. ``index`` is a hash of its content."""
 
     status: int
     index: str
@@ -57,19 +57,19 @@ class Rendered:
 
 
 class Library:
-    """Pages, templates and files, read once. Made in ``THREAD``."""
+    """The UI's pages, templates and static files, loaded once off the event loop."""
 
     def __init__(self) -> None:
         modules = [
-            import_module(f"{pages_room.__name__}.{module.name}")
-            for module in iter_modules(pages_room.__path__)
+            import_module(f"{pages_package.__name__}.{module.name}")
+            for module in iter_modules(pages_package.__path__)
         ]
         self.pages: list[Page] = [page for one in modules for page in one.PAGES]
         self.pages.sort(key=_precedence)
-        self._rooms: dict[str, list[tuple[list[str], Page]]] = {}
+        self._by_first_segment: dict[str, list[tuple[list[str], Page]]] = {}
         for page in self.pages:
             pattern = page.path.split("/")
-            self._rooms.setdefault(pattern[0], []).append((pattern, page))
+            self._by_first_segment.setdefault(pattern[0], []).append((pattern, page))
         self._paths = {page.path for page in self.pages}
         menu = [page for page in self.pages if page.menu]
         self.menu = sorted(menu, key=lambda page: page.place)
@@ -93,15 +93,15 @@ class Library:
     def _add(self, name: str, data: bytes) -> None:
         stem, dot, ending = name.partition(".")
         mark = blake2b(data, digest_size=6).hexdigest()
-        kind = _KINDS[dot + ending]
+        kind = _CONTENT_TYPES[dot + ending]
         file = File(f"{stem}.{mark}.{ending}", kind, data, gzip.compress(data, 9))
         self.files[file.name] = file
         self._names[name] = file.name
 
     def find(self, path: str) -> tuple[Page, tuple[str, ...]] | None:
-        """Return the page of a path below a datacenter, and the names in it."""
+        """Return the page for a path under a datacenter, and the path's parameters."""
         parts = path.split("/")
-        for pattern, page in self._rooms.get(parts[0], ()):
+        for pattern, page in self._by_first_segment.get(parts[0], ()):
             names = _match(pattern, parts)
             if names is not None:
                 return page, names
@@ -110,7 +110,7 @@ class Library:
     def render(
         self, page: Page | None, visit: PageRequest, shown: TemplateResponse
     ) -> Rendered:
-        """Make a page; in ``THREAD``, nothing else is there for it."""
+        """Render a template response. Call this only in ``THREAD``."""
 
         def file(name: str) -> str:
             return visit.root + self._names[name]
@@ -140,7 +140,7 @@ class Library:
 
 
 _BLANKS = re.compile(r"(<(textarea|pre)\b.*?</\2>)|\n\s*\n", re.DOTALL)
-"""Lines that templates leave empty; those of texts stay."""
+"""Matches blank lines to remove, and the ``textarea`` and ``pre`` elements to keep."""
 
 
 def _keep_text(found: re.Match[str]) -> str:
@@ -148,7 +148,7 @@ def _keep_text(found: re.Match[str]) -> str:
 
 
 def _precedence(page: Page) -> tuple[bool, int, int]:
-    """Put what is more exact before what is less."""
+    """Return a sort key that puts more specific page paths first."""
     parts = page.path.split("/")
     return parts[-1] == "*", -len(parts), parts.count("{}")
 

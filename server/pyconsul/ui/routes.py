@@ -1,4 +1,4 @@
-"""The UI's one route. Nothing of the UI is loaded before its first visitor."""
+"""The HTTP route of the web UI, which is imported lazily on its first request."""
 
 from __future__ import annotations
 

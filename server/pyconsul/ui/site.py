@@ -1,4 +1,4 @@
-"""From a request to a page: addresses, cookies, headers, errors."""
+"""The UI's request handler: routing, cookies, security headers and error pages."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ _FILE_HEADERS = (
 
 
 class Site:
-    """The UI of one agent. Made beside the event loop: it reads all its files."""
+    """The web UI of one agent. Create it off the event loop, because it reads files."""
 
     def __init__(self) -> None:
         self._library = Library()
         self.views = PageCache()
 
     def answer(self, request: Request) -> Coroutine[Any, Any, Response]:
-        """Answer a look at a page or a file, or take a form."""
+        """Serve a page or static file, or handle a form submission."""
         return (self._post if request.method == "POST" else self._get)(request)
 
     async def _get(self, request: Request) -> Response:
@@ -66,24 +66,26 @@ class Site:
             kind = header_line("Content-Type", file.kind)
             if not accepts_gzip(request):
                 return Response(200, file.data, kind, _FILE_HEADERS)
-            return _packed(Response(200, file.packed, kind, _FILE_HEADERS))
-        page, visit = self._visit(request)
+            return _mark_gzipped(Response(200, file.packed, kind, _FILE_HEADERS))
+        page, visit = self._resolve(request)
         if isinstance(visit, Redirect):
             return _redirect(request, visit)
         make = partial(self._make, page, visit)
         if page is None or not page.live:
-            return _answer(request, (await make(True))[1], visit)
+            return _to_response(request, (await make(True))[1], visit)
         key = (path, request.query.encode(("index",)), visit.token, visit.theme)
         caller, index = visit.caller, request.query.get("index")
         if not index:
-            return _answer(request, await self.views.show(key, caller, make), visit)
+            return _to_response(
+                request, await self.views.show(key, caller, make), visit
+            )
         made = await self.views.wait(key, caller, make, index)
         if made is None:
             return Response(204, headers=_PAGE_HEADERS)
-        return _answer(request, made, visit)
+        return _to_response(request, made, visit)
 
     async def _post(self, request: Request) -> Response:
-        page, visit = self._visit(request)
+        page, visit = self._resolve(request)
         if isinstance(visit, Redirect):
             return _redirect(request, visit)
         visit.strict = True
@@ -95,7 +97,7 @@ class Site:
             if not any(hmac.compare_digest(given, one.encode()) for one in own):
                 return TemplateResponse("stale_form.html", dict[str, Any], 403)
             if page is None or page.act is None:
-                raise NotFoundError("This page takes no forms")
+                raise NotFoundError("This page does not accept form submissions")
             return await page.act(visit, form)
 
         try:
@@ -104,10 +106,10 @@ class Site:
             self.views.outdate()
         if isinstance(made, Redirect):
             return _redirect(request, made)
-        return _answer(request, made, visit)
+        return _to_response(request, made, visit)
 
-    def _visit(self, request: Request) -> tuple[Page | None, PageRequest | Redirect]:
-        """Return the page of an address, and the visit or where to go instead."""
+    def _resolve(self, request: Request) -> tuple[Page | None, PageRequest | Redirect]:
+        """Return the page for a request's URL, and a ``PageRequest`` or a redirect."""
         options, path = request.app.options, request.argument
         datacenter, _, rest = path.partition("/")
         if not rest and "." not in datacenter:
@@ -137,7 +139,9 @@ class Site:
         strict: bool,
         view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
     ) -> tuple[PageRequest, Made]:
-        """Read what a page needs and render it; errors have pages, too."""
+        """Run a page's view and render the result, or an error page if the view
+        fails.
+        """
         visit.replies = []
         visit.has_leader = True
         visit.strict = strict
@@ -148,17 +152,17 @@ class Site:
             if not isinstance(outcome, TemplateResponse):
                 return visit, outcome
         except ConsulError as error:
-            visit.replies = []  # nothing to wait for: who looks again asks again
-            outcome = _sorry(error, visit, is_form=view is not None)
+            visit.replies = []  # do not cache an error page
+            outcome = _error_page(error, visit, is_form=view is not None)
         loop = asyncio.get_running_loop()
         render = partial(self._library.render, page, visit, outcome)
         return visit, await loop.run_in_executor(THREAD, render)
 
 
-def _sorry(
+def _error_page(
     error: ConsulError, visit: PageRequest, *, is_form: bool
 ) -> TemplateResponse:
-    """Return the page of an error: what did not work, and what to do."""
+    """Return the page for an error: permission denied, not found or a general error."""
     context: dict[str, Any] = {
         "error": str(error),
         "rule": "",
@@ -175,7 +179,7 @@ def _sorry(
     )
 
 
-def _answer(request: Request, made: Made, visit: PageRequest) -> Response:
+def _to_response(request: Request, made: Made, visit: PageRequest) -> Response:
     if isinstance(made, Redirect):
         return _redirect(request, made)
     if isinstance(made, Download):
@@ -187,7 +191,7 @@ def _answer(request: Request, made: Made, visit: PageRequest) -> Response:
     if not made.has_form:
         if not accepts_gzip(request):
             return Response(made.status, made.body, HTML, headers)
-        return _packed(Response(made.status, made.packed, HTML, headers))
+        return _mark_gzipped(Response(made.status, made.packed, HTML, headers))
     token = cookie(request, FORM)
     if not token:
         token = token_urlsafe(24)
@@ -195,10 +199,10 @@ def _answer(request: Request, made: Made, visit: PageRequest) -> Response:
     body = made.body.replace(FORM_MARK.encode(), quote(token).encode())
     if not accepts_gzip(request):
         return Response(made.status, body, HTML, headers)
-    return _packed(Response(made.status, gzip.compress(body, 1), HTML, headers))
+    return _mark_gzipped(Response(made.status, gzip.compress(body, 1), HTML, headers))
 
 
-def _packed(response: Response) -> Response:
+def _mark_gzipped(response: Response) -> Response:
     response.packed = True
     return response
 

@@ -1,4 +1,4 @@
-"""Filters, sorting and pages of a table, all of them in the address."""
+"""Filtering, sorting and pagination of tables, controlled by query parameters."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from pyconsul.http.routing import Query
 from pyconsul.ui.filters import STATES
 
 ROWS = 200
-"""Rows of one page: browsers need seconds for thousands."""
+"""Rows per page. Browsers take seconds to lay out thousands of rows."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Table(Generic[T]):
-    """What a page shows of some rows; ``tables.html`` draws it."""
+    """One page of a filtered and sorted table, rendered by ``tables.html``."""
 
     rows: Sequence[T]
-    """Of this page."""
+    """The rows on this page."""
     found: int
-    """Rows that the filters let through."""
+    """The number of rows that match the filters."""
     total: int
-    """Rows without any filter."""
+    """The number of rows before filtering."""
     counts: Mapping[str, int]
-    """Rows by state, whatever state is asked for."""
+    """Row counts by health state, ignoring the state filter."""
     state: str
     text: str
     sort: str
@@ -44,35 +44,35 @@ def table(
     meta: Callable[[T], Iterable[tuple[str, str]]] | None = None,
     state: Callable[[T], str] | None = None,
 ) -> Table[T]:
-    """Return what ``?state``, ``?q``, ``?sort`` and ``?page`` ask for.
+    """Filter, sort and paginate rows by ``?state``, ``?q``, ``?sort`` and ``?page``.
 
-    Words of ``q`` are looked for in ``names``, ``tag:http`` in ``facts["tag"]``, any
-    other ``zone:a`` in ``meta``. The first of ``sorts`` is the usual one; ``-`` turns
-    the order around.
+    Each word of ``q`` is searched in ``names``. A word like ``tag:http`` is matched
+    against ``facts["tag"]``, and any other pair, like ``zone:a``, against ``meta``. The
+    first of ``sorts`` is the default, and a leading ``-`` reverses the order.
     """
     everything = list(rows)
     text, wanted = query.get("q"), query.get("state")
-    kept = everything
+    selected = everything
     for word in text.split():
-        fits = _fits(word.casefold(), names, facts or {}, meta)
-        kept = [row for row in kept if fits(row)]
+        matches = _word_filter(word.casefold(), names, facts or {}, meta)
+        selected = [row for row in selected if matches(row)]
     counts: dict[str, int] = dict.fromkeys(STATES, 0)
     if state is not None:
-        for row in kept:
+        for row in selected:
             counts[state(row)] += 1
         if wanted in counts:
-            kept = [row for row in kept if state(row) == wanted]
+            selected = [row for row in selected if state(row) == wanted]
     sort = query.get("sort")
     if sort.removeprefix("-") not in sorts:
         sort = next(iter(sorts))
-    kept.sort(key=sorts[sort.removeprefix("-")], reverse=sort.startswith("-"))
-    pages = max((len(kept) + ROWS - 1) // ROWS, 1)
+    selected.sort(key=sorts[sort.removeprefix("-")], reverse=sort.startswith("-"))
+    pages = max((len(selected) + ROWS - 1) // ROWS, 1)
     digits = query.get("page")
     page = int(digits) if digits.isascii() and digits.isdigit() else 1
     page = min(max(page, 1), pages)
     return Table(
-        kept[(page - 1) * ROWS : page * ROWS],
-        len(kept),
+        selected[(page - 1) * ROWS : page * ROWS],
+        len(selected),
         len(everything),
         counts,
         wanted,
@@ -83,7 +83,7 @@ def table(
     )
 
 
-def _fits(
+def _word_filter(
     word: str,
     names: Callable[[T], Iterable[str]],
     facts: Mapping[str, Callable[[T], Iterable[str]]],
@@ -94,7 +94,7 @@ def _fits(
     if fact is not None:
         return lambda row: any(one.casefold().startswith(value) for one in fact(row))
 
-    def fits(row: T) -> bool:
+    def matches(row: T) -> bool:
         if any(word in name.casefold() for name in names(row)):
             return True
         pairs = meta(row) if colon and meta is not None else ()
@@ -103,4 +103,4 @@ def _fits(
             for name, one in pairs
         )
 
-    return fits
+    return matches

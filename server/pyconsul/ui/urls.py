@@ -1,8 +1,8 @@
-"""Addresses of pages: relative to each other, so that they hold behind any proxy.
+"""URL construction for the UI. All URLs are relative, so they work behind any proxy.
 
-A path reaches the pages decoded, ``%2F`` and ``/`` alike. So a name is escaped twice
-where that matters: slashes, percent signs and what a server would take out of a path.
-Plain names, as Consul's own UI and people write them, stay as they are.
+Paths are decoded before they reach the UI, which makes ``%2F`` and ``/`` identical.
+Slashes, percent signs and dot segments in a name are therefore escaped twice. Ordinary
+names are unchanged, so hand-typed URLs and Consul's UI URLs work.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _SAFE = "!$&'()*,;=:@-._~"
 
 
 def segment(name: str) -> str:
-    """Return a name as one part of a path; ``named`` is the way back."""
+    """Escape a name as a single path segment; ``named`` is the inverse."""
     inner = "".join(
         char
         if char.isprintable() and char not in "%/"
@@ -27,12 +27,12 @@ def segment(name: str) -> str:
 
 
 def named(part: str) -> str:
-    """Return the name that ``segment`` made a part of a path."""
+    """Unescape a path segment that ``segment`` produced."""
     return "" if part == "%" else unquote(part, errors="surrogateescape")
 
 
 def tail(name: str) -> str:
-    """Return a name such as a key, whose slashes stay parts of the path."""
+    """Escape a name such as a key, keeping its slashes as path separators."""
     first, *rest = name.split("/")
     parts = [segment(first) if first or rest else ""]
     for place, part in enumerate(rest, 1):
@@ -42,10 +42,10 @@ def tail(name: str) -> str:
 
 
 def up(path: str) -> str:
-    """Return the way from a page, given below the UI's path, to that path."""
+    """Return the relative URL of the UI's root from a page's path."""
     return "../" * path.count("/") or "./"
 
 
 def query(values: Mapping[str, object]) -> str:
-    """Return ``?a=b`` of all values that are not empty, ``?`` for none."""
+    """Return a query string of the non-empty values, or ``?`` if there are none."""
     return "?" + urlencode({k: v for k, v in values.items() if v not in (None, "")})

@@ -77,23 +77,23 @@ def test_a_token_is_made_asked_about_and_loses_its_policy(
     page.get_by_role("button", name="Save").click()
     page.get_by_role("link", name="shop", exact=True).wait_for()
     page.goto(f"{guarded}acls/tokens/create")
-    page.get_by_label("What is it for?").fill("The shop's till")
+    page.get_by_label("Description").fill("The shop's till")
     page.get_by_label("shop").check()
-    page.get_by_role("button", name="Make it").click()
+    page.get_by_role("button", name="Create").click()
     secret = page.locator("dd code").nth(1).inner_text()
     page.get_by_role("link", name="Hide").click()
     for name, answer in (
-        ("shop/a", 'Yes. Policy "shop" says key_prefix "shop/"'),
-        ("other", 'add to a policy key "other" { policy = "write" }'),
+        ("shop/a", 'Allowed. Policy "shop" specifies key_prefix "shop/"'),
+        ("other", 'add this rule to a policy: key "other" { policy = "write" }'),
     ):
-        page.get_by_label("May it", exact=True).select_option("write")
+        page.get_by_label("Access", exact=True).select_option("write")
         page.get_by_label("Name", exact=True).fill(name)
-        page.get_by_role("button", name="Ask").click()
+        page.get_by_role("button", name="Check").click()
         assert answer in page.get_by_role("status").last.inner_text()
     inspect_little(browser, guarded, secret)
     page.get_by_role("link", name="shop", exact=True).first.click()
     page.get_by_role("link", name="Delete…").click()
     page.get_by_text("The shop's till").wait_for()
-    page.get_by_role("button", name="Delete it").click()
+    page.get_by_role("button", name="Delete").click()
     page.get_by_text("1 policy").wait_for()
     context.close()

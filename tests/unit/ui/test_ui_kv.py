@@ -122,7 +122,7 @@ def test_a_step_that_fails_takes_the_others_back_or_says_how_far_it_came() -> No
         write(cluster, *KEYS)
     assert cluster.keys() == []
     cluster = Cluster(3, 99)
-    with pytest.raises(ConsulError, match=r"^128 of 150 changes are made"):
+    with pytest.raises(ConsulError, match=r"^Only 128 of 150 changes were applied"):
         write(cluster, *KEYS)
 
 

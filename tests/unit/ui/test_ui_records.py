@@ -66,7 +66,7 @@ async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
     now("deny")
     refused = await send()
     assert refused.status == 409
-    assert b"Somebody has changed this" in refused.body
+    assert b"Not saved: another client changed this" in refused.body
     assert b'value="mine"' in refused.body
     assert not written(caller, "Intention.Apply")
     now("allow")
@@ -74,7 +74,7 @@ async def test_an_intention_is_saved_unless_somebody_changed_it() -> None:
     (sent,) = written(caller, "Intention.Apply")
     assert (sent.op, sent.intention.action) == ("upsert", "deny")
     caller.answers["Intention.Apply"] = PermissionDeniedError()
-    assert b"lacks this rule: service &#34;db&#34;" in (await send()).body
+    assert b"needs this rule: service &#34;db&#34;" in (await send()).body
 
 
 async def test_an_intention_that_changed_is_not_deleted_and_the_page_says_why() -> None:
@@ -91,13 +91,13 @@ async def test_an_intention_that_changed_is_not_deleted_and_the_page_says_why() 
     now("deny")
     again = await send()
     assert again.status == 409
-    assert b"Somebody has changed it meanwhile" in again.body
+    assert b"Another client changed this record" in again.body
     assert not written(caller, "Intention.Apply")
     now("allow")
     caller.answers["Intention.Apply"] = PermissionDeniedError()
     refused = await send()
     assert refused.status == 403
-    assert b"You may not do this" in refused.body
+    assert b"You do not have permission to do this" in refused.body
 
 
 async def test_a_config_entry_is_written_by_check_and_set() -> None:
@@ -117,5 +117,5 @@ async def test_a_config_entry_is_written_by_check_and_set() -> None:
     (sent,) = written(caller, "ConfigEntry.Apply")
     assert (sent.op, sent.entry.modify_index) == ("upsert-cas", 41)
     other = await (await fill_in(app, path, text=text.replace("web", "db")))()
-    assert b"Kind and Name have to stay" in other.body
+    assert b"Kind and Name cannot be changed" in other.body
     assert len(written(caller, "ConfigEntry.Apply")) == 1

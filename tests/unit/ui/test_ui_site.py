@@ -145,7 +145,7 @@ async def test_errors_say_what_to_do(caller) -> None:
     caller.answers["Internal.ServiceDump"] = PermissionDeniedError()
     denied = await ask(app, "GET /ui/dc1/services")
     assert (denied.status, b"service_prefix" in denied.body) == (403, True)
-    assert b"You may not see this" in denied.body
+    assert b"You do not have permission to see this" in denied.body
     caller.answers["Internal.ServiceDump"] = NoServersError()
     failed = await ask(app, "GET /ui/dc1/services")
     assert (failed.status, b"No known Consul servers" in failed.body) == (500, True)
@@ -204,4 +204,4 @@ async def test_a_token_is_kept_only_by_a_form_of_our_own(caller) -> None:
     await ask(app, "GET /ui/dc1/services", cookie="a=b; consul-ui-token=secret")
     assert caller.calls[-1][1].token == "secret"
     caller.answers["ACL.TokenRead"] = AclNotFoundError()
-    assert b"do not know" in (await post(fields, cookie=own)).body
+    assert b"token does not exist" in (await post(fields, cookie=own)).body

@@ -81,7 +81,7 @@ def test_a_diff_shows_the_lines_around_and_no_more_than_fits() -> None:
         (" ", 3, 3, "c"),
         (" ", 4, 4, "d"),
         ("-", 5, 0, "e"),
-        ("+", 0, 5, "E  (no line end)"),
+        ("+", 0, 5, "E  (no newline at end)"),
     ]
     large = diff("a\n" * 30_000, "b\n" * 20_000)
     assert len(large.lines) + large.more == 50_000

@@ -1,1 +1,1 @@
-"""JSON in and out."""
+"""Decoding of JSON request bodies and encoding of JSON responses."""

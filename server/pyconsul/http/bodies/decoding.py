@@ -1,16 +1,16 @@
-"""The one normaliser of JSON request bodies: Go's habits.
+"""Decoding of JSON request bodies with the same rules as Go.
 
-Field names match without regard to case, ``null`` is the zero value, unknown
-fields are refused by name, durations are text or nanoseconds, bytes are
-base64, the last of repeated keys wins and data after the value is ignored.
+Field names are case-insensitive, ``null`` is the zero value, unknown fields are
+rejected, durations are strings or nanoseconds, bytes are base64, the last duplicate key
+wins, and data after the value is ignored.
 
-A ``Shape`` says which fields an object may have and of which ``Kind`` they
-are. ``decode(body, SHAPE)`` returns a dict with canonical names and checked
-values, holding only what was given and not null; ``decode_as`` makes a record
-of it. Both raise ``BadRequestError`` with the endpoint's prefix.
+A ``Shape`` lists an object's fields and the ``Kind`` (validator) of each.
+``decode(body, SHAPE)`` returns a dict of the validated non-null fields by canonical
+name, and ``decode_as`` converts it to a record. Both raise ``BadRequestError`` with the
+endpoint's prefix.
 
-Errors name the types that Consul's have, such as ``structs.HealthCheck``, as
-clients and their tests compare texts.
+Errors use Consul's type names, such as ``structs.HealthCheck``, because clients and
+their tests compare the messages.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ from pyconsul_client.formats.gobase64 import decode as decode_base64
 T = TypeVar("T")
 
 Kind = Callable[[Any, str], Any]
-"""Checks a value: ``kind(value, "Struct.Field")``; raises ``DecodeError``."""
+"""A validator, called as ``kind(value, "Struct.Field")``; raises ``DecodeError``."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _BELOW_MICROSECONDS = re.compile(r"\.\d{6}(\d{1,3})")
 _MAX_INT = (1 << 63) - 1
 _MAX_UINT = (1 << 64) - 1
 _DIGITS_MAX = 400
-"""Of an integer in a body: a number with more is infinite."""
+"""Maximum digits of an integer in a body. A longer integer is read as infinity."""
 
 
 class DecodeError(ValueError):
-    """What is wrong with a body; the endpoint's prefix is put before it."""
+    """A request body is invalid. The caller adds the endpoint's message prefix."""
 
 
 _NUMBERS = ("int", "uint64", "time.Duration")
 
 
-def _refuse(value: Any, where: str, go_type: str) -> NoReturn:
+def _raise_type_error(value: Any, where: str, go_type: str) -> NoReturn:
     if isinstance(value, bool):
         given = "bool"
     elif isinstance(value, str):
         given = "string"
     elif isinstance(value, int | float):
-        # Go shows a number only where another one would do.
+        # Go includes the value only if the target type is numeric.
         given = f"number {value!r}" if go_type in _NUMBERS else "number"
     elif isinstance(value, list):
         given = "array"
@@ -68,39 +68,39 @@ def _refuse(value: Any, where: str, go_type: str) -> NoReturn:
 
 
 def STRING(value: Any, where: str) -> str:
-    """Accept text."""
+    """Validate a JSON string."""
     if not isinstance(value, str):
-        _refuse(value, where, "string")
+        _raise_type_error(value, where, "string")
     return value
 
 
 def BOOL(value: Any, where: str) -> bool:
-    """Accept a boolean."""
+    """Validate a JSON boolean."""
     if not isinstance(value, bool):
-        _refuse(value, where, "bool")
+        _raise_type_error(value, where, "bool")
     return value
 
 
 def INT(value: Any, where: str) -> int:
-    """Accept a signed 64-bit number."""
+    """Validate a signed 64-bit integer."""
     if isinstance(value, bool) or not isinstance(value, int) or abs(value) > _MAX_INT:
-        _refuse(value, where, "int")
+        _raise_type_error(value, where, "int")
     return value
 
 
 def UINT(value: Any, where: str) -> int:
-    """Accept an unsigned 64-bit number."""
+    """Validate an unsigned 64-bit integer."""
     if isinstance(value, bool) or not isinstance(value, int):
-        _refuse(value, where, "uint64")
+        _raise_type_error(value, where, "uint64")
     if not 0 <= value <= _MAX_UINT:
-        _refuse(value, where, "uint64")
+        _raise_type_error(value, where, "uint64")
     return value
 
 
 def FLOAT(value: Any, where: str) -> float:
-    """Accept a number."""
+    """Validate a JSON number and return it as a float."""
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        _refuse(value, where, "float64")
+        _raise_type_error(value, where, "float64")
     try:
         return float(value)
     except OverflowError:
@@ -108,9 +108,9 @@ def FLOAT(value: Any, where: str) -> float:
 
 
 def BYTES(value: Any, where: str) -> bytes:
-    """Accept standard base64."""
+    """Decode a standard base64 string to bytes."""
     if not isinstance(value, str):
-        _refuse(value, where, "[]uint8")
+        _raise_type_error(value, where, "[]uint8")
     try:
         return decode_base64(value)
     except ValueError as error:
@@ -118,51 +118,51 @@ def BYTES(value: Any, where: str) -> bytes:
 
 
 def DURATION(value: Any, where: str) -> int:
-    """Accept a Go duration, or a number of nanoseconds (fractions cut)."""
+    """Convert a Go duration string or a number to whole nanoseconds."""
     if isinstance(value, str):
         try:
             return parse_duration(value)
         except DurationError as error:
             raise DecodeError(str(error)) from None
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        _refuse(value, where, "time.Duration")
-    return _whole(value, where)
+        _raise_type_error(value, where, "time.Duration")
+    return _to_nanoseconds(value, where)
 
 
-def _whole(value: float, where: str) -> int:
+def _to_nanoseconds(value: float, where: str) -> int:
     if not -float(_MAX_INT) <= value <= float(_MAX_INT):
-        _refuse(value, where, "time.Duration")
+        _raise_type_error(value, where, "time.Duration")
     return int(value)
 
 
 def TIME(value: Any, where: str) -> int:
-    """Accept a time as RFC 3339 has it, as nanoseconds since 1970; year 1 is 0."""
+    """Convert an RFC 3339 time to Unix nanoseconds; Go's zero time (year 1) is 0."""
     text = STRING(value, where)
     try:
         found = datetime.fromisoformat(text)
         if found.tzinfo is None or text[10:11] not in ("T", "t"):
             raise ValueError(text)
     except ValueError:
-        raise DecodeError(f'parsing time "{text}": not as RFC 3339 has it') from None
+        raise DecodeError(f'parsing time "{text}": not in RFC 3339 format') from None
     if found.year == 1:
         return 0
     since = found - _EPOCH
-    # ``datetime`` knows no nanoseconds; a time that is given back has to be the same.
+    # ``datetime`` has no nanoseconds, but the time must round-trip exactly.
     below = _BELOW_MICROSECONDS.search(text)
     rest = since.microseconds * 1000 + (int(below[1].ljust(3, "0")) if below else 0)
     return (since.days * 86400 + since.seconds) * 10**9 + rest
 
 
 def LOCK_DELAY(value: Any, where: str) -> int:
-    """Accept a session's lock delay: a number below 1000 means seconds."""
+    """Convert a session's lock delay to nanoseconds; a number below 1000 is seconds."""
     if isinstance(value, (int, float)) and not isinstance(value, bool):
-        number = _whole(value, where)
+        number = _to_nanoseconds(value, where)
         return number * 1_000_000_000 if number < 1000 else number
     return DURATION(value, where)
 
 
 def ANY(value: Any, where: str) -> Any:
-    """Accept everything as it is."""
+    """Return any JSON value without validation."""
     return value
 
 
@@ -177,19 +177,19 @@ _PLAIN: Mapping[Kind, str] = {
 
 
 class Named:
-    """Another name for a kind's type; itself a ``Kind``."""
+    """A validator that wraps another and reports a different Go type name in errors."""
 
     def __init__(self, kind: Kind, go_type: str) -> None:
         self.go_type = go_type
         self._kind = kind
-        self._refused = type_of(kind)
+        self._inner_type = type_of(kind)
 
     def __call__(self, value: Any, where: str) -> Any:
-        """Check a value; raises ``DecodeError``."""
+        """Validate a value, or raise ``DecodeError``."""
         try:
             return self._kind(value, where)
         except DecodeError as error:
-            end = f" of type {self._refused}"
+            end = f" of type {self._inner_type}"
             if not str(error).endswith(end):
                 raise
             text = str(error).removesuffix(end)
@@ -197,14 +197,14 @@ class Named:
 
 
 def type_of(kind: Kind) -> str:
-    """Return the name of a kind's type in Go."""
+    """Return the Go type name that errors use for a validator."""
     if isinstance(kind, Named | ListOf | MapOf | Shape):
         return kind.go_type
     return _PLAIN.get(kind, "struct")
 
 
 class ListOf:
-    """A list of a ``Kind``; itself one."""
+    """A validator for a JSON array whose items are of one ``Kind``."""
 
     def __init__(self, kind: Kind) -> None:
         self.go_type = "[]" + type_of(kind)
@@ -212,9 +212,11 @@ class ListOf:
         self._zeros = [""] if kind is STRING else list[Any]()
 
     def __call__(self, value: Any, where: str) -> list[Any]:
-        """Check a list; null is ``""`` among texts, and dropped elsewhere."""
+        """Validate an array. Null items become ``""`` for strings and are otherwise
+        dropped.
+        """
         if not isinstance(value, list):
-            _refuse(value, where, self.go_type)
+            _raise_type_error(value, where, self.go_type)
         kind, items = self._kind, cast("list[Any]", value)
         return [
             one
@@ -224,12 +226,12 @@ class ListOf:
 
 
 def list_of(kind: Kind) -> Kind:
-    """Accept a list; null is ``""`` among texts, and dropped elsewhere."""
+    """Return a validator for an array of ``kind``."""
     return ListOf(kind)
 
 
 class MapOf:
-    """An object with any keys and values of a ``Kind``; itself one."""
+    """A validator for a JSON object with arbitrary keys and values of one ``Kind``."""
 
     def __init__(self, kind: Kind, zero: Any) -> None:
         self.go_type = "map[string]" + type_of(kind)
@@ -237,9 +239,9 @@ class MapOf:
         self._zero = zero
 
     def __call__(self, value: Any, where: str) -> dict[str, Any]:
-        """Check an object; raises ``DecodeError``."""
+        """Validate an object, or raise ``DecodeError``."""
         if not isinstance(value, dict):
-            _refuse(value, where, self.go_type)
+            _raise_type_error(value, where, self.go_type)
         return {
             key: self._zero if item is None else self._kind(item, where)
             for key, item in cast("dict[str, Any]", value).items()
@@ -247,18 +249,19 @@ class MapOf:
 
 
 def map_of(kind: Kind, zero: Any = "") -> Kind:
-    """Accept an object with any keys; null values become ``zero``."""
+    """Return a validator for a map of ``kind``; null values become ``zero``."""
     return MapOf(kind, zero)
 
 
 class Shape:
-    """An object's fields; itself a ``Kind``.
+    """A validator for a JSON object with known fields.
 
-    ``fields`` maps canonical names to kinds, ``aliases`` further spellings to
-    canonical names. ``ignore_unknown`` for the endpoints that do. ``nulls`` says
-    what null means to fields whose default is not their zero value. ``go_type`` is
-    the name that errors give it. ``opaque``: they name the field that it is in, and
-    not its own.
+    - ``fields`` maps canonical names to validators.
+    - ``aliases`` maps other spellings to canonical names.
+    - ``ignore_unknown`` skips unknown fields instead of rejecting them.
+    - ``nulls`` gives the value of ``null`` for fields whose default is not zero.
+    - ``go_type`` is the type name in errors.
+    - ``opaque`` makes errors name the enclosing field instead of the inner field.
     """
 
     def __init__(
@@ -282,16 +285,16 @@ class Shape:
             self._names[spelling.lower()] = name
 
     def called(self, go_type: str) -> Shape:
-        """Return the same shape under another name."""
+        """Return a copy of this shape with a different Go type name."""
         other = copy(self)
         other.go_type = go_type
         other._struct = go_type.rpartition(".")[2]
         return other
 
     def __call__(self, value: Any, where: str) -> dict[str, Any]:
-        """Check an object; raises ``DecodeError``."""
+        """Validate an object and return its fields by canonical name."""
         if not isinstance(value, dict):
-            _refuse(value, where, self.go_type)
+            _raise_type_error(value, where, self.go_type)
         opaque = self._opaque and where
         inside = self._struct + where[where.find(".") :] if where else self._struct
         result: dict[str, Any] = {}
@@ -323,28 +326,31 @@ def _constant(text: str) -> NoReturn:
 
 
 def _integer(text: str) -> float:
-    """Return an integer; one that no field can hold only as a float."""
+    """Parse an integer, or return a float if it is too long for any field."""
     return int(text) if len(text) <= _DIGITS_MAX else float(text)
 
 
-def _mended(value: Any) -> Any:
-    """Return a value without lone surrogates, which are no text."""
+def _replace_surrogates(value: Any) -> Any:
+    """Replace the lone surrogates in all strings of a JSON value."""
     if isinstance(value, str):
         units = value.encode("utf-16-le", "surrogatepass")
         return units.decode("utf-16-le", "replace")
     if isinstance(value, list):
-        return [_mended(item) for item in cast("list[Any]", value)]
+        return [_replace_surrogates(item) for item in cast("list[Any]", value)]
     if isinstance(value, dict):
         given = cast("dict[str, Any]", value)
-        return {_mended(key): _mended(item) for key, item in given.items()}
+        return {
+            _replace_surrogates(key): _replace_surrogates(item)
+            for key, item in given.items()
+        }
     return value
 
 
-_TEXTS = re.compile(r'"(?:[^"\\]|\\.)*"')
+_STRING_LITERALS = re.compile(r'"(?:[^"\\]|\\.)*"')
 
 
-def _where(problem: str, before: str) -> str:
-    """Return where JSON ends being some, as Go words it, by Python's words for it."""
+def _go_error_context(problem: str, before: str) -> str:
+    """Translate Python's JSON syntax error to the context phrase that Go reports."""
     if problem.startswith("Expecting property name"):
         return "looking for beginning of object key string"
     if problem.startswith("Expecting ':'"):
@@ -352,7 +358,7 @@ def _where(problem: str, before: str) -> str:
     if not problem.startswith("Expecting ','"):
         return "looking for beginning of value"
     inside: list[str] = []
-    for sign in _TEXTS.sub("", before):
+    for sign in _STRING_LITERALS.sub("", before):
         if sign in "{[":
             inside.append(sign)
         elif sign in "}]":
@@ -364,10 +370,10 @@ _lenient = json.JSONDecoder(parse_constant=_constant, parse_int=_integer)
 
 
 def parse_json(body: bytes) -> Any:
-    """Return the first JSON value of a body; raises ``DecodeError``."""
+    """Parse the first JSON value of a body, or raise ``DecodeError``."""
     try:
         return msgspec.json.decode(body)
-    except ValueError:  # msgspec's own, text that is no UTF-8, and huge numbers
+    except ValueError:  # syntax errors, invalid UTF-8 and huge numbers
         pass
     except RecursionError:
         raise DecodeError("exceeded max depth") from None
@@ -375,11 +381,11 @@ def parse_json(body: bytes) -> Any:
     if not text:
         raise DecodeError("EOF")
     try:
-        return _mended(_lenient.raw_decode(text)[0])
+        return _replace_surrogates(_lenient.raw_decode(text)[0])
     except json.JSONDecodeError as error:
         if error.pos >= len(text) or error.msg.startswith("Unterminated string"):
             raise DecodeError("unexpected EOF") from None
-        where = _where(error.msg, text[: error.pos])
+        where = _go_error_context(error.msg, text[: error.pos])
         raise DecodeError(f"invalid character '{text[error.pos]}' {where}") from None
     except RecursionError:
         raise DecodeError("exceeded max depth") from None
@@ -398,7 +404,7 @@ def decode_list(
     prefix: str = "Request decode failed: ",
     go_type: str = "",
 ) -> list[Any]:
-    """Return a body that is a list of ``kind``; a ``null`` body is empty."""
+    """Decode a body that is an array of ``kind``; a ``null`` body is empty."""
     items = list_of(kind)
     return _decoded(body, Named(items, go_type) if go_type else items, prefix, [])
 
@@ -414,12 +420,12 @@ def _decoded(body: bytes, kind: Kind, prefix: str, empty: Any) -> Any:
 def decode_as(
     body: bytes, kind: Kind, record: type[T], prefix: str = "Request decode failed: "
 ) -> T:
-    """Return a body as a record with wire names."""
+    """Decode and validate a body, and convert it to the msgspec type ``record``."""
     return build(decode(body, kind, prefix), record, prefix)
 
 
 def build(fields: Any, record: type[T], prefix: str = "Request decode failed: ") -> T:
-    """Make a record of normalised fields."""
+    """Convert validated fields to a ``record``, or raise ``BadRequestError``."""
     try:
         return msgspec.convert(fields, record)
     except msgspec.ValidationError as error:

@@ -1,9 +1,9 @@
-"""JSON of answers: the views of records as clients see them.
+"""JSON encoding of records for API responses.
 
-``*_view`` functions return dicts in Consul's order, for answers
-made of several records (the agent's lists use them too). ``*_json`` functions
-return the bytes of one row, to be kept on its ``Row``: ``row.json(check_json)``.
-``json_response`` encodes any value; ``rows_response`` joins rows.
+The ``*_view`` functions return dicts in Consul's field order, for responses that
+combine several records. The ``*_json`` functions return one encoded record, which its
+``Row`` caches: ``row.json(check_json)``. ``json_response`` encodes any value, and
+``join_rows`` joins encoded rows.
 """
 
 from __future__ import annotations
@@ -75,27 +75,34 @@ _DEFINITION_DURATIONS = {
 
 
 def encode(value: Any) -> bytes:
-    """Encode to compact JSON, escaping what Go escapes (``<``, ``>``, ``&``)."""
+    """Encode to compact JSON, escaping ``<``, ``>`` and ``&`` as Go does."""
     try:
         return escape(_encode(value))
     except UnicodeEncodeError:
-        return escape(_encode(_shown(msgspec.to_builtins(value, str_keys=True))))
+        return escape(
+            _encode(_sanitize_strings(msgspec.to_builtins(value, str_keys=True)))
+        )
 
 
-def _shown(value: Any) -> Any:
-    """Return a value whose text can be encoded: some keys are no UTF-8."""
+def _sanitize_strings(value: Any) -> Any:
+    """Replace invalid UTF-8, which KV keys can contain, in all strings of a value."""
     if isinstance(value, str):
         return replace_invalid_utf8(value)
     if isinstance(value, list):
-        return [_shown(item) for item in cast("list[Any]", value)]
+        return [_sanitize_strings(item) for item in cast("list[Any]", value)]
     if isinstance(value, dict):
         given = cast("dict[str, Any]", value)
-        return {replace_invalid_utf8(key): _shown(item) for key, item in given.items()}
+        return {
+            replace_invalid_utf8(key): _sanitize_strings(item)
+            for key, item in given.items()
+        }
     return value
 
 
 def escape(data: bytes) -> bytes:
-    """Escape in encoded JSON; these characters occur only inside strings."""
+    """Apply Go's HTML escaping to encoded JSON; the characters occur only in
+    strings.
+    """
     if b"<" in data:
         data = data.replace(b"<", b"\\u003c")
     if b">" in data:
@@ -109,24 +116,24 @@ def escape(data: bytes) -> bytes:
 
 
 def pretty(data: bytes) -> bytes:
-    """Indent by four blanks and end with a newline."""
+    """Indent encoded JSON by four spaces and append a newline."""
     return indented(data) + b"\n"
 
 
 def indented(data: bytes) -> bytes:
-    """Indent by four blanks."""
+    """Indent encoded JSON by four spaces."""
     return msgspec.json.format(data, indent=4)
 
 
 def wants_pretty(request: Request) -> bool:
-    """Say whether to indent: ``?pretty``, or always in dev mode."""
+    """Return whether to indent the response: with ``?pretty``, or in dev mode."""
     return request.app.options.pretty or "pretty" in request.query
 
 
 def body_response(
     request: Request, body: bytes, headers: bytes = b"", status: int = 200
 ) -> Response:
-    """Answer with JSON that is encoded already."""
+    """Return a response with an already encoded JSON body."""
     if wants_pretty(request):
         body = pretty(body)
     return Response(status, body, JSON, headers)
@@ -135,17 +142,17 @@ def body_response(
 def json_response(
     request: Request, value: Any, headers: bytes = b"", status: int = 200
 ) -> Response:
-    """Answer with any JSON value (dicts, lists, records, numbers)."""
+    """Return a response with ``value`` encoded as JSON."""
     return body_response(request, encode(value), headers, status)
 
 
 def join_rows(rows: Iterable[Row], encoder: Callable[[Any], bytes]) -> bytes:
-    """Return a JSON list of rows; each is encoded at most once in its life."""
+    """Return a JSON array of rows, reusing each row's cached encoding."""
     return b"[" + b",".join([row.json(encoder) for row in rows]) + b"]"
 
 
 def entry_json(entry: DirEntry) -> bytes:
-    """Return a KV entry: ``Value`` null when empty, ``Session`` when locked."""
+    """Encode a KV entry. An empty ``Value`` is null; ``Session`` appears if locked."""
     value = b'"' + b64encode(entry.value) + b'"' if entry.value else b"null"
     session = b""
     if entry.session:
@@ -165,7 +172,7 @@ def entry_json(entry: DirEntry) -> bytes:
 
 
 def node_view(node: Node) -> dict[str, Any]:
-    """Return a node."""
+    """Return a node's API representation."""
     return {
         "ID": node.id,
         "Node": node.node,
@@ -179,19 +186,19 @@ def node_view(node: Node) -> dict[str, Any]:
 
 
 def node_json(node: Node) -> bytes:
-    """Return a node's row."""
+    """Encode a node as JSON."""
     return encode(node_view(node))
 
 
 def sorted_map(value: Mapping[str, V] | None) -> dict[str, V] | None:
-    """Return a map sorted by key, as Go prints it; ``None`` stays."""
+    """Return a map sorted by key, as Go encodes it, or ``None`` for ``None``."""
     if value is None:
         return None
     return {key: value[key] for key in sorted(value)}
 
 
 def addresses_view(value: Mapping[str, ServiceAddress]) -> dict[str, Any]:
-    """Return tagged addresses of a service."""
+    """Return the API representation of a service's tagged addresses."""
     return {
         tag: {"Address": value[tag].address, "Port": value[tag].port}
         for tag in sorted(value)
@@ -199,14 +206,14 @@ def addresses_view(value: Mapping[str, ServiceAddress]) -> dict[str, Any]:
 
 
 def weights_view(weights: Weights | None) -> dict[str, int]:
-    """Return DNS weights, 1 and 1 when none were given."""
+    """Return the API representation of DNS weights, which default to 1."""
     if weights is None:
         return {"Passing": 1, "Warning": 1}
     return {"Passing": weights.passing, "Warning": weights.warning}
 
 
 def proxy_view(proxy: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a proxy's settings, which are an object even when not given."""
+    """Return a proxy configuration's API representation, which is never null."""
     given: Mapping[str, Any] = proxy or {}
     view: dict[str, Any] = {}
     for name in _PROXY_ORDER:
@@ -223,7 +230,9 @@ def proxy_view(proxy: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def catalog_proxy_view(proxy: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a proxy as the catalog shows it: upstreams with their empty fields."""
+    """Return a proxy configuration for the catalog, where upstreams keep empty
+    fields.
+    """
     view = proxy_view(proxy)
     upstreams: list[Mapping[str, Any]] | None = view.get("Upstreams")
     if upstreams:
@@ -244,7 +253,7 @@ def _upstream_view(upstream: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def service_view(service: NodeService) -> dict[str, Any]:
-    """Return a service as its node shows it (health, catalog/node)."""
+    """Return a service as the health and ``catalog/node`` endpoints represent it."""
     view: dict[str, Any] = {}
     if service.kind:
         view["Kind"] = service.kind
@@ -269,9 +278,9 @@ def service_view(service: NodeService) -> dict[str, Any]:
 
 
 def stored_service_view(service: NodeService) -> dict[str, Any]:
-    """Return a service as it is stored: tags that were not given are null.
+    """Return a service's API representation with unset ``Tags`` as null.
 
-    So show it transactions, prepared queries and the UI's nodes.
+    Transactions, prepared queries and the UI's node endpoints use this form.
     """
     view = service_view(service)
     view["Tags"] = service.tags
@@ -287,7 +296,7 @@ _NO_DEFINITION = HealthCheckDefinition()
 
 
 def definition_view(definition: HealthCheckDefinition) -> dict[str, Any]:
-    """Return a check's definition: what was given, durations as text."""
+    """Return the non-empty fields of a check definition, with durations as strings."""
     view: dict[str, Any] = {}
     if definition == _NO_DEFINITION:
         return view
@@ -303,7 +312,7 @@ def definition_view(definition: HealthCheckDefinition) -> dict[str, Any]:
 
 
 def check_view(check: HealthCheck) -> dict[str, Any]:
-    """Return a check; ``ServiceTags`` is never null."""
+    """Return a check's API representation, in which ``ServiceTags`` is never null."""
     return {
         "Node": check.node,
         "CheckID": check.check_id,
@@ -325,19 +334,19 @@ def check_view(check: HealthCheck) -> dict[str, Any]:
 
 
 def stored_check_view(check: HealthCheck) -> dict[str, Any]:
-    """Return a check as it is stored: without a service's tags, null."""
+    """Return a check's API representation with unset ``ServiceTags`` as null."""
     view = check_view(check)
     view["ServiceTags"] = check.service_tags
     return view
 
 
 def check_json(check: HealthCheck) -> bytes:
-    """Return a check's row."""
+    """Encode a health check as JSON."""
     return encode(check_view(check))
 
 
 def instance_json(instance: ServiceInstance) -> bytes:
-    """Return the flat ``ServiceNode`` of ``catalog/service``."""
+    """Encode an instance as the flat ``ServiceNode`` object of ``catalog/service``."""
     node, service = instance.node, instance.service
     view: dict[str, Any] = {
         "ID": node.id,
@@ -376,12 +385,12 @@ def healthy_view(instance: CheckServiceNode) -> dict[str, Any]:
 
 
 def healthy_json(instance: CheckServiceNode) -> bytes:
-    """Return ``healthy_view`` encoded."""
+    """Encode a ``health/service`` row as JSON."""
     return encode(healthy_view(instance))
 
 
 def session_view(session: Session) -> dict[str, Any]:
-    """Return a session; ``LockDelay`` in nanoseconds, ``TTL`` as given."""
+    """Return a session's API representation, with ``LockDelay`` in nanoseconds."""
     checks = session.service_checks
     return {
         "ID": session.id,
@@ -399,7 +408,7 @@ def session_view(session: Session) -> dict[str, Any]:
 
 
 def result_json(result: TxnResult) -> bytes:
-    """Return one result of a transaction."""
+    """Encode the result of one transaction operation as JSON."""
     if result.kv is not None:
         return b'{"KV":' + entry_json(result.kv) + b"}"
     if result.node is not None:
@@ -412,7 +421,7 @@ def result_json(result: TxnResult) -> bytes:
 
 
 def time_text(ns: int) -> str:
-    """Return nanoseconds since 1970 as Go prints them; 0 is Go's zero time."""
+    """Format Unix nanoseconds as Go's RFC 3339 time; 0 is Go's zero time."""
     if ns <= 0:
         return "0001-01-01T00:00:00Z"
     whole, part = divmod(ns, SECOND)

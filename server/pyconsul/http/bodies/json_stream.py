@@ -1,9 +1,9 @@
-"""Long JSON answers: made by turns, and once for all who get the same.
+"""Incremental encoding of large JSON responses, shared by identical requests.
 
-A listing is written some items at a time, so that nothing else waits for a long one.
-Up to ``WHOLE`` bytes it is one body, which equal requests share. What is longer goes
-out in pieces, made as its client reads them: a slow client holds one piece, and those
-who read at one pace share theirs.
+Items are encoded in small batches so that the event loop is not blocked. A response of
+up to ``WHOLE`` bytes is one shared body. A larger response is streamed in chunks that
+are encoded as the client reads. A slow client holds only one chunk, and clients that
+read at the same pace share chunks.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from pyconsul.lib.timeslice import SlicedWork, await_sliced, run_sliced
 T = TypeVar("T")
 
 WHOLE = 2 << 20
-"""Bytes of JSON up to which an answer is one body."""
+"""Maximum size in bytes of a response that is sent as a single body."""
 
 PIECE = 64 << 10
-"""Bytes from which a piece of a longer one is sent."""
+"""Size in bytes at which a chunk of a streamed response is sent."""
 
 BATCH = 16
-"""Items written between two looks at the time."""
+"""Number of items encoded between checks of the time slice."""
 
-_KEPT = 4  # pieces that clients at one pace share
+_CACHED_CHUNKS = 4  # recent chunks, cached for clients that read at the same pace
 _GZIP = b"\x1f\x8b"
-_Style = tuple[bool, bool]  # whether it is indented, and whether compressed
+_Style = tuple[bool, bool]  # (indented, compressed)
 
 
 class JsonStream(Generic[T]):
-    """JSON of many items between an ``opening`` and a ``closing``.
+    """An incrementally encoded JSON collection between ``opening`` and ``closing``.
 
-    ``write`` returns some of the items, with commas between them; it is given up to
-    ``batch`` of them, which takes less than a millisecond.
+    ``write`` encodes up to ``batch`` items, separated by commas. One call should take
+    less than a millisecond.
     """
 
     __slots__ = (
@@ -70,18 +70,20 @@ class JsonStream(Generic[T]):
         self._opening = opening
         self._closing = closing
         self._whole: dict[_Style, bytes | None] = {}
-        """Finished bodies; ``None`` for a long one."""
+        """Finished bodies by style; ``None`` if the response must be streamed."""
         self._making: dict[_Style, asyncio.Future[None]] = {}
         self._pieces: dict[int, tuple[int, bytes]] = {}
-        """Where the next piece begins, and the piece, by its first item."""
+        """Maps a chunk's first item index to the next chunk's index and the chunk."""
 
     def answer(self, request: Request, headers: bytes = b"") -> Answer:
-        """Answer with the listing, at once if it does not take long."""
+        """Return the response, or a future for it if encoding takes several time
+        slices.
+        """
         style = wants_pretty(request), accepts_gzip(request)
         if style not in self._whole:
             making = self._making.get(style) or self._begin(style)
             if making is not None:
-                # Others may wait for it as well when this client goes.
+                # Other clients might still wait for the body if this one disconnects.
                 return then_shielded(making, lambda _: self._respond(style, headers))
         return self._respond(style, headers)
 
@@ -100,12 +102,14 @@ class JsonStream(Generic[T]):
         whole = self._whole[style]
         response = Response(200, whole or b"", JSON, headers)
         if whole is None:
-            response.stream = streamed(partial(self._copy, style))
+            response.stream = streamed(partial(self._stream_to, style))
         response.packed = style[1] and (whole is None or whole.startswith(_GZIP))
         return response
 
     def _make(self, style: _Style) -> SlicedWork[None]:
-        """Make the body, unless it is long."""
+        """Encode the whole body, or record that it is too large and must be
+        streamed.
+        """
         parts: list[bytes] = []
         size = 0
         for at in range(0, len(self._items), self._batch):
@@ -123,26 +127,26 @@ class JsonStream(Generic[T]):
         if packed and len(body) >= GZIP_MIN:
             pieces = (body[at : at + PIECE] for at in range(0, len(body), PIECE))
             parts = []
-            for part in _packed(pieces):
+            for part in _gzip_chunks(pieces):
                 parts.append(part)
                 yield
             body = b"".join(parts)
         self._whole[style] = body
 
-    async def _copy(self, style: _Style, sink: StreamSink) -> None:
-        """Write a long answer as fast as its client reads."""
+    async def _stream_to(self, style: _Style, sink: StreamSink) -> None:
+        """Stream a large response as fast as the client reads it."""
         pretty, packed = style
         pieces = self._plain_pieces()
         if pretty:
             pieces = _indented(pieces)
         if packed:
-            pieces = _packed(pieces)
+            pieces = _gzip_chunks(pieces)
         while piece := await await_sliced(_next(pieces)):
             sink.write(piece)
             await sink.drain()
 
     def _plain_pieces(self) -> Iterator[bytes]:
-        """Yield the answer, and nothing where it may be interrupted."""
+        """Yield the response's chunks, and ``b""`` wherever encoding can be paused."""
         yield self._opening
         at, count = 0, len(self._items)
         while at < count:
@@ -153,11 +157,12 @@ class JsonStream(Generic[T]):
                     parts.append(self._write(self._items[at : at + step]))
                     size += len(parts[-1])
                     at += step
-                    step = min(2 * step, self._batch)  # the items may be large
+                    # start small in case items are large
+                    step = min(2 * step, self._batch)
                     yield b""
                 if at < count:
                     parts.append(b"")  # ends in a comma
-                if len(self._pieces) >= _KEPT:
+                if len(self._pieces) >= _CACHED_CHUNKS:
                     del self._pieces[next(iter(self._pieces))]
                 known = self._pieces[first] = at, b",".join(parts)
             at, piece = known
@@ -172,7 +177,7 @@ def list_listing(
     closing: bytes = b"]",
     batch: int = BATCH,
 ) -> JsonStream[T]:
-    """Return a list of what ``convert`` makes JSON-like."""
+    """Return a stream that encodes ``convert(item)`` for each item as a JSON array."""
 
     def write(items: Sequence[T]) -> bytes:
         return encode([convert(item) for item in items])[1:-1]
@@ -186,7 +191,10 @@ def map_listing(
     opening: bytes = b"{",
     closing: bytes = b"}",
 ) -> JsonStream[str]:
-    """Return a map of what ``convert`` makes JSON-like, sorted by its keys."""
+    """Return a stream that encodes a map as a JSON object, sorted by key.
+
+    ``convert`` turns each value into a JSON-serializable value.
+    """
 
     def write(keys: Sequence[str]) -> bytes:
         return encode({key: convert(found[key]) for key in keys})[1:-1]
@@ -198,7 +206,7 @@ _TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[][{},:]|[^][{},:"]+')
 
 
 def _indented(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Indent as ``indented`` would the whole; no piece ends inside of a text."""
+    """Indent JSON chunk by chunk. No chunk may end inside a string."""
     line, opened = b"\n", False
     for piece in pieces:
         parts: list[bytes] = []
@@ -223,8 +231,8 @@ def _indented(pieces: Iterator[bytes]) -> Iterator[bytes]:
     yield b"\n"
 
 
-def _packed(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Compress as ``gzip`` does."""
+def _gzip_chunks(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Compress chunks into a gzip stream."""
     packer = zlib.compressobj(1, wbits=31)
     for piece in pieces:
         yield packer.compress(piece)
@@ -232,7 +240,7 @@ def _packed(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _next(pieces: Iterator[bytes]) -> SlicedWork[bytes]:
-    """Return the next piece that has anything, or nothing at the end."""
+    """Return the next non-empty chunk, or ``b""`` at the end."""
     for piece in pieces:
         if piece:
             return piece

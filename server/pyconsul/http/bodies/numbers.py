@@ -1,18 +1,18 @@
-"""Numbers in query strings, read and refused as Go's ``strconv`` does."""
+"""Parsing of numbers in query strings, with the errors of Go's ``strconv``."""
 
 from __future__ import annotations
 
 _UINT_MAX = (1 << 64) - 1
 _DIGITS = 20
-"""Of the largest number; more are not even converted (that takes long)."""
+"""Digits of the largest uint64. Longer input is rejected before the slow conversion."""
 
 
 class NumberError(ValueError):
-    """A text is no such number; the message is ``strconv``'s."""
+    """A string is not a valid number. The message matches Go's ``strconv``."""
 
 
 def parse_uint(text: str) -> int:
-    """Return an unsigned 64-bit number; raises ``NumberError``."""
+    """Parse an unsigned 64-bit integer, or raise ``NumberError``."""
     if not (text.isascii() and text.isdigit()):
         raise NumberError(f'strconv.ParseUint: parsing "{text}": invalid syntax')
     digits = text.lstrip("0") or "0"

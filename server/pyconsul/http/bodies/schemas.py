@@ -1,6 +1,6 @@
-"""Shapes of the bodies that describe nodes, services and checks.
+"""Schemas of the catalog request bodies that describe nodes, services and checks.
 
-The catalog's; the agent's, which take more spellings, build on the same parts.
+The agent endpoints, which accept more spellings, reuse these schemas.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _WEIGHTS = Shape({"Passing": INT, "Warning": INT}, go_type="structs.Weights")
 
 
 def WEIGHTS(value: Any, where: str) -> dict[str, Any]:
-    """Accept weights: the defaults are those of none, not of a missing one."""
+    """Validate DNS weights. An omitted field is 0, not the default weight of 1."""
     return {"Passing": 0, "Warning": 0, **_WEIGHTS(value, where)}
 
 

@@ -1,1 +1,1 @@
-"""The routes: a file a noun of the API, listed in `all.py`."""
+"""The HTTP API's handlers, with one module per resource. ``all.py`` registers them."""

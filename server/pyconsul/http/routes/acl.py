@@ -1,4 +1,4 @@
-"""``/v1/acl/``: tokens, policies and roles (part 3 of the reference, 6)."""
+"""Handlers for ``/v1/acl/``: tokens, policies and roles."""
 
 from __future__ import annotations
 
@@ -100,11 +100,13 @@ _ROLE = Shape(
         **DATES,
     }
 )
-_QUESTION = Shape({"Resource": STRING, "Segment": STRING, "Access": STRING})
+_AUTHORIZATION_REQUEST = Shape(
+    {"Resource": STRING, "Segment": STRING, "Access": STRING}
+)
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of agents with ACLs."""
+    """Add the token, policy and role routes, for an agent with ACLs enabled."""
     routes.add("acl/bootstrap", PUT=bootstrap)
     routes.add("acl/token", PUT=make_token)
     routes.add("acl/token/self", GET=own_token)
@@ -126,7 +128,7 @@ def add_routes(routes: Routes) -> None:
 # -- views
 
 
-def _hashed(value: bytes) -> str | None:
+def _encode_hash(value: bytes) -> str | None:
     return b64encode(value).decode() if value else None
 
 
@@ -143,9 +145,9 @@ def _identities(record: ACLToken | ACLTokenListStub | ACLRole) -> dict[str, Any]
     return {"ServiceIdentities": services, "NodeIdentities": nodes}
 
 
-def _dates(record: Any) -> dict[str, Any]:
+def _hash_and_indexes(record: Any) -> dict[str, Any]:
     return {
-        "Hash": _hashed(record.hash),
+        "Hash": _encode_hash(record.hash),
         "CreateIndex": record.create_index,
         "ModifyIndex": record.modify_index,
     }
@@ -156,7 +158,7 @@ def _without_empty(view: Mapping[str, Any], *fields: str) -> dict[str, Any]:
 
 
 def token_view(token: ACLToken | ACLTokenListStub) -> dict[str, Any]:
-    """Return a token as answers have it."""
+    """Return the API representation of an ACL token."""
     end = token.expiration_time
     view = {
         "AccessorID": token.accessor_id,
@@ -170,7 +172,7 @@ def token_view(token: ACLToken | ACLTokenListStub) -> dict[str, Any]:
         "AuthMethod": token.auth_method,
         "ExpirationTime": time_text(end) if end else "",
         "CreateTime": time_text(token.create_time),
-        **_dates(token),
+        **_hash_and_indexes(token),
         "Legacy": getattr(token, "legacy", False),
     }
     return _without_empty(
@@ -187,27 +189,27 @@ def token_view(token: ACLToken | ACLTokenListStub) -> dict[str, Any]:
 
 
 def policy_view(policy: ACLPolicy) -> dict[str, Any]:
-    """Return a policy as answers have it."""
+    """Return the API representation of an ACL policy."""
     view = {
         "ID": policy.id,
         "Name": policy.name,
         "Description": policy.description,
         "Rules": policy.rules,
         "Datacenters": policy.datacenters,
-        **_dates(policy),
+        **_hash_and_indexes(policy),
     }
     return _without_empty(view, "Datacenters")
 
 
 def role_view(role: ACLRole) -> dict[str, Any]:
-    """Return a role as answers have it."""
+    """Return the API representation of an ACL role."""
     view = {
         "ID": role.id,
         "Name": role.name,
         "Description": role.description,
         "Policies": [{"ID": p.id, "Name": p.name} for p in role.policies or ()],
         **_identities(role),
-        **_dates(role),
+        **_hash_and_indexes(role),
     }
     return _without_empty(view, "Policies", "ServiceIdentities", "NodeIdentities")
 
@@ -218,7 +220,7 @@ def _stub_view(policy: ACLPolicyListStub) -> dict[str, Any]:
         "Name": policy.name,
         "Description": policy.description,
         "Datacenters": policy.datacenters,
-        **_dates(policy),
+        **_hash_and_indexes(policy),
     }
 
 
@@ -226,7 +228,7 @@ def _stub_view(policy: ACLPolicyListStub) -> dict[str, Any]:
 
 
 def bootstrap(request: Request) -> Answer:
-    """Return the first token; its secret stands first as ``ID``, too."""
+    """Create the bootstrap token. The response repeats its secret as ``ID``."""
     args = DCSpecificRequest(**write_options(request))
 
     def view(token: ACLToken) -> dict[str, Any]:
@@ -240,7 +242,7 @@ def _token(request: Request) -> ACLToken:
 
 
 def make_token(request: Request) -> Answer:
-    """Make a token."""
+    """Create an ACL token."""
     options = write_options(request)
     args = ACLTokenSetRequest(acl_token=_token(request), create=True, **options)
     return write_one(request, "ACL.TokenSet", args, token_view)
@@ -257,7 +259,7 @@ def _one_token(request: Request, **wanted: str) -> Answer:
 
 
 def own_token(request: Request) -> Answer:
-    """Return the token of the request."""
+    """Return the ACL token that the request itself uses."""
     secret = read_options(request)["token"]
     if not secret:
         raise AclNotFoundError
@@ -265,14 +267,14 @@ def own_token(request: Request) -> Answer:
 
 
 def read_token(request: Request) -> Answer:
-    """Return a token by its accessor."""
+    """Return an ACL token by its accessor ID."""
     return _one_token(
         request, token_id=wanted_id(request, "token"), token_id_type="accessor"
     )
 
 
 def change_token(request: Request) -> Answer:
-    """Change a token, or make one that may do the same."""
+    """Update an ACL token, or clone it if the path ends in ``/clone``."""
     accessor = wanted_id(request, "token").removesuffix("/clone")
     options, token = write_options(request), _token(request)
     if accessor != request.argument:
@@ -289,14 +291,14 @@ def change_token(request: Request) -> Answer:
 
 
 def delete_token(request: Request) -> Answer:
-    """Delete a token by its accessor."""
+    """Delete an ACL token by its accessor ID."""
     wanted = wanted_id(request, "token")
     args = ACLTokenDeleteRequest(token_id=wanted, **write_options(request))
     return delete_one(request, "ACL.TokenDelete", args)
 
 
 def list_tokens(request: Request) -> Answer:
-    """Return all tokens, or those of a policy, a role or an auth method."""
+    """List ACL tokens, optionally filtered by policy, role or auth method."""
     query = request.query
     args = ACLTokenListRequest(
         include_local=True,
@@ -310,7 +312,7 @@ def list_tokens(request: Request) -> Answer:
 
 
 def replication(request: Request) -> Answer:
-    """Say how far the copies of the primary datacenter's records are."""
+    """Return the status of ACL replication from the primary datacenter."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         status: ACLReplicationStatus = reply.value
@@ -328,7 +330,7 @@ def replication(request: Request) -> Answer:
         }
         return json_response(request, _without_empty(found, "LastErrorMessage"))
 
-    # Only the leader copies.
+    # Only the leader replicates.
     args = replace(DCSpecificRequest(**read_options(request)), allow_stale=False)
     return read(request, "ACL.ReplicationStatus", args, view)
 
@@ -337,7 +339,7 @@ def replication(request: Request) -> Answer:
 
 
 def read_policy(request: Request) -> Answer:
-    """Return a policy."""
+    """Return an ACL policy by its ID."""
     wanted = wanted_id(request, "policy")
     args = ACLPolicyGetRequest(policy_id=wanted, **read_options(request))
     return read_one(request, "ACL.PolicyRead", args, policy_view, 403)
@@ -363,7 +365,7 @@ def _write_policy(request: Request, policy: ACLPolicy) -> Answer:
 
 
 def make_policy(request: Request) -> Answer:
-    """Make a policy."""
+    """Create an ACL policy."""
     policy = build(given_fields(request, _POLICY, "Policy"), ACLPolicy)
     if policy.id:
         raise BadRequestError(
@@ -373,7 +375,7 @@ def make_policy(request: Request) -> Answer:
 
 
 def change_policy(request: Request) -> Answer:
-    """Change a policy."""
+    """Update an ACL policy."""
     wanted = wanted_id(request, "policy")
     policy = build(given_fields(request, _POLICY, "Policy"), ACLPolicy)
     if policy.id not in ("", wanted):
@@ -382,7 +384,7 @@ def change_policy(request: Request) -> Answer:
 
 
 def delete_policy(request: Request) -> Answer:
-    """Delete a policy; tokens lose it."""
+    """Delete an ACL policy, even if tokens still use it."""
     wanted = wanted_id(request, "policy")
     args = ACLPolicyDeleteRequest(policy_id=wanted, **write_options(request))
     return delete_one(request, "ACL.PolicyDelete", args)
@@ -392,7 +394,7 @@ def delete_policy(request: Request) -> Answer:
 
 
 def read_role(request: Request) -> Answer:
-    """Return a role."""
+    """Return an ACL role by its ID."""
     wanted = wanted_id(request, "role")
     args = ACLRoleGetRequest(role_id=wanted, **read_options(request))
     return read_one(request, "ACL.RoleRead", args, role_view, 404)
@@ -407,7 +409,7 @@ def role_by_name(request: Request) -> Answer:
 
 
 def list_roles(request: Request) -> Answer:
-    """Return all roles, or those with a policy."""
+    """List ACL roles, optionally filtered by policy."""
     policy = request.query.get("policy")
     args = ACLRoleListRequest(policy=policy, **read_options(request))
     return read(request, "ACL.RoleList", args, show_list(role_view))
@@ -422,32 +424,34 @@ def _write_role(request: Request, wanted: str) -> Answer:
 
 
 def make_role(request: Request) -> Answer:
-    """Make a role."""
+    """Create an ACL role."""
     return _write_role(request, "")
 
 
 def change_role(request: Request) -> Answer:
-    """Change a role."""
+    """Update an ACL role."""
     return _write_role(request, wanted_id(request, "role"))
 
 
 def delete_role(request: Request) -> Answer:
-    """Delete a role; tokens lose it."""
+    """Delete an ACL role, even if tokens still use it."""
     wanted = wanted_id(request, "role")
     args = ACLRoleDeleteRequest(role_id=wanted, **write_options(request))
     return delete_one(request, "ACL.RoleDelete", args)
 
 
-# -- questions
+# -- authorization checks
 
 
 def authorize(request: Request) -> Answer:
-    """Say what the token of the request may do."""
-    asked = decode_list(
-        request.body, _QUESTION, "Bad request: Failed to decode request body: "
+    """Return whether the request's token has each permission listed in the body."""
+    decoded = decode_list(
+        request.body,
+        _AUTHORIZATION_REQUEST,
+        "Bad request: Failed to decode request body: ",
     )
     args = RemoteACLAuthorizationRequest(
-        requests=build(asked, list[ACLAuthorizationRequest]), **read_options(request)
+        requests=build(decoded, list[ACLAuthorizationRequest]), **read_options(request)
     )
 
     def view(found: list[ACLAuthorizationResponse]) -> list[dict[str, Any]]:
@@ -468,7 +472,7 @@ def authorize(request: Request) -> Answer:
 
 
 def explain(request: Request) -> Answer:
-    """Say why the token of the request may do something, or not."""
+    """Return whether the request's token has a permission, and the deciding rule."""
     query = request.query
     question = ACLAuthorizationRequest(
         resource=query.get("resource") or "",

@@ -1,4 +1,4 @@
-"""``/v1/acl/``: auth methods, binding rules, login and logout."""
+"""Handlers for ``/v1/acl/``: auth methods, binding rules, login and logout."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ _LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRI
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of agents with ACLs."""
+    """Add the auth method, binding rule and login routes, if ACLs are enabled."""
     routes.add("acl/auth-method", PUT=make_method)
     routes.add(
         "acl/auth-method/", GET=read_method, PUT=change_method, DELETE=delete_method
@@ -120,12 +120,12 @@ def _write_method(request: Request, name: str) -> Answer:
 
 
 def make_method(request: Request) -> Answer:
-    """Make an auth method."""
+    """Create an auth method."""
     return _write_method(request, "")
 
 
 def change_method(request: Request) -> Answer:
-    """Change an auth method."""
+    """Update an auth method."""
     return _write_method(request, _method_name(request))
 
 
@@ -183,12 +183,12 @@ def _write_rule(request: Request, wanted: str) -> Answer:
 
 
 def make_rule(request: Request) -> Answer:
-    """Make a binding rule."""
+    """Create a binding rule."""
     return _write_rule(request, "")
 
 
 def change_rule(request: Request) -> Answer:
-    """Change a binding rule."""
+    """Update a binding rule."""
     return _write_rule(request, wanted_id(request, "binding rule"))
 
 
@@ -200,14 +200,14 @@ def read_rule(request: Request) -> Answer:
 
 
 def list_rules(request: Request) -> Answer:
-    """Return all binding rules, or those of an auth method."""
+    """List binding rules, optionally filtered by auth method."""
     method = request.query.get("authmethod")
     args = ACLBindingRuleListRequest(auth_method=method, **read_options(request))
     return read(request, "ACL.BindingRuleList", args, show_list(_rule_view))
 
 
 def delete_rule(request: Request) -> Answer:
-    """Delete a binding rule; tokens that it gave something keep that."""
+    """Delete a binding rule. Existing tokens keep the permissions that it granted."""
     wanted = wanted_id(request, "binding rule")
     args = ACLBindingRuleDeleteRequest(binding_rule_id=wanted, **write_options(request))
     return delete_one(request, "ACL.BindingRuleDelete", args)
@@ -217,16 +217,16 @@ def delete_rule(request: Request) -> Answer:
 
 
 def login(request: Request) -> Answer:
-    """Return a new token for whom an auth method vouches."""
+    """Exchange an auth method's bearer token for a new ACL token."""
     prefix = "Bad request: Failed to decode request body: "
     auth = build(decode(request.body, _LOGIN, prefix), ACLLoginParams)
-    # No right is needed, so that a token of the request may be of any kind.
+    # Login needs no permission, so ignore the request's ACL token even if invalid.
     options = write_options(request) | {"token": ""}
     args = ACLLoginRequest(auth=auth, **options)
     return write_one(request, "ACL.Login", args, token_view)
 
 
 def logout(request: Request) -> Answer:
-    """Delete the token of the request, which a login has made."""
+    """Delete the request's own token, which must have been created by a login."""
     args = ACLLogoutRequest(**write_options(request))
     return delete_one(request, "ACL.Logout", args)

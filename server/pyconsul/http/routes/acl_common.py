@@ -1,4 +1,4 @@
-"""What the routes of all records of ACLs have in common."""
+"""Helpers shared by the handlers for all types of ACL records."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from pyconsul.types.errors import AclNotFoundError, BadRequestError
 from pyconsul.types.messages import Reply
 
 DATES = {"Hash": ANY, "CreateTime": ANY, "CreateIndex": UINT, "ModifyIndex": UINT}
-"""What answers have and requests may repeat."""
+"""Read-only fields, which are accepted and ignored in request bodies."""
 
 
 def show_list(view: Callable[[Any], Any]) -> View:
-    """Return what shows each record of a list."""
+    """Return a view that encodes ``view(record)`` for each record as a JSON array."""
 
     def show(request: Request, reply: Reply, headers: bytes) -> Response:
         return json_response(request, [view(one) for one in reply.value], headers)
@@ -29,26 +29,26 @@ def show_list(view: Callable[[Any], Any]) -> View:
 def write_one(
     request: Request, method: str, args: Any, view: Callable[[Any], Any]
 ) -> Answer:
-    """Write, and show the record as it is then."""
+    """Make a write RPC and respond with the resulting record."""
     done = request.app.caller.call(method, args)
     return then(done, lambda reply: json_response(request, view(reply.value)))
 
 
 def delete_one(request: Request, method: str, args: Any) -> Answer:
-    """Delete, and say that it is done."""
+    """Make a delete RPC and respond with ``true``."""
     done = request.app.caller.call(method, args)
     return then(done, lambda _: json_response(request, True))
 
 
 def wanted_id(request: Request, what: str) -> str:
-    """Return the id in the path."""
+    """Return the record ID in the path, or raise ``BadRequestError`` if it is empty."""
     if not request.argument:
         raise BadRequestError(f"Bad request: Missing {what} ID")
     return request.argument
 
 
 def given_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
-    """Return a record's fields; what only answers have is left out."""
+    """Decode a record's fields from the request body, dropping read-only fields."""
     prefix = f"Bad request: {what} decoding failed: "
     given = decode(request.body, shape, prefix)
     return {key: value for key, value in given.items() if key not in DATES}
@@ -57,7 +57,7 @@ def given_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
 def read_one(
     request: Request, method: str, args: Any, view: Callable[[Any], Any], missing: int
 ) -> Answer:
-    """Show a record; ``missing`` is the status where there is none."""
+    """Read and return one record. ``missing`` is the status if it does not exist."""
 
     def show(request: Request, reply: Reply, headers: bytes) -> Response:
         if reply.value is not None:

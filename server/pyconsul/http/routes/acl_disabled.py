@@ -1,4 +1,4 @@
-"""Endpoints of ACLs while they are off: every one says so, with a 401."""
+"""The ACL endpoints of an agent with ACLs disabled, which all return 401."""
 
 from __future__ import annotations
 
@@ -60,5 +60,5 @@ def add_routes(routes: Routes) -> None:
 
 
 def refuse(request: Request) -> Answer:
-    """Say that ACLs are off."""
+    """Reject the request because ACLs are disabled."""
     raise AclDisabledError

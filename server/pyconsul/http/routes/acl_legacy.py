@@ -1,4 +1,4 @@
-"""``/v1/acl/``: the endpoints of before Consul 1.4, for clients that still ask them."""
+"""Handlers for the legacy (before Consul 1.4) ``/v1/acl/`` endpoints."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _ACL = Shape(
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of agents with ACLs."""
+    """Add the legacy ACL routes, for an agent with ACLs enabled."""
     routes.add("acl/create", PUT=create)
     routes.add("acl/update", PUT=update)
     routes.add("acl/destroy/", PUT=destroy)
@@ -70,7 +70,7 @@ def _secret(request: Request) -> str:
     return request.argument
 
 
-def _given(request: Request) -> ACL:
+def _decode_body(request: Request) -> ACL:
     acl = decode_as(request.body, _ACL, ACL)
     return replace(acl, type=acl.type or "client")
 
@@ -81,13 +81,13 @@ def _write(request: Request, acl: ACL) -> Answer:
 
 
 def create(request: Request) -> Answer:
-    """Make a token with rules of its own."""
-    return _write(request, _given(request))
+    """Create a legacy token with embedded rules."""
+    return _write(request, _decode_body(request))
 
 
 def update(request: Request) -> Answer:
-    """Replace a token of this form, or make the one with this secret."""
-    acl = _given(request)
+    """Replace a legacy token, or create one with the given secret."""
+    acl = _decode_body(request)
     if not acl.id:
         raise BadRequestError("ACL ID must be set")
     return _write(request, acl)
@@ -101,19 +101,19 @@ def destroy(request: Request) -> Answer:
 
 
 def info(request: Request) -> Answer:
-    """Return a list with the token of a secret, or an empty one."""
+    """Return the legacy token with a given secret, as a list of zero or one items."""
     args = ACLSpecificRequest(acl=_secret(request), **read_options(request))
     return read(request, "ACL.Get", args, show_list(_view))
 
 
 def list_tokens(request: Request) -> Answer:
-    """Return all tokens that have this form."""
+    """List all legacy tokens."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "ACL.List", args, show_list(_view))
 
 
 def clone(request: Request) -> Answer:
-    """Make a token that may do the same."""
+    """Create a legacy token with the same rules as an existing one."""
     args = ACLSpecificRequest(acl=_secret(request), **read_options(request))
 
     def copy(request: Request, reply: Reply, headers: bytes) -> Answer:
@@ -134,29 +134,29 @@ def clone(request: Request) -> Answer:
 
 
 def translate_rules(request: Request) -> Answer:
-    """Return rules of before 1.4 in today's form."""
-    question = ACLAuthorizationRequest(resource="acl", access="read")
-    args = RemoteACLAuthorizationRequest(requests=[question], **read_options(request))
+    """Translate legacy ACL rules in the request body to the current syntax."""
+    permission = ACLAuthorizationRequest(resource="acl", access="read")
+    args = RemoteACLAuthorizationRequest(requests=[permission], **read_options(request))
 
-    def answer(reply: Reply) -> Response:
+    def respond(reply: Reply) -> Response:
         if not reply.value[0].allow:
             raise PermissionDeniedError
         return _translated(request.body.decode("utf-8", "replace"))
 
-    return then(request.app.caller.call("ACL.Authorize", args), answer)
+    return then(request.app.caller.call("ACL.Authorize", args), respond)
 
 
 def translate_token(request: Request) -> Answer:
-    """Return the rules that a token has itself in today's form."""
+    """Translate a legacy token's embedded rules to the current syntax."""
     accessor, options = wanted_id(request, "token"), read_options(request)
     args = ACLTokenGetRequest(token_id=accessor, token_id_type="accessor", **options)
 
-    def answer(request: Request, reply: Reply, headers: bytes) -> Response:
+    def respond(request: Request, reply: Reply, headers: bytes) -> Response:
         if reply.value.token is None:
             raise AclNotFoundError
         return _translated(reply.value.token.rules)
 
-    return read(request, "ACL.TokenRead", args, answer)
+    return read(request, "ACL.TokenRead", args, respond)
 
 
 def _translated(rules: str) -> Response:

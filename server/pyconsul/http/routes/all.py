@@ -1,4 +1,4 @@
-"""The routes of this room, in one place."""
+"""Registration of the HTTP API's routes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from pyconsul.http.routing import Routes
 def build_routes(
     options: HttpOptions, *, ui_path: str = "", ui_folder: str = ""
 ) -> Routes:
-    """Return a table of all but the agent's routes, which it adds itself."""
+    """Build the route table, except for the routes that the agent adds itself."""
     routes = Routes()
     index_routes(routes, ui_path)
     kv.add_routes(routes, max_value=options.kv_max_value_size)
@@ -60,15 +60,15 @@ def build_routes(
     topology.add_routes(routes)
     if ui_path and ui_folder:
         ui_files.add_routes(routes, ui_path, ui_folder)
-    for room in (
+    for module in (
         (acl, acl_auth_methods, acl_legacy) if options.acl_enabled else (acl_disabled,)
     ):
-        room.add_routes(routes)
+        module.add_routes(routes)
     return routes
 
 
 def add_agent_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add everything that the agent answers itself."""
+    """Add the routes that the local agent serves."""
     from pyconsul.http.routes.agent import authorize as agent_authorize
     from pyconsul.http.routes.agent import checks as agent_checks
     from pyconsul.http.routes.agent import events as agent_events

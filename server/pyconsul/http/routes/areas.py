@@ -1,4 +1,4 @@
-"""``/v1/operator/area``: network areas."""
+"""Handlers for ``/v1/operator/area``: network areas."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def add_routes(routes: Routes) -> None:
 
 
 def list_areas(request: Request) -> Answer:
-    """Return all areas, or the one whose id the path names."""
+    """List all network areas, or only the area whose ID is in the path."""
     args = AreaQuery(id=request.argument, **read_options(request))
     return read(request, "Area.List", args, value_view(_areas_view))
 
@@ -69,7 +69,9 @@ def change(request: Request) -> Answer:
         raise NotFoundError("")
     fields = decode(request.body, _AREA)
     if "UseTLS" not in fields:
-        raise BadRequestError("Invalid area: UseTLS must be set; nothing else changes")
+        raise BadRequestError(
+            "Invalid area: UseTLS must be set; it is the only field that can be updated"
+        )
     return _apply(request, "update", Area(id=area_id, use_tls=fields["UseTLS"]))
 
 

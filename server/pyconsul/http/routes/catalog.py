@@ -1,4 +1,4 @@
-"""``/v1/catalog/``."""
+"""Handlers for ``/v1/catalog/``."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _write(request: Request, method: str, args: Any) -> Answer:
 
 
 def _decode(body: bytes, shape: Shape) -> dict[str, Any]:
-    """Return a body's fields; says why a namespace is not one of them."""
+    """Decode a request body, explaining a ``Namespace`` field as Enterprise-only."""
     try:
         return decode(body, shape)
     except BadRequestError as error:
@@ -77,7 +77,7 @@ def _decode(body: bytes, shape: Shape) -> dict[str, Any]:
 
 
 def register(request: Request) -> Answer:
-    """Write a node, a service and checks; the body names the datacenter."""
+    """Register a node, service and checks in the datacenter given in the body."""
     check_edition(request)
     fields = _decode(request.body, REGISTER)
     fields["Datacenter"] = fields.get("Datacenter") or request.app.options.datacenter
@@ -89,10 +89,11 @@ def register(request: Request) -> Answer:
 
 
 def refuse_ports(service: NodeService) -> None:
-    """Raise ``BadRequestError`` for a port that DNS cannot tell.
+    """Raise ``BadRequestError`` if a service has a port that DNS cannot represent.
 
-    Only here: an agent of Consul that has taken such a service would send nothing
-    else any more if a server refused it. DNS leaves out what others let in.
+    Only the HTTP API checks this. If a server rejected such a service by RPC, a Consul
+    agent that had accepted it would stop syncing everything else. DNS omits invalid
+    ports that were registered that way.
     """
     problem = port_problem(service.port, service.tagged_addresses)
     if problem:
@@ -110,7 +111,7 @@ def deregister(request: Request) -> Answer:
 
 
 def datacenters(request: Request) -> Answer:
-    """Return the names of the datacenters; neither blocks nor has an index."""
+    """List the datacenter names. This endpoint does not block and has no index."""
     args = EmptyRequest(token=token_of(request))
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -130,7 +131,7 @@ def _wan_instance_json(instance: ServiceInstance) -> bytes:
     return instance_json(wan_instance(instance))
 
 
-def _by_id(found: NodeServices | None) -> JsonStream[Any]:
+def _services_by_id(found: NodeServices | None) -> JsonStream[Any]:
     if found is None:
         return JsonStream((), encode, b"null", b"")
     services = {service.id: service for service in found.services}
@@ -138,7 +139,7 @@ def _by_id(found: NodeServices | None) -> JsonStream[Any]:
     return map_listing(services, service_view, opening, b"}}")
 
 
-def _listed(found: NodeServices | None) -> JsonStream[Any]:
+def _services_as_list(found: NodeServices | None) -> JsonStream[Any]:
     if found is None:
         return JsonStream((), encode, b'{"Node":null,"Services":null}', b"")
     opening = b'{"Node":%b,"Services":[' % node_json(found.node)
@@ -149,17 +150,17 @@ _nodes = by_datacenter(rows_view(node_json), rows_view(_wan_node_json))
 _services = value_view(sorted_map)
 _instances = by_datacenter(rows_view(instance_json), rows_view(_wan_instance_json))
 _node = by_datacenter(
-    listing_view(_by_id),
-    listing_view(lambda found: _by_id(found and wan_node_services(found))),
+    listing_view(_services_by_id),
+    listing_view(lambda found: _services_by_id(found and wan_node_services(found))),
 )
 _node_list = by_datacenter(
-    listing_view(_listed),
-    listing_view(lambda found: _listed(found and wan_node_services(found))),
+    listing_view(_services_as_list),
+    listing_view(lambda found: _services_as_list(found and wan_node_services(found))),
 )
 
 
 def nodes(request: Request) -> Answer:
-    """Return the nodes."""
+    """List the nodes in the catalog."""
     args = DCSpecificRequest(
         node_meta_filters=node_meta(request),
         source=source_of(request),
@@ -186,7 +187,7 @@ def services(request: Request) -> Answer:
 def service_request(
     request: Request, *, connect: bool = False, ingress: bool = False
 ) -> ServiceSpecificRequest:
-    """Return the arguments of a look-up of a service's instances."""
+    """Build the RPC arguments for a query of a service's instances."""
     if not request.argument:
         raise BadRequestError("Missing service name")
     tags = request.query.all("tag")
@@ -219,7 +220,7 @@ def service(request: Request) -> Answer:
 
 
 def connect(request: Request) -> Answer:
-    """Return the instances that speak for a service in the mesh."""
+    """Return a service's mesh-capable instances: its proxies and native instances."""
     return _instances_of(request, connect=True)
 
 

@@ -1,4 +1,4 @@
-"""``/v1/config`` and gateway services."""
+"""Handlers for ``/v1/config`` and ``/v1/catalog/gateway-services``."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _IGNORED = frozenset(("kind", "namespace", "partition", "createindex", "modifyin
 _MAX_INDEX = (1 << 64) - 1
 _MAX_DEPTH = 64
 _INTEGER = re.compile(r"[+-]?[0-9][0-9a-fA-FxXoObB_]*", re.ASCII)
-"""Begins like an integer of Go's or Python's, which have the same prefixes."""
+"""Matches text that looks like an integer literal. Go and Python share the prefixes."""
 
 
 def add_routes(routes: Routes) -> None:
@@ -60,7 +60,7 @@ def add_routes(routes: Routes) -> None:
 
 
 def apply(request: Request) -> Answer:
-    """Write the entry in the body; ``?cas`` makes it conditional."""
+    """Write the config entry in the body, with check-and-set if ``?cas`` is given."""
     options = write_options(request)
     try:
         entry = decode_entry(request.body)
@@ -93,7 +93,7 @@ def _index(text: str) -> int:
 
 
 def get(request: Request) -> Answer:
-    """Answer ``config/KIND/NAME`` with an entry, ``config/KIND`` with a list."""
+    """Return one entry for ``config/KIND/NAME``, or a list for ``config/KIND``."""
     kind, slash, name = request.argument.partition("/")
     args = ConfigEntryQuery(kind=kind, name=name, **read_options(request))
     if not slash or not kind:
@@ -113,7 +113,7 @@ def _list_view(request: Request, reply: Reply, headers: bytes) -> Response:
 
 
 def delete(request: Request) -> Answer:
-    """Remove an entry; one that does not exist is no error."""
+    """Delete a config entry. Deleting a missing entry succeeds."""
     kind, slash, name = request.argument.partition("/")
     if not slash:
         raise NotFoundError("Must provide both a kind and name to delete")
@@ -172,11 +172,11 @@ _gateway_services = value_view(
 )
 
 
-# -- entries out
+# -- encoding
 
 
 def entry_json(entry: ConfigEntry) -> bytes:
-    """Return an entry as JSON; fields in the order of its kind."""
+    """Encode a config entry as JSON, with the field order of its kind."""
     spec = KINDS.get(entry.kind)
     shown = dict(entry.fields) if spec is None else shown_fields(spec, entry.fields)
     if entry.kind == "mesh":
@@ -186,11 +186,11 @@ def entry_json(entry: ConfigEntry) -> bytes:
     return encode(shown)
 
 
-def shown_fields(fields: tuple[Field, ...], held: Plain) -> Plain:
-    """Return a structure as answers have it."""
+def shown_fields(fields: tuple[Field, ...], stored: Plain) -> Plain:
+    """Convert a stored struct to its API representation, as ``fields`` describes."""
     result: Plain = {}
     for field in fields:
-        value = _value(field, held.get(field.name))
+        value = _value(field, stored.get(field.name))
         if value or not field.omit or (field.form == "pointer" and value is not None):
             result[field.name] = value
     return result
@@ -217,7 +217,7 @@ def _value(field: Field, value: Any) -> Any:
 
 
 def _number(value: Any) -> Any:
-    """Print whole floats without a point and maps sorted, as Go does."""
+    """Convert whole floats to integers and sort maps, to match Go's JSON output."""
     if isinstance(value, float):
         return int(value) if value.is_integer() and abs(value) < 1e21 else value
     if isinstance(value, dict):
@@ -229,7 +229,7 @@ def _number(value: Any) -> Any:
 
 
 def _shortest(value: float) -> float:
-    """Return the shortest decimal that is the same single float."""
+    """Return the shortest decimal that rounds to the same 32-bit float."""
     single = struct.pack("<f", value)
     for digits in range(1, 10):
         short = float(f"{value:.{digits}g}")
@@ -238,14 +238,14 @@ def _shortest(value: float) -> float:
     return value
 
 
-# -- entries in
+# -- decoding
 
 
 def decode_entry(body: bytes) -> ConfigEntry:
-    """Return the entry of a body in any spelling; raises ``DecodeError``.
+    """Decode a config entry from a request body, or raise ``DecodeError``.
 
-    Keys match without regard to case and underscores. All unknown keys are
-    named in one error.
+    Key matching ignores case and underscores. All unknown keys are reported in one
+    error.
     """
     parsed = parse_json(body)
     given = cast(Plain, parsed) if isinstance(parsed, dict) else {}
@@ -268,12 +268,12 @@ def decode_entry(body: bytes) -> ConfigEntry:
 def read_fields(
     fields: tuple[Field, ...], given: Any, where: str, unknown: list[str], depth: int
 ) -> Plain:
-    """Return a structure of a body; adds the keys that it does not have to ``unknown``.
+    """Decode a JSON object as the struct that ``fields`` describes.
 
-    Raises ``DecodeError``.
+    Append unrecognized keys to ``unknown``. Raise ``DecodeError`` for invalid values.
     """
     if not isinstance(given, dict):
-        raise _undecodable(f"'{where}' expected a map, got '{_go_type(given)}'")
+        raise _decode_error(f"'{where}' expected a map, got '{_go_type(given)}'")
     names = {field.name.lower(): field for field in fields}
     result: Plain = {}
     for key, value in cast(Plain, given).items():
@@ -283,29 +283,29 @@ def read_fields(
         if field is not None:
             if value is not None:
                 result[field.name] = _read(field, value, path, unknown, depth + 1)
-        elif plain_key not in _IGNORED and not _says_nothing(value):
+        elif plain_key not in _IGNORED and not _is_empty(value):
             unknown.append(path)
     return result
 
 
-def _says_nothing(value: Any) -> bool:
-    """Tell a key that a newer client knows, and has no use for.
+def _is_empty(value: Any) -> bool:
+    """Return whether an unknown key's value is empty, so that it can be ignored.
 
-    Go writes structures without contents as ``{}``: Nomad does so in entries of
-    ingress gateways.
+    Newer Go clients send unused structs as ``{}``. Nomad does so in ingress gateway
+    entries.
     """
     return value is None or value == {}
 
 
-def _undecodable(reason: str) -> DecodeError:
+def _decode_error(reason: str) -> DecodeError:
     return DecodeError(f"1 error(s) decoding:\n\n* {reason}")
 
 
 def _read(field: Field, value: Any, where: str, unknown: list[str], depth: int) -> Any:
     if field.form != "list" and isinstance(field.of, tuple):
-        value = _joined(value)
+        value = _merge_blocks(value)
     if field.form == "list":
-        # A single value stands for a list of itself.
+        # A single value is treated as a list of one item.
         items = cast("list[Any]", value) if isinstance(value, list) else [value]
         return [
             _read_one(field, item, f"{where}[{at}]", unknown, depth)
@@ -314,7 +314,7 @@ def _read(field: Field, value: Any, where: str, unknown: list[str], depth: int) 
         ]
     if field.form == "map":
         if not isinstance(value, dict):
-            raise _undecodable(f"'{where}' expected a map, got '{_go_type(value)}'")
+            raise _decode_error(f"'{where}' expected a map, got '{_go_type(value)}'")
         return {
             key: _read_one(field, item, f"{where}[{key}]", unknown, depth)
             for key, item in cast(Plain, value).items()
@@ -334,24 +334,24 @@ def _read_one(
     try:
         accepted = _BASIC[field.of](value)
     except DurationError as error:
-        raise _undecodable(f"error decoding '{where}': {error}") from None
+        raise _decode_error(f"error decoding '{where}': {error}") from None
     if accepted is None and isinstance(value, str) and field.of in _GO_PARSERS:
         kind, parser = _GO_PARSERS[field.of]
-        raise _undecodable(
+        raise _decode_error(
             f"cannot parse '{where}' as {kind}: strconv.{parser}: parsing"
             f' "{value}": invalid syntax'
         )
     if accepted is None:
         wanted = _GO_NAMES[field.of]
-        raise _undecodable(
+        raise _decode_error(
             f"'{where}' expected type '{wanted}',"
             f" got unconvertible type '{_go_type(value)}'"
         )
     return accepted
 
 
-def _joined(value: Any) -> Any:
-    """Take a list of maps as one map: so HCL has blocks that stand once."""
+def _merge_blocks(value: Any) -> Any:
+    """Merge a list of maps into one map, because HCL encodes single blocks as lists."""
     items = cast("list[Any]", value if isinstance(value, list) else [])
     if not items or not all(isinstance(item, dict) for item in items):
         return cast(Any, value)
@@ -359,7 +359,7 @@ def _joined(value: Any) -> Any:
 
 
 def _limit_depth(value: Any, depth: int) -> None:
-    """Refuse values nested so deeply that msgpack would not carry them."""
+    """Reject values that are too deeply nested or too large for msgpack."""
     if depth > _MAX_DEPTH:
         raise DecodeError("exceeded max depth")
     if isinstance(value, dict):
@@ -415,7 +415,7 @@ def _as_int(value: Any) -> int | None:
 
 
 def _as_uint(value: Any, bits: int) -> int | None:
-    """Numbers of another size wrap around, as they do in Go; texts have to fit."""
+    """Convert to an unsigned integer. Numbers wrap as in Go; signed strings fail."""
     number = _as_int(value)
     if number is None or (isinstance(value, str) and value[0] in "+-"):
         return None
@@ -466,7 +466,7 @@ _GO_PARSERS = {
     "float": ("float", "ParseFloat"),
     "bool": ("bool", "ParseBool"),
 }
-"""What a text is read as, and by which function: its errors name it."""
+"""The Go type and ``strconv`` function that errors name for each field type."""
 
 
 def _go_type(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""``/v1/connect/ca``: the certificate authority of the mesh."""
+"""Handlers for ``/v1/connect/ca``: the service mesh CA."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from pyconsul.types.errors import BadRequestError
 from pyconsul.types.mesh import CAConfiguration, CARequest, CARoot, CARoots
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
-_FOUNDING = 5 * SECOND
-"""How long a cluster may need to make its first root."""
+_BOOTSTRAP_WAIT = 5 * SECOND
+"""How long to wait for a new cluster to create its first root certificate."""
 _CHAIN = b"Content-Type: application/pem-certificate-chain\r\n"
 _CONFIGURATION = Shape(
     {
@@ -51,7 +51,7 @@ _CONFIGURATION = Shape(
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of the authority."""
+    """Add the CA routes."""
     routes.add("connect/ca/roots", GET=roots)
     routes.add("connect/ca/configuration", GET=configuration, PUT=configure)
     routes.add("agent/connect/ca/roots", GET=kept_roots)
@@ -88,7 +88,7 @@ _as_json = value_view(_roots_view)
 
 
 def _as_chain(request: Request, reply: Reply, headers: bytes) -> Response:
-    """Answer with all certificates of the roots, for files of other programs."""
+    """Return all root and intermediate certificates as one PEM file."""
     found: CARoots = reply.value
     chain = "".join(
         pem
@@ -98,22 +98,24 @@ def _as_chain(request: Request, reply: Reply, headers: bytes) -> Response:
     return Response(200, chain.encode(), _CHAIN, headers)
 
 
-def _read_roots(request: Request, ask: Callable[..., Answer], view: View) -> Answer:
-    """Answer with the roots; those of a new cluster are waited for."""
+def _read_roots(request: Request, reader: Callable[..., Answer], view: View) -> Answer:
+    """Read the CA roots, waiting briefly if a new cluster has none yet."""
     args = DCSpecificRequest(**read_options(request))
 
-    def see(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def wait_if_empty(request: Request, reply: Reply, headers: bytes) -> Answer:
         found: CARoots = reply.value
         if found.roots or args.min_query_index:
             return view(request, reply, headers)
-        later = replace(args, min_query_index=reply.index, max_query_time=_FOUNDING)
-        return ask(request, "ConnectCA.Roots", later, view)
+        later = replace(
+            args, min_query_index=reply.index, max_query_time=_BOOTSTRAP_WAIT
+        )
+        return reader(request, "ConnectCA.Roots", later, view)
 
-    return ask(request, "ConnectCA.Roots", args, see)
+    return reader(request, "ConnectCA.Roots", args, wait_if_empty)
 
 
 def roots(request: Request) -> Answer:
-    """Return the roots, as JSON or with ``?pem`` as one file."""
+    """Return the CA roots as JSON, or as a PEM file with ``?pem``."""
     view = _as_json
     if "pem" in request.query:
         as_chain = parse_bool(request.query.get("pem"))
@@ -126,12 +128,12 @@ def roots(request: Request) -> Answer:
 
 
 def kept_roots(request: Request) -> Answer:
-    """Return the roots as this agent knows them."""
+    """Return the CA roots from the agent cache."""
     return _read_roots(request, read_cached, _as_json)
 
 
 def configuration(request: Request) -> Answer:
-    """Return the authority's configuration; no index header."""
+    """Return the CA configuration, without an index header."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         found: CAConfiguration = reply.value
@@ -150,7 +152,7 @@ def configuration(request: Request) -> Answer:
 
 
 def configure(request: Request) -> Answer:
-    """Replace the authority's configuration."""
+    """Replace the CA configuration."""
     prefix = "Bad request: Request decode failed: "
     config = decode_as(request.body, _CONFIGURATION, CAConfiguration, prefix)
     args = CARequest(config=config, **write_options(request))

@@ -1,4 +1,4 @@
-"""``/v1/coordinate/``."""
+"""Handlers for ``/v1/coordinate/``: network coordinates."""
 
 from __future__ import annotations
 
@@ -64,10 +64,10 @@ _UPDATE = Shape(
 
 
 def add_routes(routes: Routes, *, disabled: bool = False) -> None:
-    """Add the coordinate routes; ``disabled`` ones answer 401."""
+    """Add the coordinate routes. With ``disabled``, they return 401."""
 
     def gate(handler: Handler) -> Handler:
-        return _refuse if disabled else handler
+        return _disabled_response if disabled else handler
 
     routes.add("coordinate/datacenters", GET=gate(datacenters))
     routes.add("coordinate/round-trip", GET=gate(round_trip))
@@ -76,7 +76,7 @@ def add_routes(routes: Routes, *, disabled: bool = False) -> None:
     routes.add("coordinate/update", PUT=gate(update))
 
 
-def _refuse(request: Request) -> Answer:
+def _disabled_response(request: Request) -> Answer:
     return text_response(401, "Coordinate support disabled")
 
 
@@ -92,7 +92,7 @@ def _coord(coord: Coord | None) -> dict[str, Any] | None:
 
 
 def _number(value: float) -> float:
-    """Return what is written as Go writes it: ``0``, not ``0.0``."""
+    """Convert a whole float to an integer, because Go writes ``0``, not ``0.0``."""
     return int(value) if value.is_integer() else value
 
 
@@ -112,7 +112,7 @@ def _of_segment(request: Request, found: list[Coordinate]) -> list[dict[str, Any
 
 
 def datacenters(request: Request) -> Answer:
-    """Return the servers of each datacenter, pool by pool; never blocks."""
+    """Return the server coordinates by datacenter and gossip pool, without blocking."""
 
     def view(reply: Reply) -> Response:
         found: list[DatacenterMap] = reply.value
@@ -133,10 +133,10 @@ def datacenters(request: Request) -> Answer:
 
 
 def round_trip(request: Request) -> Answer:
-    """Return how far ``?from`` is from ``?to``, servers as ``NODE.DATACENTER``.
+    """Return the RTT between the servers ``?from`` and ``?to`` (``NODE.DATACENTER``).
 
-    Ours alone. Both ways take the same time, so that it is enough if one of the two
-    is a server that keeps what its pings took: Consul's do not.
+    This endpoint is a pyconsul extension. RTT is symmetric, so only one of the two
+    servers needs to record its ping times. Consul servers do not record them.
     """
     return asyncio.get_running_loop().create_task(_round_trip(request))
 
@@ -168,8 +168,8 @@ async def _round_trip(request: Request) -> Response:
             datacenter=name.rpartition(".")[2], token=token, node=name, peer=peer
         )
         with contextlib.suppress(ConsulError):
-            asked = caller.call("Coordinate.RoundTrips", args)
-            reply = asked if isinstance(asked, Reply) else await asked
+            pending = caller.call("Coordinate.RoundTrips", args)
+            reply = pending if isinstance(pending, Reply) else await pending
             if reply.value.samples > trips.samples:
                 trips, measured_by = reply.value, name
     return json_response(
@@ -187,7 +187,7 @@ async def _round_trip(request: Request) -> Response:
 
 
 def nodes(request: Request) -> Answer:
-    """Return the coordinates of all nodes, or of a segment's."""
+    """List the coordinates of all nodes, optionally filtered by network segment."""
 
     def convert(found: list[Coordinate]) -> list[dict[str, Any]]:
         return _of_segment(request, found)
@@ -210,7 +210,7 @@ def node(request: Request) -> Answer:
 
 
 def update(request: Request) -> Answer:
-    """Take a node's coordinate; an empty answer."""
+    """Update a node's network coordinate. The response is empty."""
     fields = decode(request.body, _UPDATE)
     fields["Datacenter"] = fields.get("Datacenter") or request.query.get("dc")
     fields["Token"] = token_of(request)

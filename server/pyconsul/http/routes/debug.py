@@ -1,9 +1,11 @@
-"""``/debug/pprof/``: what this process is doing, for ``enable_debug`` only.
+"""Handlers for ``/debug/pprof/``, which profile the agent if ``enable_debug`` is set.
 
-The names are Go's, the contents Python's: ``goroutine`` lists tasks and
-threads with their stacks, ``heap`` counts objects by type (and allocations,
-where ``PYTHONTRACEMALLOC`` is set), ``profile`` is a profile that ``pstats``
-reads, ``trace`` samples stacks in the folded form of flame graphs.
+The endpoints have Go's names but Python's content:
+
+- ``goroutine`` lists tasks and threads with their stacks.
+- ``heap`` counts objects by type, and allocations if ``PYTHONTRACEMALLOC`` is set.
+- ``profile`` returns a profile for ``pstats``.
+- ``trace`` samples stacks in the folded format of flame graphs.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from pyconsul.http.routing import PLAIN, Answer, Handler, Request, Response, Rou
 from pyconsul.types.errors import BadRequestError, ConflictError
 
 MAX_SECONDS = 300.0
-"""The longest profile or trace."""
+"""Maximum duration of a profile or trace, in seconds."""
 
 DEFAULT_SECONDS = 30.0
 SAMPLE_SECONDS = 0.01
@@ -39,13 +41,13 @@ _INDEX = "cmdline\ngoroutine\nheap\nprofile\ntrace\n"
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the routes; whoever can reach them sees names of code and types."""
+    """Add the debug routes, which expose code and type names to ``operator:read``."""
 
     def guarded(handler: Handler) -> Handler:
-        def judge(request: Request, who: Authorizer) -> Answer:
-            return handler(request) if who.operator_read() else Response(403)
+        def authorize(request: Request, authz: Authorizer) -> Answer:
+            return handler(request) if authz.operator_read() else Response(403)
 
-        return with_authorizer(agent, judge)
+        return with_authorizer(agent, authorize)
 
     profiler = _Profiler()
     routes.add("/debug/pprof/cmdline", GET=guarded(cmdline))
@@ -57,14 +59,14 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
 
 
 def index(request: Request) -> Response:
-    """Return the names of what there is."""
+    """List the available debug endpoints."""
     if request.argument:
         return Response(404)
     return Response(200, _INDEX.encode(), PLAIN)
 
 
 def cmdline(request: Request) -> Response:
-    """Return the command that was run, its words ended by zero bytes."""
+    """Return the process's command line, with arguments separated by NUL bytes."""
     return Response(200, "\0".join(sys.orig_argv).encode(), PLAIN)
 
 
@@ -90,9 +92,9 @@ def goroutine(request: Request) -> Response:
 
 
 def heap(request: Request) -> Response:
-    """Return how many objects of each type the collector knows.
+    """Return the number of objects of each type that the garbage collector tracks.
 
-    What was frozen after the start is not among them.
+    Objects that were frozen after startup are not included.
     """
     counts = Counter(
         f"{type(one).__module__}.{type(one).__qualname__}" for one in gc.get_objects()
@@ -118,7 +120,7 @@ def _seconds(request: Request) -> float:
 
 
 class _Profiler:
-    """One profile and one trace at a time."""
+    """Runs at most one profile and one trace at a time."""
 
     def __init__(self) -> None:
         self._profiling = False
@@ -128,7 +130,7 @@ class _Profiler:
         """Profile the event loop for ``?seconds``; ``pstats.Stats`` loads it."""
         seconds = _seconds(request)
         if self._profiling:
-            raise ConflictError("a profile is already under way")
+            raise ConflictError("a profile is already running")
         return asyncio.get_running_loop().create_task(self._profile(seconds))
 
     async def _profile(self, seconds: float) -> Response:
@@ -145,10 +147,10 @@ class _Profiler:
         return Response(200, marshal.dumps(stats), _BINARY)
 
     def trace(self, request: Request) -> Answer:
-        """Sample all threads for ``?seconds``: lines of a stack and a count."""
+        """Sample all threads for ``?seconds`` and return each stack with its count."""
         seconds = _seconds(request)
         if self._tracing:
-            raise ConflictError("a trace is already under way")
+            raise ConflictError("a trace is already running")
         return asyncio.get_running_loop().create_task(self._trace(seconds))
 
     async def _trace(self, seconds: float) -> Response:
@@ -175,7 +177,7 @@ def _sample(seconds: float, ended: threading.Event) -> Counter[str]:
 
 
 def _frames() -> dict[int, FrameType]:
-    # The one way to the stacks of other threads; as faulthandler has it.
+    # This is the only way to get the stacks of other threads.
     return sys._current_frames()  # pyright: ignore[reportPrivateUsage]
 
 

@@ -1,4 +1,4 @@
-"""``/v1/discovery-chain``: where requests to a service go."""
+"""Handler for ``/v1/discovery-chain``: the compiled routing of a service."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from pyconsul.types.messages import Reply
 
 _MODES = ("", "none", "local", "remote")
 _NAMED_MAX = 50
-"""How many entries the header names; clients have limits for headers."""
+"""Maximum config entries listed in the header, because clients limit header size."""
 _MESH_GATEWAY = Field("MeshGateway", (Field("Mode", "str"),), omit=False)
 _OVERRIDES = (
     Field("OverrideMeshGateway", (Field("Mode", "str"),)),
@@ -71,12 +71,12 @@ _CHAIN = (
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the route of chains."""
+    """Add the discovery chain route."""
     routes.add("discovery-chain/", GET=chain, POST=chain)
 
 
 def shown_chain(chain: CompiledDiscoveryChain) -> dict[str, Any]:
-    """Return a chain as answers have it."""
+    """Return the API representation of a compiled discovery chain."""
     return shown_fields(_CHAIN, to_plain(chain))
 
 
@@ -85,22 +85,24 @@ _as_json = value_view(
 )
 
 
-def _named(entries: Iterable[str]) -> str:
+def _entries_header(entries: Iterable[str]) -> str:
     names = [quote(entry) for entry in entries]
     more = [f"+{len(names) - _NAMED_MAX}"] if len(names) > _NAMED_MAX else []
     return ", ".join(names[:_NAMED_MAX] + more)
 
 
 def _view(request: Request, reply: Reply, headers: bytes) -> Answer:
-    """Answer with the chain; a header names the config entries that decided it."""
+    """Return the chain, with a header that lists the config entries it came from."""
     found: DiscoveryChain = reply.value
     if found.entries:
-        headers += f"X-Consul-Config-Entries: {_named(found.entries)}\r\n".encode()
+        headers += (
+            f"X-Consul-Config-Entries: {_entries_header(found.entries)}\r\n".encode()
+        )
     return _as_json(request, reply, headers)
 
 
 def chain(request: Request) -> Answer:
-    """Return the chain of a service; a body may override settings of it."""
+    """Return a service's discovery chain. A POST body can override its settings."""
     options = read_options(request)
     if not request.argument:
         raise BadRequestError("Bad request: Missing chain name")

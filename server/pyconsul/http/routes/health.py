@@ -1,4 +1,4 @@
-"""``/v1/health/``."""
+"""Handlers for ``/v1/health/``."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def service_checks(request: Request) -> Answer:
 
 
 def checks_in_state(request: Request) -> Answer:
-    """Return the checks of a status, or of any."""
+    """Return the checks with a given status, or all checks for ``any``."""
     if not request.argument:
         raise BadRequestError("Missing check state")
     args = ChecksInStateRequest(
@@ -88,9 +88,9 @@ def _instances_of(request: Request, args: ServiceSpecificRequest) -> Answer:
         text = request.query.get("passing")
         passing = parse_bool(text) if text else True
         if passing is None:
-            answer = text_response(400, "Invalid value for ?passing")
-            answer.headers = meta_headers(Reply(None, 1), b"leader")
-            return answer
+            response = text_response(400, "Invalid value for ?passing")
+            response.headers = meta_headers(Reply(None, 1), b"leader")
+            return response
         if passing:
             args = msgspec.structs.replace(args, passing_only=True)
     return read(
@@ -109,7 +109,7 @@ def service(request: Request) -> Answer:
 
 
 def connect(request: Request) -> Answer:
-    """Return the instances that speak for a service in the mesh."""
+    """Return a service's mesh-capable instances: its proxies and native instances."""
     return _instances_of(request, service_request(request, connect=True))
 
 

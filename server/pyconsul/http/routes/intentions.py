@@ -1,4 +1,4 @@
-"""``/v1/connect/intentions``: who may connect to whom."""
+"""Handlers for ``/v1/connect/intentions``."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def _permission_view(permission: IntentionPermission) -> dict[str, Any]:
 
 
 def intention_view(one: Intention) -> dict[str, Any]:
-    """Return an intention's JSON; ids and times are of those before 1.9."""
+    """Return an intention's API representation. Only legacy ones have IDs and times."""
     view: dict[str, Any] = {
         "CreatedAt": one.created_at and time_text(one.created_at),
         "UpdatedAt": one.updated_at and time_text(one.updated_at),
@@ -111,7 +111,7 @@ _LEFT_OUT_WHEN_EMPTY = frozenset(
 
 
 def intention_list_view(found: Intentions) -> list[dict[str, Any]]:
-    """Return the JSON of a list of intentions."""
+    """Return the API representation of a list of intentions."""
     return [intention_view(one) for one in found.intentions]
 
 
@@ -125,7 +125,7 @@ _allowed = value_view(lambda value: {"Allowed": value})
 
 
 def _split(name: str) -> tuple[str, str]:
-    """Return a name's namespace and the rest."""
+    """Split ``namespace/name``, using the default namespace if none is given."""
     namespace, slash, rest = name.partition("/")
     return (namespace, rest) if slash else (NAMESPACE, name)
 
@@ -137,20 +137,22 @@ def _required(request: Request, name: str) -> tuple[str, str]:
     return _split(text)
 
 
-def _ends(request: Request) -> tuple[tuple[str, str], tuple[str, str]]:
+def _source_and_destination(
+    request: Request,
+) -> tuple[tuple[str, str], tuple[str, str]]:
     return _required(request, "source"), _required(request, "destination")
 
 
 def intentions(request: Request) -> Answer:
-    """Return all intentions, the most precise first."""
+    """List all intentions, highest precedence first."""
     args = IntentionListRequest(**read_options(request, filtered=True))
     return read(request, "Intention.List", args, _list)
 
 
 def exact(request: Request) -> Answer:
-    """Return the intention between two names; 404 when there is none."""
+    """Return the intention for ``?source`` and ``?destination``, or a 404."""
     options = read_options(request)
-    source, destination = _ends(request)
+    source, destination = _source_and_destination(request)
     wanted = IntentionQueryExact(
         source_ns=source[0],
         source_name=source[1],
@@ -162,7 +164,7 @@ def exact(request: Request) -> Answer:
 
 
 def match(request: Request) -> Answer:
-    """Return the intentions that may apply to each name, ``null`` for none."""
+    """Return the intentions that match each ``?name``, or ``null`` for no match."""
     options = read_options(request)
     by = request.query.get("by")
     if not by:
@@ -193,9 +195,9 @@ def match(request: Request) -> Answer:
 
 
 def check(request: Request) -> Answer:
-    """Return whether a source may reach a destination; has no index."""
+    """Return whether a source can connect to a destination, without an index header."""
     options = read_options(request)
-    source, destination = _ends(request)
+    source, destination = _source_and_destination(request)
     wanted = IntentionQueryCheck(
         source_ns=source[0],
         source_name=source[1],
@@ -244,7 +246,8 @@ _INTENTION = Shape(
         "Action": STRING,
         "Permissions": list_of(Shape({"Action": STRING, "HTTP": Shape(_MATCH)})),
         "Meta": map_of(STRING),
-        # What readers were shown may be sent back; it is not theirs to say.
+        # Read-only fields are accepted and ignored, so clients can send back what they
+        # read.
         **dict.fromkeys(
             (
                 *("DefaultAddr", "DefaultPort", "Precedence", "Hash"),
@@ -254,7 +257,7 @@ _INTENTION = Shape(
         ),
     }
 )
-_SAID = (
+_WRITABLE_FIELDS = (
     *(
         "ID",
         "Description",
@@ -269,17 +272,17 @@ _SAID = (
 
 def _body(request: Request, prefix: str) -> Intention:
     fields = decode(request.body, _INTENTION, prefix)
-    said = {name: fields[name] for name in _SAID if name in fields}
+    writable = {name: fields[name] for name in _WRITABLE_FIELDS if name in fields}
     for end in ("Source", "Destination"):
-        namespace, slash, name = said.get(f"{end}Name", "").partition("/")
+        namespace, slash, name = writable.get(f"{end}Name", "").partition("/")
         if slash:
-            said |= {f"{end}NS": namespace, f"{end}Name": name}
-    return build(said, Intention, prefix)
+            writable |= {f"{end}NS": namespace, f"{end}Name": name}
+    return build(writable, Intention, prefix)
 
 
 def _by_names(request: Request, like: Intention) -> Intention:
-    """Return the intention between the names of the query."""
-    source, destination = _ends(request)
+    """Return a copy of ``like`` with the source and destination from the query."""
+    source, destination = _source_and_destination(request)
     return replace(
         like,
         source_ns=source[0],
@@ -300,18 +303,18 @@ def _apply(request: Request, op: str, intention: Intention) -> Answer:
 
 
 def upsert(request: Request) -> Answer:
-    """Write the intention between two names."""
+    """Create or update the intention for ``?source`` and ``?destination``."""
     given = _body(request, "Bad request: Request decode failed: ")
     given = replace(given, id="")
     return _apply(request, "upsert", _by_names(request, given))
 
 
 def remove(request: Request) -> Answer:
-    """Remove the intention between two names; that there is none is no error."""
+    """Delete the intention for ``?source`` and ``?destination``, if it exists."""
     return _apply(request, "delete", _by_names(request, Intention()))
 
 
-def _old_body(request: Request) -> Intention:
+def _legacy_body(request: Request) -> Intention:
     try:
         return _body(request, "Failed to decode request body: ")
     except BadRequestError as error:
@@ -319,8 +322,8 @@ def _old_body(request: Request) -> Intention:
 
 
 def create(request: Request) -> Answer:
-    """Write an intention with an id, and return that."""
-    return _apply(request, "create", _old_body(request))
+    """Create an intention through the legacy API and return its ID."""
+    return _apply(request, "create", _legacy_body(request))
 
 
 def _id(request: Request) -> str:
@@ -338,16 +341,16 @@ _ID_LENGTH = 36
 
 
 def one(request: Request) -> Answer:
-    """Return the intention of an id; 404 when there is none."""
+    """Return an intention by ID, or a 404."""
     args = IntentionQueryRequest(intention_id=_id(request), **read_options(request))
     return read(request, "Intention.Get", args, _one)
 
 
 def update(request: Request) -> Answer:
-    """Replace the intention of an id."""
-    return _apply(request, "update", replace(_old_body(request), id=_id(request)))
+    """Replace an intention by ID."""
+    return _apply(request, "update", replace(_legacy_body(request), id=_id(request)))
 
 
 def delete(request: Request) -> Answer:
-    """Remove the intention of an id."""
+    """Delete an intention by ID."""
     return _apply(request, "delete", Intention(id=_id(request)))

@@ -1,4 +1,4 @@
-"""``/v1/internal/``: gateways and federation."""
+"""Handlers for the gateway and federation state endpoints of ``/v1/internal/``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _INGRESS = "ingress-gateway"
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes."""
+    """Add the internal gateway and federation state routes."""
     routes.add("internal/ui/gateway-services-nodes/", GET=gateway_services)
     routes.add("internal/ui/gateway-intentions/", GET=gateway_intentions)
     routes.add("internal/federation-states", GET=federation_states)
@@ -68,7 +68,7 @@ def _linked_view(
         if one.node is not None and one.service is not None
     ]
     found = {summary["Name"]: summary for summary in summaries(rows)}
-    # Each instance brings what links its service to the gateway.
+    # Every instance repeats its service's gateway link, so remove duplicates.
     linked = {
         (one.gateway_service.service, one.gateway_service.port): one.gateway_service
         for one in infos
@@ -77,8 +77,8 @@ def _linked_view(
     for _, one in sorted(linked.items()):
         name = one.service
         summary = found.setdefault(name, no_instances(name, datacenter))
-        told: list[str] = summary["GatewayConfig"].setdefault("Addresses", [])
-        told.extend(_addresses(one, datacenter, domain))
+        addresses: list[str] = summary["GatewayConfig"].setdefault("Addresses", [])
+        addresses.extend(_addresses(one, datacenter, domain))
     for summary in found.values():
         del summary["ConnectedWithProxy"], summary["ConnectedWithGateway"]
         if not summary["GatewayConfig"].get("Addresses"):
@@ -87,7 +87,9 @@ def _linked_view(
 
 
 def _addresses(one: GatewayService, datacenter: str, domain: str) -> list[str]:
-    """Return where an ingress gateway listens for a service."""
+    """Return the ``host:port`` addresses at which an ingress gateway exposes a
+    service.
+    """
     if one.gateway_kind != _INGRESS:
         return []
     hosts = one.hosts or [f"{one.service}.ingress.{datacenter}.{domain}"]
@@ -133,7 +135,7 @@ _mesh_gateways = value_view(_gateways_view)
 
 
 def federation_states(request: Request) -> Answer:
-    """Return what every datacenter tells the others."""
+    """List the federation states of all datacenters."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "FederationState.List", args, _states)
 
@@ -145,7 +147,7 @@ def mesh_gateways(request: Request) -> Answer:
 
 
 def federation_state(request: Request) -> Answer:
-    """Return what one datacenter tells the others; 404 when it is unknown."""
+    """Return the federation state of one datacenter, or a 404."""
     if not request.argument:
         raise BadRequestError("Missing datacenter name")
     args = FederationStateQuery(

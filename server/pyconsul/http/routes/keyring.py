@@ -1,4 +1,4 @@
-"""``/v1/operator/keyring``: the keys of gossip."""
+"""Handler for ``/v1/operator/keyring``: gossip encryption keys."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def add_routes(routes: Routes) -> None:
 
 
 def keyring(request: Request) -> Answer:
-    """List the keys of all pools, or install, use or remove one."""
+    """List the gossip keys of all pools, or install, activate or remove a key."""
     operation = _OPERATIONS["GET" if request.method == "HEAD" else request.method]
     key = ""
     if operation != "list":
@@ -53,27 +53,32 @@ def keyring(request: Request) -> Answer:
     )
 
     def done(reply: Reply) -> Response:
-        answers: list[KeyringResponse] = reply.value
+        responses: list[KeyringResponse] = reply.value
         if operation == "list":
-            # Told in its place: it does not hide the keys of the others.
+            # An unreachable datacenter reports its error inline, so other keys still
+            # show.
             own = request.app.options.datacenter
-            found = problems([one for one in answers if not _is_away(one, own)])
+            found = problems(
+                [one for one in responses if not _is_remote_unreachable(one, own)]
+            )
         else:
-            found = problems(answers)
+            found = problems(responses)
         if found:
-            raise ConsulError(_listed(found))
+            raise ConsulError(_format_errors(found))
         if operation == "list":
-            return json_response(request, [_view(answer) for answer in answers])
+            return json_response(request, [_view(response) for response in responses])
         return Response()
 
     return then(request.app.caller.call("Internal.KeyringOperation", args), done)
 
 
-def _is_away(answer: KeyringResponse, own: str) -> bool:
-    """Tell whether all that is wrong is another datacenter that does not answer."""
-    if answer.wan:
-        return bool(answer.keys) and not answer.messages
-    return answer.datacenter != own and not answer.num_nodes
+def _is_remote_unreachable(response: KeyringResponse, own: str) -> bool:
+    """Return whether a pool's only failure is that another datacenter is
+    unreachable.
+    """
+    if response.wan:
+        return bool(response.keys) and not response.messages
+    return response.datacenter != own and not response.num_nodes
 
 
 def _local_only(text: str) -> bool:
@@ -103,37 +108,39 @@ def _relay_factor(text: str) -> int:
     )
 
 
-def problems(answers: list[KeyringResponse]) -> list[str]:
-    """Return what failed: of each pool its error, then its members' texts."""
+def problems(responses: list[KeyringResponse]) -> list[str]:
+    """Return the error messages of each gossip pool, followed by its members'
+    errors.
+    """
     found: list[str] = []
-    for answer in answers:
-        pool = "WAN" if answer.wan else f"{answer.datacenter} (LAN)"
-        if answer.segment:
-            pool += f" [{answer.segment}]"
-        if answer.error:
-            found.append(f"{pool} error: {answer.error}")
-        messages = sorted((answer.messages or {}).items())
+    for response in responses:
+        pool = "WAN" if response.wan else f"{response.datacenter} (LAN)"
+        if response.segment:
+            pool += f" [{response.segment}]"
+        if response.error:
+            found.append(f"{pool} error: {response.error}")
+        messages = sorted((response.messages or {}).items())
         found += [f"{node}: {text}" for node, text in messages]
     return found
 
 
-def _listed(found: list[str]) -> str:
+def _format_errors(found: list[str]) -> str:
     noun = "error" if len(found) == 1 else "errors"
     lines = "".join(f"\t* {text}\n" for text in found)
     return f"{len(found)} {noun} occurred:\n{lines}\n"
 
 
-def _view(answer: KeyringResponse) -> dict[str, Any]:
+def _view(response: KeyringResponse) -> dict[str, Any]:
     view: dict[str, Any] = {
-        "WAN": answer.wan,
-        "Datacenter": answer.datacenter,
-        "Segment": answer.segment,
+        "WAN": response.wan,
+        "Datacenter": response.datacenter,
+        "Segment": response.segment,
     }
-    if answer.messages:
-        view["Messages"] = answer.messages
-    view["Keys"] = dict(sorted((answer.keys or {}).items()))
-    view["PrimaryKeys"] = dict(sorted((answer.primary_keys or {}).items()))
-    view["NumNodes"] = answer.num_nodes
-    if answer.error:
-        view["Error"] = answer.error
+    if response.messages:
+        view["Messages"] = response.messages
+    view["Keys"] = dict(sorted((response.keys or {}).items()))
+    view["PrimaryKeys"] = dict(sorted((response.primary_keys or {}).items()))
+    view["NumNodes"] = response.num_nodes
+    if response.error:
+        view["Error"] = response.error
     return view

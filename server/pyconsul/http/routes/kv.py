@@ -1,4 +1,4 @@
-"""``/v1/kv/``."""
+"""Handlers for ``/v1/kv/``."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.messages import KeyListRequest, KeyRequest, KVSRequest, Reply, Row
 from pyconsul.types.records import DirEntry
 
-_NAMES = 1000  # keys written at once
+_KEYS_PER_BATCH = 1000  # key names encoded per batch
 
-_BIG = 16 << 10
-"""Values from here on are encoded anew rather than kept a second time."""
+_MAX_CACHED_VALUE = 16 << 10
+"""Larger values are encoded on each read, so that they are not stored twice."""
 
 _RAW = b"Content-Security-Policy: sandbox\r\n"
 
 
 def add_routes(routes: Routes, *, max_value: int) -> None:
-    """Add the KV routes; ``max_value`` in bytes."""
+    """Add the KV routes. ``max_value`` is the value size limit in bytes."""
     routes.add(
         "kv/",
         body_limit=max_value,
@@ -55,7 +55,9 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
 
 
 def get(request: Request) -> Answer:
-    """Read a key, the keys below a prefix, or their names."""
+    """Read a key, all entries under a prefix (``?recurse``) or key names
+    (``?keys``).
+    """
     options = read_options(request)
     query = request.query
     key = request.argument
@@ -86,7 +88,11 @@ def _entry(request: Request, reply: Reply, headers: bytes) -> Response:
 
 def _json(row: Row) -> bytes:
     entry: DirEntry = row.record
-    return entry_json(entry) if len(entry.value) > _BIG else row.json(entry_json)
+    return (
+        entry_json(entry)
+        if len(entry.value) > _MAX_CACHED_VALUE
+        else row.json(entry_json)
+    )
 
 
 def _join(rows: Sequence[Row]) -> bytes:
@@ -95,7 +101,9 @@ def _join(rows: Sequence[Row]) -> bytes:
 
 _list = listing_view(lambda rows: JsonStream(rows, _join))
 _name_list = listing_view(
-    lambda names: JsonStream(names, lambda some: encode(some)[1:-1], batch=_NAMES)
+    lambda names: JsonStream(
+        names, lambda some: encode(some)[1:-1], batch=_KEYS_PER_BATCH
+    )
 )
 
 
@@ -112,7 +120,9 @@ def _names(request: Request, reply: Reply, headers: bytes) -> Answer:
 
 
 def put(request: Request) -> Answer:
-    """Write a key; with ``cas``, ``acquire`` or ``release`` only perhaps."""
+    """Write a key. ``?cas``, ``?acquire`` and ``?release`` make the write
+    conditional.
+    """
     options = checked_write_options(request)
     query = request.query
     if not request.argument:
@@ -139,7 +149,7 @@ def put(request: Request) -> Answer:
 
 
 def delete(request: Request) -> Answer:
-    """Delete a key, or all below a prefix."""
+    """Delete a key, or all keys under a prefix with ``?recurse``."""
     options = checked_write_options(request)
     query = request.query
     _exclusive(request, "recurse", "cas")
@@ -159,7 +169,7 @@ def _apply(
 ) -> Answer:
     args = KVSRequest(op=operation, dir_ent=entry, **options)
 
-    # Plain writes and deletes succeed or raise; only the rest can say no.
+    # Plain writes and deletes succeed or raise. Only conditional ones return false.
     if wants_pretty(request):
         return then(
             request.app.caller.call("KVS.Apply", args),

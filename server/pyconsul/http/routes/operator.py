@@ -1,4 +1,4 @@
-"""``/v1/operator/``: Raft and autopilot."""
+"""Handlers for ``/v1/operator/``: Raft, Autopilot, segments and replication."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def _options(request: Request) -> dict[str, Any]:
 
 
 def segments(request: Request) -> Answer:
-    """Return the names of the network segments; that of the default one is empty."""
+    """List the network segment names. The default segment's name is empty."""
     args = EmptyRequest(**_options(request))
 
     def view(reply: Reply) -> Response:
@@ -137,7 +137,7 @@ def remove_peer(request: Request) -> Answer:
 
 
 def transfer_leader(request: Request) -> Answer:
-    """Make another voter lead: the one with ``?id``, else any."""
+    """Transfer leadership to the voter given by ``?id``, or to any other voter."""
     args = RaftTransferLeaderRequest(
         id=request.query.get("id"), **write_options(request)
     )
@@ -161,7 +161,7 @@ def autopilot_config(request: Request) -> Answer:
 
 
 def config_view(config: AutopilotConfig) -> dict[str, Any]:
-    """Return the settings, durations as text."""
+    """Return the Autopilot configuration's API representation."""
     return {
         "CleanupDeadServers": config.cleanup_dead_servers,
         "LastContactThreshold": format_duration(config.last_contact_threshold),
@@ -177,7 +177,7 @@ def config_view(config: AutopilotConfig) -> dict[str, Any]:
 
 
 def set_autopilot_config(request: Request) -> Answer:
-    """Write all settings; what is left out becomes zero."""
+    """Replace the Autopilot configuration. Omitted fields are set to zero."""
     config = decode_as(
         request.body,
         _CONFIG,
@@ -244,7 +244,7 @@ def _health_view(health: ServerHealth) -> dict[str, Any]:
 
 
 def replication(request: Request) -> Answer:
-    """Return how far the copies of what the primary datacenter owns are."""
+    """Return the status of replication from the primary datacenter."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         status: ReplicationStatus = reply.value
@@ -261,15 +261,15 @@ def replication(request: Request) -> Answer:
         found = {"PrimaryDatacenter": status.primary_datacenter, "Copies": copies}
         return json_response(request, found)
 
-    # Only the leader copies: no other server knows.
+    # Only the leader replicates, so only the leader knows the status.
     args = replace(EmptyRequest(**_options(request)), allow_stale=False)
     return read(request, "Operator.ReplicationStatus", args, view)
 
 
 def server_states(request: Request) -> Answer:
-    """Return all that is known of the servers, by id.
+    """Return the Autopilot state of all servers, by ID.
 
-    What autopilot does not know itself (meta, read replicas) the catalog does.
+    Node metadata and read replica status come from the catalog.
     """
     options = _options(request)
     call = request.app.caller.call
@@ -288,12 +288,12 @@ def server_states(request: Request) -> Answer:
 
 
 def state_view(state: AutopilotState) -> dict[str, Any]:
-    """Return the state; an empty list of read replicas is left out."""
+    """Return the Autopilot state's API representation."""
     replicas = [one.health.id for one in state.servers if one.read_replica]
     view: dict[str, Any] = {
         "Healthy": state.healthy,
         "FailureTolerance": state.failure_tolerance,
-        # Without redundancy zones nobody stands by.
+        # Without redundancy zones there are no standby servers.
         "OptimisticFailureTolerance": state.failure_tolerance,
         "Servers": {one.health.id: _server_view(one) for one in state.servers},
         "Leader": state.leader,

@@ -1,4 +1,4 @@
-"""``/v1/query``: prepared queries."""
+"""Handlers for ``/v1/query``: prepared queries."""
 
 from __future__ import annotations
 
@@ -100,14 +100,14 @@ def add_routes(routes: Routes) -> None:
 
 def _body(request: Request) -> PreparedQuery:
     fields = decode(request.body, _QUERY)
-    # The indexes are the state's: given ones are accepted and ignored.
+    # The state store assigns the indexes, so ignore any in the request.
     fields.pop("CreateIndex", None)
     fields.pop("ModifyIndex", None)
     return build(fields, PreparedQuery)
 
 
 def query_view(query: PreparedQuery) -> dict[str, Any]:
-    """Return a definition with all its fields."""
+    """Return the API representation of a prepared query definition."""
     template, service = query.template, query.service
     return {
         "ID": query.id,
@@ -147,7 +147,7 @@ _queries = value_view(_views)
 
 
 def all_queries(request: Request) -> Answer:
-    """Return every query."""
+    """List all prepared queries."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "PreparedQuery.List", args, _queries)
 
@@ -169,22 +169,22 @@ def create(request: Request) -> Answer:
 
 
 def _not_found(request: Request, headers: bytes) -> Response:
-    far = request.query.get("dc") not in ("", request.app.options.datacenter)
-    text = (RELAYED if far else "") + "Query not found"
+    is_remote = request.query.get("dc") not in ("", request.app.options.datacenter)
+    text = (RELAYED if is_remote else "") + "Query not found"
     return Response(404, text.encode(), TEXT, headers)
 
 
 def _action(request: Request) -> str:
-    """Return the action that the path ends in, or ``""``.
+    """Return the final path segment if it is ``execute`` or ``explain``, else ``""``.
 
-    Also of ``query/execute``, which is a query of the name ``execute``.
+    This includes ``query/execute``, which executes the query named ``execute``.
     """
     last = request.path.rpartition("/")[2]
     return last if last in _ACTIONS else ""
 
 
 def _other(request: Request) -> Response:
-    """Answer other methods: unlike elsewhere, a 405 does not offer ``OPTIONS``."""
+    """Handle unsupported methods. Unlike other routes, the 405 omits ``OPTIONS``."""
     allowed = "GET" if _action(request) else "GET,PUT,DELETE"
     if request.method == "OPTIONS":
         return body_response(request, b"{}", header_line("Allow", "OPTIONS," + allowed))
@@ -194,7 +194,7 @@ def _other(request: Request) -> Response:
 
 
 def update(request: Request) -> Answer:
-    """Replace a query; the id of the path wins."""
+    """Replace a prepared query. The ID in the path overrides the ID in the body."""
     if _action(request):
         return _other(request)
     query = _body(request) if request.body else PreparedQuery()
@@ -213,7 +213,9 @@ def one(request: Request) -> Answer:
     """Return a query, or execute or explain it."""
     action = _action(request)
     if action:
-        return _act(request, request.argument.removesuffix("/" + action), action)
+        return _execute_or_explain(
+            request, request.argument.removesuffix("/" + action), action
+        )
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         if not reply.value:
@@ -226,9 +228,9 @@ def one(request: Request) -> Answer:
     return read(request, "PreparedQuery.Get", args, view)
 
 
-def _act(request: Request, name: str, action: str) -> Answer:
+def _execute_or_explain(request: Request, name: str, action: str) -> Answer:
     options = read_options(request)
-    options.pop("min_query_index", None)  # neither of them blocks
+    options.pop("min_query_index", None)  # execute and explain never block
     app = request.app.options
     args = PreparedQueryExecuteRequest(
         query_id_or_name=name,
@@ -238,7 +240,7 @@ def _act(request: Request, name: str, action: str) -> Answer:
             datacenter=request.query.get("dc") or app.datacenter,
             segment=app.segment,
             node=request.query.get("near"),
-            ip=_client(request),
+            ip=_client_ip(request),
         ),
         agent=QuerySource(
             datacenter=app.datacenter, segment=app.segment, node=app.node_name
@@ -258,8 +260,8 @@ def _act(request: Request, name: str, action: str) -> Answer:
         else:
             result: QueryResult = reply.value
             options = request.app.options
-            far = result.datacenter not in ("", options.datacenter)
-            body = _result_view(result, far and options.translate_wan_addrs)
+            is_remote = result.datacenter not in ("", options.datacenter)
+            body = _result_view(result, is_remote and options.translate_wan_addrs)
         body |= {
             "Index": reply.index or 1,
             "LastContact": reply.last_contact_ms,
@@ -280,8 +282,8 @@ def _act(request: Request, name: str, action: str) -> Answer:
     )
 
 
-def _client(request: Request) -> str:
-    """Return the client's address; a proxy in front tells the true one."""
+def _client_ip(request: Request) -> str:
+    """Return the client's IP address, preferring ``X-Forwarded-For``."""
     forwarded = request.header(b"x-forwarded-for").partition(",")[0].strip()
     try:
         return str(ip_address(forwarded))

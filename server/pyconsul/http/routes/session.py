@@ -1,4 +1,4 @@
-"""``/v1/session/``."""
+"""Handlers for ``/v1/session/``."""
 
 from __future__ import annotations
 
@@ -76,14 +76,15 @@ def add_routes(routes: Routes) -> None:
 
 
 def create(request: Request) -> Answer:
-    """Make a session; the body and everything in it may be left out."""
+    """Create a session. The body and all its fields are optional."""
     fields: dict[str, Any] = {}
     if request.body:
         fields = decode(request.body, _CREATE)
     checks = fields.setdefault("NodeChecks", DEFAULT_CHECKS)
     old_checks = fields.pop("Checks", DEFAULT_CHECKS)
     if not old_checks or (checks and old_checks != DEFAULT_CHECKS):
-        # Observed: what old clients send wins, unless it is the default.
+        # Observed: the legacy ``Checks`` field overrides ``NodeChecks`` unless it is
+        # the default.
         fields["NodeChecks"] = old_checks
     fields.setdefault("Node", request.app.options.node_name)
     fields.setdefault("LockDelay", DEFAULT_LOCK_DELAY)
@@ -104,7 +105,7 @@ def _session_id(request: Request) -> str:
 
 
 def destroy(request: Request) -> Answer:
-    """End a session; one that does not exist is no error."""
+    """Destroy a session. Destroying a missing session succeeds."""
     args = SessionRequest(
         op="destroy",
         session=Session(id=_session_id(request)),
@@ -117,7 +118,7 @@ def destroy(request: Request) -> Answer:
 
 
 def renew(request: Request) -> Answer:
-    """Start a session's TTL anew; 404 when it is gone."""
+    """Renew a session's TTL, or return 404 if the session does not exist."""
     session = _session_id(request)
     options = checked_write_options(request)
     args = SessionSpecificRequest(session_id=session, **options)
@@ -138,7 +139,7 @@ _sessions = list_view(session_view)
 
 
 def info(request: Request) -> Answer:
-    """Return a list of the one session, or an empty one."""
+    """Return a session by ID, as a list of zero or one items."""
     args = SessionSpecificRequest(
         session_id=_session_id(request), **read_options(request)
     )

@@ -1,6 +1,6 @@
-"""``/v1/snapshot``: the whole state as an archive.
+"""Handlers for ``/v1/snapshot``: saving and restoring the whole state.
 
-The archive comes and goes in pieces; an upload waits in a file without a name.
+Archives are streamed. An upload is spooled to an anonymous temporary file.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pyconsul.types.snapshots import (
 )
 
 ARCHIVE_LIMIT = 64 << 30
-"""Bytes of an archive."""
+"""Maximum size of an uploaded snapshot in bytes."""
 
 _GZIP = b"Content-Type: application/x-gzip\r\n"
 _MS = 1_000_000
@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 def add_routes(routes: Routes, port: SnapshotPort) -> None:
-    """Add the route; archives come from and go to ``port``."""
+    """Add the snapshot route, which saves and restores through ``port``."""
     handlers = _Handlers(port)
     routes.add(
         "snapshot",
@@ -47,7 +47,7 @@ def add_routes(routes: Routes, port: SnapshotPort) -> None:
 def _request(request: Request, op: int) -> SnapshotRequest:
     options = read_options(request)
     return SnapshotRequest(
-        # Real servers know no datacenter without a name here.
+        # Consul servers require an explicit datacenter name in this RPC.
         datacenter=options.get("datacenter") or request.app.options.datacenter,
         token=token_of(request),
         allow_stale=options.get("allow_stale", False),
@@ -80,7 +80,7 @@ class _Handlers:
         return Response(200, b"", _GZIP, meta_headers(reply), stream=stream)
 
     def restore(self, request: Request) -> Answer:
-        """Replace the state by the archive in the body."""
+        """Restore the state from the snapshot archive in the request body."""
         wanted = _request(request, RESTORE)
         upload, request.upload = request.upload, None
         return asyncio.get_running_loop().create_task(self._restore(wanted, upload))
@@ -90,7 +90,7 @@ class _Handlers:
     ) -> Response:
         if upload is None:
             raise ConsulError("failed to decompress snapshot: EOF")
-        # Whoever asked may go: what has begun is finished.
+        # Finish the restore even if the client disconnects.
         task = asyncio.get_running_loop().create_task(self._apply(wanted, upload))
         self._tasks.add(task)
         task.add_done_callback(self._ended)

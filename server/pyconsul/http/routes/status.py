@@ -1,6 +1,6 @@
-"""``/v1/status/``: neither tokens nor index headers.
+"""Handlers for ``/v1/status/``, which need no token and return no index headers.
 
-The parameters that all reads share do nothing here, but bad ones are refused.
+The common read parameters are validated, but only ``?dc`` has an effect.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("status/peers", GET=peers)
 
 
-def _ask(request: Request, method: str) -> Answer:
+def _call(request: Request, method: str) -> Answer:
     args = EmptyRequest(datacenter=checked_write_options(request)["datacenter"])
     return then(
         request.app.caller.call(method, args),
@@ -28,9 +28,9 @@ def _ask(request: Request, method: str) -> Answer:
 
 def leader(request: Request) -> Answer:
     """Return the leader's RPC address, empty when there is none."""
-    return _ask(request, "Status.Leader")
+    return _call(request, "Status.Leader")
 
 
 def peers(request: Request) -> Answer:
-    """Return the addresses of the Raft configuration."""
-    return _ask(request, "Status.Peers")
+    """Return the addresses of the Raft peers."""
+    return _call(request, "Status.Peers")

@@ -1,4 +1,4 @@
-"""``/v1/internal/ui/service-topology``: who talks to whom, with the reasons."""
+"""Handler for ``/v1/internal/ui/service-topology``: upstreams and downstreams."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _KINDS = ("", "ingress-gateway")
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the route."""
+    """Add the service topology route."""
     routes.add("internal/ui/service-topology/", GET=topology)
 
 
 def topology(request: Request) -> Answer:
-    """Return the services around one."""
+    """Return a service's upstreams and downstreams with their intention decisions."""
     options = read_options(request)
     if not request.argument:
         raise BadRequestError("Missing service name")
@@ -64,7 +64,7 @@ def _neighbours(
     sources: Mapping[str, str] | None,
     decisions: Mapping[str, IntentionDecisionSummary] | None,
 ) -> list[dict[str, Any]]:
-    """Return the summary of each neighbour that has instances, with its arrow."""
+    """Summarize each upstream or downstream service with its intention decision."""
     instances, sources, decisions = instances or (), sources or {}, decisions or {}
     transparent = {
         (one.service.proxy or {}).get("DestinationServiceName")

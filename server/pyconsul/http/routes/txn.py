@@ -1,4 +1,4 @@
-"""``/v1/txn``."""
+"""Handler for ``/v1/txn``: transactions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pyconsul.types.records import DirEntry
 from pyconsul_client.limits import Limit
 
 MAX_OPERATIONS = Limit(64, "txn_operations")
-"""Operations of a transaction; a 413."""
+"""Operations in one transaction; more get status 413."""
 
 _PREFIX = "Failed to parse body: "
 _KV_WRITES = frozenset(
@@ -39,7 +39,7 @@ _Uint = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class _Kv(msgspec.Struct, rename="pascal", forbid_unknown_fields=True, gc=False):
-    """A KV operation as clients usually write it."""
+    """A KV operation in its canonical spelling, for the fast decoding path."""
 
     verb: str = ""
     key: str = ""
@@ -53,46 +53,48 @@ class _KvOp(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     kv: _Kv = msgspec.field(name="KV")
 
 
-_USUAL = msgspec.json.Decoder(list[_KvOp])
+_FAST_DECODER = msgspec.json.Decoder(list[_KvOp])
 
 
 def add_routes(routes: Routes, *, max_body: int) -> None:
-    """Add the transaction route; ``max_body`` in bytes."""
+    """Add the transaction route. ``max_body`` is the body size limit in bytes."""
     routes.add("txn", body_limit=max_body, body_option="txn_max_req_len", PUT=apply)
 
 
 def apply(request: Request) -> Answer:
-    """Run operations, all or none; reading ones alone need no Raft."""
+    """Run a transaction atomically. A read-only transaction does not go through
+    Raft.
+    """
     operations = _operations(request)
     caller = request.app.caller
     if any(_writes(operation) for operation in operations):
         args = TxnRequest(ops=operations, **write_options(request))
         return then(
             caller.call("Txn.Apply", args),
-            lambda reply: _answer(request, reply, b"", b""),
+            lambda reply: _txn_response(request, reply, b"", b""),
         )
     read = TxnReadRequest(ops=operations, **read_options(request))
     return then(
-        caller.call("Txn.Read", read), lambda reply: _read_answer(request, reply)
+        caller.call("Txn.Read", read), lambda reply: _read_response(request, reply)
     )
 
 
 def _operations(request: Request) -> list[TxnOp]:
     limit = request.app.options.kv_max_value_size
     try:
-        # Ten times as fast as what follows, which takes whatever Go would.
-        usual = [one.kv for one in _USUAL.decode(request.body)]
+        # Ten times faster than the fallback below, which accepts all that Go does.
+        kv_ops = [one.kv for one in _FAST_DECODER.decode(request.body)]
     except ValueError:
-        usual = None
-    if usual is not None and all(max(kv.flags, kv.index) <= _MAX for kv in usual):
-        _check_count(len(usual))
+        kv_ops = None
+    if kv_ops is not None and all(max(kv.flags, kv.index) <= _MAX for kv in kv_ops):
+        _check_count(len(kv_ops))
         return [
             _key_value(kv.verb, kv.key, kv.value, kv.flags, kv.session, kv.index, limit)
-            for kv in usual
+            for kv in kv_ops
         ]
     given = decode_list(request.body, TXN_OP, _PREFIX, "api.TxnOps")
     _check_count(len(given))
-    # Where the transaction runs, so that the nodes it writes belong there.
+    # Nodes written by the transaction default to the datacenter where it runs.
     datacenter = request.query.get("dc") or request.app.options.datacenter
     return [_operation(fields, limit, datacenter) for fields in given if fields]
 
@@ -143,11 +145,12 @@ def _writes(operation: TxnOp) -> bool:
         return operation.kv.verb in _KV_WRITES
     for part in (operation.node, operation.service, operation.check):
         if part is not None:
-            return part.verb != "get"  # unknown verbs are for Raft to refuse
+            # unknown verbs are rejected when Raft applies them
+            return part.verb != "get"
     return False
 
 
-def _read_answer(request: Request, reply: Reply) -> Response:
+def _read_response(request: Request, reply: Reply) -> Response:
     known = b"true" if reply.known_leader else b"false"
     tail = (
         b',"Index":%d,"LastContact":%d,"KnownLeader":%b,"ConsistencyLevel":"",'
@@ -157,10 +160,12 @@ def _read_answer(request: Request, reply: Reply) -> Response:
         known,
         reply.last_contact_ms,
     )
-    return _answer(request, reply, tail, headers)
+    return _txn_response(request, reply, tail, headers)
 
 
-def _answer(request: Request, reply: Reply, tail: bytes, headers: bytes) -> Response:
+def _txn_response(
+    request: Request, reply: Reply, tail: bytes, headers: bytes
+) -> Response:
     outcome: TxnResponse = reply.value
     status, results, errors = 200, b"null", b"null"
     if outcome.errors:

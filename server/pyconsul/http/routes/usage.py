@@ -1,7 +1,7 @@
-"""``GET /v1/operator/usage``: how many nodes, services and instances there are.
+"""Handler for ``/v1/operator/usage``: counts of nodes, services and instances.
 
-Counted from what ``Internal.NodeDump`` gives, so that servers of Consul that
-have no call for it can be asked, too.
+The counts are computed from ``Internal.NodeDump``, so the endpoint also works with
+Consul servers that have no usage RPC.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ _SERVERS = "consul"
 
 
 def usage(request: Request) -> Answer:
-    """Return the counts of a datacenter, with ``?global`` of every one."""
+    """Return the usage counts of one datacenter, or of all with ``?global``."""
     options = read_options(request)
     if "global" not in request.query:
         name = options.get("datacenter") or request.app.options.datacenter
         args = DCSpecificRequest(**options)
         return read(request, "Internal.NodeDump", args, partial(_view, name))
-    return asyncio.get_running_loop().create_task(_everywhere(request, options))
+    return asyncio.get_running_loop().create_task(_global_usage(request, options))
 
 
 def _view(name: str, request: Request, reply: Reply, headers: bytes) -> Response:
@@ -45,22 +45,22 @@ def _view(name: str, request: Request, reply: Reply, headers: bytes) -> Response
     )
 
 
-async def _everywhere(request: Request, options: dict[str, Any]) -> Response:
+async def _global_usage(request: Request, options: dict[str, Any]) -> Response:
     call = request.app.caller.call
     options.pop("min_query_index", None)
 
-    async def answered(method: str, args: Any) -> Reply:
+    async def call_and_wait(method: str, args: Any) -> Reply:
         found = call(method, args)
         return found if isinstance(found, Reply) else await found
 
-    everyone = EmptyRequest(token=token_of(request))
-    listed = await answered("Catalog.ListDatacenters", everyone)
+    list_args = EmptyRequest(token=token_of(request))
+    listed = await call_and_wait("Catalog.ListDatacenters", list_args)
     names: list[str] = listed.value
     replies: list[Reply] = []
     for name in names:
         options["datacenter"] = name
         args = DCSpecificRequest(**options)
-        replies.append(await answered("Internal.NodeDump", args))
+        replies.append(await call_and_wait("Internal.NodeDump", args))
     found = {
         name: counts(reply.value) for name, reply in zip(names, replies, strict=True)
     }
@@ -82,15 +82,15 @@ def _body(found: dict[str, dict[str, Any]], reply: Reply, mode: str) -> dict[str
 
 
 def counts(nodes: Iterable[NodeInfo]) -> dict[str, Any]:
-    """Return the counts of one datacenter.
+    """Count the nodes, services and instances of one datacenter.
 
-    Billable are instances that are neither gateways, proxies nor servers.
+    Billable instances exclude gateways, proxies and the ``consul`` service.
     """
-    of_nodes = instances = billable = 0
+    node_count = instances = billable = 0
     names: set[str] = set()
     mesh = dict.fromkeys((*MESH_KINDS, NATIVE), 0)
     for node in nodes:
-        of_nodes += 1
+        node_count += 1
         for service in node.services:
             instances += 1
             names.add(service.service)
@@ -101,7 +101,7 @@ def counts(nodes: Iterable[NodeInfo]) -> dict[str, Any]:
             if (service.connect or {}).get("Native"):
                 mesh[NATIVE] += 1
     return {
-        "Nodes": of_nodes,
+        "Nodes": node_count,
         "Services": len(names),
         "ServiceInstances": instances,
         "ConnectServiceInstances": dict(sorted(mesh.items())),

@@ -1,1 +1,1 @@
-"""Sockets: connections, their limits, streams."""
+"""The HTTP transport: listeners, connections, connection limits and streams."""

@@ -1,12 +1,13 @@
-"""Equal blocking reads: one asks, and a change is written once for all.
+"""Coalescing of identical blocking queries, which share one response (sans-IO).
 
-Requests of equal bytes that arrive while one of them waits for a change are not
-even read. Each keeps its own time: when that is up, or when who asked has gone,
-a request is asked for itself, for what is left of its ``wait``. No sockets here.
+While one request is blocking, byte-identical requests subscribe to it without being
+parsed. Each subscriber keeps its own timeout. When that expires, or when the active
+request's client disconnects, a subscriber runs its own request for the rest of its
+``wait``.
 
-An answer is shared only with those who came before the state was read for it
-(``Request.shares_s`` is 0 from then on), so none misses a write acknowledged
-before it came.
+Only requests that arrived before the state was read share the response
+(``Request.shares_s`` is 0 afterwards), so no request misses a write that was
+acknowledged before it arrived.
 """
 
 from __future__ import annotations
@@ -19,41 +20,43 @@ from pyconsul.http.routing import Request, Response
 from pyconsul.lib.timeslice import SlicedWork, run_sliced
 
 JITTER_FRACTION = 17
-"""Up to ``wait``/17 is added to it, so that equal requests do not end in one wave.
-Whom they ask then adds a little more; all of it stays below the promised 1/16."""
+"""Up to ``wait``/17 of jitter is added so that identical requests do not expire
+together. The server adds a little more, and the total stays below the documented 1/16.
+"""
 
-_BATCH = 16  # requests answered between two looks at the time
+_BATCH = 16  # responses sent between checks of the time slice
 
 
 class Subscriber(Protocol):
-    """A connection with a request that was not read yet."""
+    """A connection whose unparsed request waits for an identical request's response."""
 
     subscribed_to: Any
-    """The ``CoalescedBlockingRead`` or ``CoalescedRead`` it is on; whoever takes it off
-    resets this."""
+    """The coalesced read that the connection waits for; reset when it is removed."""
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
-        """Take the answer; ``request`` is one of equal bytes."""
+        """Send the shared response of the byte-identical ``request``."""
         ...
 
     def ask(self, data: bytes, left_s: float = 0.0) -> None:
-        """Answer the request by itself, within ``left_s`` if that is not 0."""
+        """Run the request separately, with ``left_s`` seconds to wait unless that is
+        0.
+        """
         ...
 
 
 class Waits(Protocol):
-    """Where requests are found by their bytes."""
+    """The registry in which coalesced reads are looked up by request bytes."""
 
     def remove(self, flight: CoalescedBlockingRead) -> None:
-        """Let nobody join any more."""
+        """Unregister a read so that no more requests can subscribe to it."""
         ...
 
 
 class CoalescedBlockingRead:
-    """One blocking read under way, and who waits for the same."""
+    """A blocking query in progress and the identical requests subscribed to it."""
 
     __slots__ = (
-        "_ends",
+        "_deadline",
         "_loop",
         "_request",
         "_timer",
@@ -68,24 +71,24 @@ class CoalescedBlockingRead:
         self._loop = loop
         self._request: Request | None = None
         self._timer: TimerHandle | None = None
-        self._ends = self._wait_s = 0.0
+        self._deadline = self._wait_s = 0.0
         self.key = key
         self.subscribers: dict[Subscriber, float] = {}
-        """When their time is up; equal requests wait equally long, so in order."""
+        """Each subscriber's deadline. All wait equally long, so these are in order."""
 
     @property
     def is_vacant(self) -> bool:
-        """Whether nobody asks for the riders."""
+        """Whether no request is currently running on behalf of the subscribers."""
         return self._request is None
 
     def take(self, request: Request) -> None:
-        """Note who asks from now on."""
+        """Make ``request`` the one that runs on behalf of the subscribers."""
         self._request = request
         self._wait_s = self._wait_s or request.shares_s
-        self._ends = self._loop.time() + (request.left_s or request.shares_s)
+        self._deadline = self._loop.time() + (request.left_s or request.shares_s)
 
     def enroll(self, subscriber: Subscriber) -> bool:
-        """Let a request wait along; false when it comes too late for the answer."""
+        """Subscribe a request; return ``False`` if the state has already been read."""
         request = self._request
         if request is None or not request.shares_s:
             return False
@@ -96,22 +99,26 @@ class CoalescedBlockingRead:
         return True
 
     def leave(self, subscriber: Subscriber) -> float:
-        """Forget a request; return the seconds that are left to it."""
+        """Unsubscribe a request and return its remaining wait in seconds."""
         subscriber.subscribed_to = None
         due = self.subscribers.pop(subscriber, 0.0)
         return max(due - self._loop.time(), 0.001)
 
     def complete(self, request: Request, answer: bytes | Response) -> None:
-        """Give an answer to all, or have another ask if only its time was up."""
-        if self._loop.time() >= self._ends:
+        """Send the response to all subscribers, or promote one if the query timed
+        out.
+        """
+        if self._loop.time() >= self._deadline:
             self.lost()
             return
         self._close()
         if self.subscribers:
-            run_sliced(self._tell(request, answer))
+            run_sliced(self._broadcast(request, answer))
 
     def lost(self) -> None:
-        """Whoever asked has gone: another asks for as long as it may wait."""
+        """Promote the oldest subscriber after the active request was lost or timed
+        out.
+        """
         self._request = None
         if self.subscribers:
             subscriber = next(iter(self.subscribers))
@@ -120,10 +127,10 @@ class CoalescedBlockingRead:
             self.release()
 
     def release(self) -> None:
-        """Have each ask for itself."""
+        """Stop coalescing and let every subscriber run its own request."""
         self._close()
         if self.subscribers:
-            run_sliced(self._part())
+            run_sliced(self._release_subscribers())
 
     def _close(self) -> None:
         self._waits.remove(self)
@@ -131,7 +138,9 @@ class CoalescedBlockingRead:
             self._timer.cancel()
             self._timer = None
 
-    def _tell(self, request: Request, answer: bytes | Response) -> SlicedWork[None]:
+    def _broadcast(
+        self, request: Request, answer: bytes | Response
+    ) -> SlicedWork[None]:
         for at, subscriber in enumerate([*self.subscribers]):
             if subscriber.subscribed_to is self:
                 subscriber.subscribed_to = None
@@ -140,7 +149,7 @@ class CoalescedBlockingRead:
                 yield
         self.subscribers.clear()
 
-    def _part(self) -> SlicedWork[None]:
+    def _release_subscribers(self) -> SlicedWork[None]:
         subscribers = self.subscribers
         while subscribers:
             subscriber = next(iter(subscribers))
@@ -149,10 +158,12 @@ class CoalescedBlockingRead:
 
     def _on_timer(self) -> None:
         self._timer = None
-        run_sliced(self._end_due())
+        run_sliced(self._expire_subscribers())
 
-    def _end_due(self) -> SlicedWork[None]:
-        """Have those ask whose time is up; they get an answer soon."""
+    def _expire_subscribers(self) -> SlicedWork[None]:
+        """Run the requests of expired subscribers, with only their jitter left to
+        wait.
+        """
         now = self._loop.time()
         while self.subscribers:
             subscriber, due = next(iter(self.subscribers.items()))

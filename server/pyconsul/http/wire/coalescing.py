@@ -1,9 +1,9 @@
-"""Equal reads that wait for another server share its answer, as bytes.
+"""Coalescing of identical reads that wait for another server (sans-IO).
 
-Requests of equal bytes that arrive while one of them waits are not even read:
-they wait for the *next* round, in which the first of them asks for all. That
-round begins after each of them came, so none misses a write acknowledged
-before it. No sockets here.
+Byte-identical requests that arrive while a read is in progress are not parsed. They
+wait for the *next* round, in which the first of them runs on behalf of all. That round
+starts after they all arrived, so no request misses a write that was acknowledged before
+it arrived.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from pyconsul.http.routing import Request, Response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead, Subscriber
 
 SLOW_S = 0.05
-"""Nobody waits longer for the next round: then each asks for itself."""
+"""Seconds after which requests stop waiting for the next round and run separately."""
 
 _PATHS = ("/v1/kv/", "/v1/catalog/", "/v1/health/")
 _NOT_SHARED = ("index", "near", "cached")
 
 
 class CoalescedRead:
-    """One read under way, who shares its answer, and who came later."""
+    """A read in progress, with the subscribers of this round and of the next round."""
 
     __slots__ = ("_flights", "began", "key", "next", "now")
 
@@ -33,20 +33,21 @@ class CoalescedRead:
         self.next: list[Subscriber] = []
 
     def enroll(self, subscriber: Subscriber) -> bool:
-        """Let a request wait for the next round."""
+        """Subscribe a request to the next round."""
         subscriber.subscribed_to = self
         self.next.append(subscriber)
         return True
 
     def leave(self, subscriber: Subscriber) -> float:
-        """Forget a request; it has all the time it wants."""
+        """Unsubscribe a request. Return 0, because it has no deadline."""
         subscriber.subscribed_to = None
         return 0.0
 
     def complete(self, request: Request, answer: bytes | Response) -> None:
-        """Begin the next round; give the answer to all who share it.
+        """Start the next round and send the response to this round's subscribers.
 
-        It is bytes, or a response that each takes as a stream.
+        ``answer`` is the encoded response, or a ``Response`` that each subscriber
+        streams.
         """
         self._flights.remove(self)
         subscribers = [
@@ -55,64 +56,66 @@ class CoalescedRead:
         later, self.now, self.next = self.next, [], []
         for subscriber in subscribers:
             subscriber.subscribed_to = None
-        # First the round: while others answer it, these are written.
-        self._round(later)
+        # Start the next round first, so that its RPC overlaps with these writes.
+        self._start_round(later)
         for subscriber in subscribers:
             subscriber.on_response(request, answer)
 
     def lost(self) -> None:
-        """Whoever asked has gone: another asks."""
+        """Start a new round because the active request's client disconnected."""
         self._flights.remove(self)
         subscribers = [*self.now, *self.next]
         self.now, self.next = [], []
-        self._round(subscribers)
+        self._start_round(subscribers)
 
     def release(self) -> None:
-        """Let those of the next round ask by themselves."""
+        """Let the next round's subscribers run their own requests."""
         self._flights.remove(self)
         later, self.next = self.next, []
         for subscriber in later:
-            self._ask(subscriber)
+            self._run_separately(subscriber)
 
-    def _round(self, subscribers: list[Subscriber]) -> None:
+    def _start_round(self, subscribers: list[Subscriber]) -> None:
         waiting = [
             subscriber for subscriber in subscribers if subscriber.subscribed_to is self
         ]
         if not waiting:
             return
-        self._ask(waiting[0])
+        self._run_separately(waiting[0])
         flight = self._flights.get(self.key)
         for subscriber in waiting[1:]:
             if isinstance(flight, CoalescedRead):
                 subscriber.subscribed_to = flight
                 flight.now.append(subscriber)
             else:
-                self._ask(subscriber)  # it could be answered at once
+                self._run_separately(
+                    subscriber
+                )  # the first request completed immediately
 
-    def _ask(self, subscriber: Subscriber) -> None:
+    def _run_separately(self, subscriber: Subscriber) -> None:
         if subscriber.subscribed_to is self:
             subscriber.subscribed_to = None
             subscriber.ask(self.key)
 
 
 class RequestCoalescer:
-    """Reads under way by the bytes of their requests.
+    """The coalesced reads in progress, keyed by their request bytes.
 
-    ``len()`` is how many there are that do not block.
+    ``len()`` counts only the non-blocking reads.
     """
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, CoalescedRead | CoalescedBlockingRead] = {}
-        self._short: dict[bytes, CoalescedRead] = {}
+        self._non_blocking: dict[bytes, CoalescedRead] = {}
         self.get = self._by_key.get
-        """Return the flight of a request's bytes."""
+        """Returns the read in progress for a request's bytes, if any."""
 
     def __len__(self) -> int:
-        return len(self._short)
+        return len(self._non_blocking)
 
     @property
     def subscribers(self) -> int:
-        """How many requests wait for a change along with another."""
+        """The number of requests that are subscribed to a blocking query."""
         waits = (
             one
             for one in self._by_key.values()
@@ -123,11 +126,13 @@ class RequestCoalescer:
     def begin_wait(
         self, key: bytes, request: Request, loop: AbstractEventLoop
     ) -> CoalescedBlockingRead | None:
-        """Note a blocking read; ``None`` if another one asks for its riders."""
+        """Register a blocking query for sharing; return ``None`` if it cannot be
+        shared.
+        """
         found = self._by_key.get(key)
         if found is None:
             if request.left_s:
-                return None  # it ends too soon for others
+                return None  # its remaining wait is too short to share
             found = self._by_key[key] = CoalescedBlockingRead(self, key, loop)
         elif isinstance(found, CoalescedRead) or not found.is_vacant:
             return None
@@ -135,29 +140,35 @@ class RequestCoalescer:
         return found
 
     def release_waits(self) -> None:
-        """Have each blocking read ask for itself: what they rely on has changed."""
+        """Let all subscribers of blocking queries run separately, after an
+        invalidation.
+        """
         for flight in list(self._by_key.values()):
             if isinstance(flight, CoalescedBlockingRead):
                 flight.release()
 
     def begin(self, key: bytes, request: Request, now: float) -> CoalescedRead | None:
-        """Note a read that has to wait; ``None`` if it is not to be shared."""
+        """Register a pending read for sharing; return ``None`` if it cannot be
+        shared.
+        """
         if key in self._by_key or not request.path.startswith(_PATHS):
             return None
         query = request.query
         if query and any(name in query for name in _NOT_SHARED):
             return None
-        flight = self._by_key[key] = self._short[key] = CoalescedRead(self, key, now)
+        flight = self._by_key[key] = self._non_blocking[key] = CoalescedRead(
+            self, key, now
+        )
         return flight
 
     def remove(self, flight: CoalescedRead | CoalescedBlockingRead) -> None:
-        """Let nobody join any more."""
+        """Unregister a read so that no more requests can subscribe to it."""
         if self._by_key.get(flight.key) is flight:
             del self._by_key[flight.key]
-            self._short.pop(flight.key, None)
+            self._non_blocking.pop(flight.key, None)
 
     def release_slow(self, now: float) -> None:
-        """End the sharing of reads that take long."""
-        for flight in list(self._short.values()):
+        """Stop coalescing the reads that have run for ``SLOW_S`` or longer."""
+        for flight in list(self._non_blocking.values()):
             if now - flight.began >= SLOW_S:
                 flight.release()

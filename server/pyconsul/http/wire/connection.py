@@ -1,9 +1,8 @@
-"""One client connection: bytes to requests and answers to bytes, in order.
+"""An HTTP/1.x server connection, as an ``asyncio.Protocol`` on top of httptools.
 
-An ``asyncio.Protocol`` on httptools; a held (blocking) request is a future and
-needs no task. Requests of one connection are answered one after the other, so
-pipelined ones keep their order. A client that goes away cancels the future it
-waits for.
+A blocking request is a future and needs no task. A connection handles one request at a
+time, so pipelined responses keep their order. A client disconnect cancels the pending
+future.
 """
 
 from __future__ import annotations
@@ -36,25 +35,26 @@ from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address
 
 MAX_BACKLOG = Limit(64, "http_pipelined")
-"""Requests of one connection that wait for an answer; no more are read until there is
-one."""
+"""Pipelined requests queued on one connection; reading pauses until a response is
+sent.
+"""
 
 HEAD_SECONDS = 60.0
-"""Time a client has to send a request's head."""
+"""Seconds that a client has to send a request's headers."""
 
 LINGER_SECONDS = 5.0
-"""Time a client has to read why the rest of its request is not wanted."""
+"""Seconds that a client has to read an error response before the socket is closed."""
 
 _DRAIN = 1 << 20
-_JOINED = 4096
+_MAX_JOINED_BODY = 4096
 _CLOSE = b"Connection: close\r\n"
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
-_OF_HOSTS = (
+_HOST_CHARS = (
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!$%&'()*+,-.:;=[]_~"
 )
-"""What a ``Host`` may be made of (observed: Consul 1.8)."""
+"""The bytes allowed in a ``Host`` header (observed in Consul 1.8)."""
 _JOINED_HEADERS = frozenset((b"host", b"transfer-encoding"))
-"""Of these it matters whether there are several."""
+"""Headers whose duplicates are joined so that they can be detected."""
 _NO_HEADERS: dict[bytes, bytes] = {}
 _TOO_MANY = b"HTTP/1.1 429 Too Many Requests\r\nConnection: close\r\n\r\n"
 
@@ -63,19 +63,19 @@ class Measure(Protocol):
     """Counts and times requests."""
 
     def __call__(self, request: Request, began: float) -> None:
-        """Take a request that is answered now; ``began`` is ``perf_counter``'s."""
+        """Record a finished request that started at ``perf_counter`` time ``began``."""
         ...
 
     def tally(self, request: Request) -> RequestCounter:
-        """Return what counts requests of this kind, for a kept answer."""
+        """Return the counter for this kind of request, for recording cache hits."""
         ...
 
 
 class Client(Protocol):
-    """A connection, as the server counts it."""
+    """The interface through which the server manages a connection."""
 
     def overdue(self, now: float) -> bool:
-        """Say whether a head has been under way for too long."""
+        """Return whether the client has exceeded the timeout for sending headers."""
         ...
 
     def abort(self) -> None:
@@ -84,7 +84,7 @@ class Client(Protocol):
 
 
 class Shared(Protocol):
-    """What a connection uses of the ``HttpServer`` that it shares with others."""
+    """The parts of ``HttpServer`` that its connections use."""
 
     app: HttpApp
     flights: RequestCoalescer
@@ -94,60 +94,62 @@ class Shared(Protocol):
     unread: WriteBacklog
 
     def admit(self, connection: Client, remote: str) -> bool:
-        """Count a connection; say whether its client may have one more."""
+        """Register a connection; return ``False`` if its client is at the limit."""
         ...
 
     def leave(self, connection: Client, remote: str) -> None:
-        """Forget a connection that was admitted."""
+        """Unregister a connection that was admitted."""
         ...
 
     def begin_flight(
         self, key: bytes, request: Request
     ) -> CoalescedRead | CoalescedBlockingRead | None:
-        """Let equal requests share the answer of one that waits."""
+        """Register a pending request so that identical requests can share its
+        response.
+        """
         ...
 
     def kept_head(self, answer: CachedResponse) -> bytes | None:
-        """Return the head of a kept answer, ``None`` when it may not be given."""
+        """Return a cached response's head, or ``None`` if it cannot be served now."""
         ...
 
     def lead(self, status: int) -> bytes:
-        """Return the status line and the date."""
+        """Return the status line and the ``Date`` header."""
         ...
 
     def tally(self, request: Request) -> RequestCounter | None:
-        """Return what counts requests like this one."""
+        """Return the metrics counter for this kind of request, if any."""
         ...
 
 
 class Connection(asyncio.Protocol):
-    """One client connection."""
+    """An HTTP/1.x connection from one client."""
 
     __slots__ = (
+        "_admitted",
         "_app",
         "_backlog",
         "_began",
         "_body",
+        "_cached_responses",
         "_close_after",
-        "_continues",
-        "_counted",
+        "_expects_continue",
         "_final",
         "_flight",
         "_flights",
-        "_head_again",
         "_head_bytes",
         "_head_done",
         "_headers",
-        "_held",
-        "_hot",
         "_in_message",
         "_left_s",
         "_method",
         "_paused",
         "_pending",
+        "_pending_response",
         "_raw_bytes",
         "_reading",
         "_remote",
+        "_replaying_head",
         "_request",
         "_server",
         "_started",
@@ -162,36 +164,36 @@ class Connection(asyncio.Protocol):
     def __init__(self, server: Shared) -> None:
         self._server = server
         self._app = server.app
-        self._hot = server.app.hot.answers
+        self._cached_responses = server.app.hot.answers
         self._flights = server.flights
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
-        self.parser: Any = None  # made when it is needed: it takes a kilobyte
-        self._method = ""  # one that the parser does not know
+        self.parser: Any = None  # created lazily because it takes a kilobyte
+        self._method = ""  # a method that the parser does not support
         self._remote = ""
-        self._counted = False
+        self._admitted = False
         self._target = b""
         self._headers = _NO_HEADERS
         self._request: Request | None = None
         self._body: list[bytes] = []
         self._in_message = False
         self._head_done = False
-        self._head_again = False  # the parser is told a head that is known
+        self._replaying_head = False  # headers are being replayed into a new parser
         self._head_bytes = 0
         self._raw_bytes = 0
-        self._continues = False  # the client waits for leave to send a body
+        self._expects_continue = False  # the client is waiting for 100 Continue
         self._started = 0.0
         self._began = 0.0
-        # What waits to be answered: request, keep-alive, HTTP/1.0, hot key.
+        # Queued requests: (request, keep-alive, is HTTP/1.0, cache key).
         self._backlog: list[tuple[Request, bool, bool, bytes | None]] = []
-        self._held: asyncio.Future[Response] | None = None
+        self._pending_response: asyncio.Future[Response] | None = None
         self._flight: CoalescedRead | CoalescedBlockingRead | None = (
-            None  # others wait for what is held
+            None  # identical requests that share the pending response
         )
         self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
-        self._left_s = 0.0  # of the time of the next request, if not all
+        self._left_s = 0.0  # the next request's remaining wait; 0 means all of it
         self._stream: Stream | None = None
         self._paused = False
-        self._written = b""  # what is just being written
+        self._written = b""  # the body that is currently being written
         self._reading = True
         self._close_after = False
         self._final = False
@@ -199,7 +201,7 @@ class Connection(asyncio.Protocol):
     # --- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Count the client; one above the limit gets a bare 429."""
+        """Register the connection, or send a 429 if the client has too many."""
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
@@ -209,11 +211,11 @@ class Connection(asyncio.Protocol):
             self._transport.close()
             self._close_after = True
             return
-        self._counted = True
+        self._admitted = True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Give up what the client waited for."""
-        if self._counted:
+        """Cancel the client's pending requests and release their resources."""
+        if self._admitted:
             self._server.leave(self, self._remote)
         self._server.unread.remove(self)
         self._close_after = True
@@ -222,9 +224,9 @@ class Connection(asyncio.Protocol):
         self._backlog.clear()
         if self._request is not None:
             close_upload(self._request)
-        if self._held is not None:
-            self._held.cancel()
-            self._held = None
+        if self._pending_response is not None:
+            self._pending_response.cancel()
+            self._pending_response = None
         if self.subscribed_to is not None:
             self.subscribed_to.leave(self)
         if self._flight is not None:
@@ -236,16 +238,20 @@ class Connection(asyncio.Protocol):
         self.parser = None
 
     def data_received(self, data: bytes) -> None:
-        """Answer a known request at once; else parse."""
+        """Handle data through the cache and coalescing fast paths, or else parse it."""
         if self._close_after or self._final:
             return
         if self.subscribed_to is not None:
-            # Pipelined: the request that waits unread goes first.
+            # The client is pipelining, so run its coalesced request first.
             flight = self.subscribed_to
             self.ask(flight.key, flight.leave(self))
-        idle = not self._in_message and self._held is None and not self._backlog
+        idle = (
+            not self._in_message
+            and self._pending_response is None
+            and not self._backlog
+        )
         if idle and len(data) <= MAX_REQUEST and self._stream is None:
-            answer = self._hot.get(data)
+            answer = self._cached_responses.get(data)
             if answer is not None and not self._paused:
                 head = self._server.kept_head(answer)
                 if head is not None:
@@ -263,34 +269,38 @@ class Connection(asyncio.Protocol):
             if flight is not None and not self._paused and flight.enroll(self):
                 self._began = time.perf_counter()
                 return
-            if not self._paused and self._answer_known(data):
+            if not self._paused and self._handle_without_parser(data):
                 return
         else:
             idle = False
-        self._take(data, idle)
+        self._feed(data, idle)
 
     def ask(self, data: bytes, left_s: float = 0.0) -> None:
-        """Answer a whole request that waited unread, within ``left_s`` if not 0."""
+        """Run a request that was coalesced, with ``left_s`` seconds to wait unless
+        0.
+        """
         if self._close_after or self._final:
             return
         self._left_s = left_s
-        if self._paused or not self._answer_known(data):
-            self._take(data, True)
+        if self._paused or not self._handle_without_parser(data):
+            self._feed(data, True)
 
     def on_response(self, request: Request, answer: bytes | Response) -> None:
-        """Take an answer that another connection asked for."""
+        """Send the response of an identical request from another connection."""
         if isinstance(answer, Response):
             self._send(request, answer, True, False, None)
             return
         if self._server.measure is not None:
             self._server.measure(request, self._began)
-        if len(answer) <= _JOINED:
+        if len(answer) <= _MAX_JOINED_BODY:
             self._transport.write(answer)
         else:
             self._write(b"", answer)
 
-    def _answer_known(self, data: bytes) -> bool:
-        """Answer a whole request that needs no parser, if it is one."""
+    def _handle_without_parser(self, data: bytes) -> bool:
+        """Handle a request whose headers are cached, and return whether it was
+        handled.
+        """
         found = self._server.heads.find(data)
         if found is None:
             return False
@@ -303,10 +313,10 @@ class Connection(asyncio.Protocol):
                 return False
             request.body = body
             request.body_length = len(body)
-        self._answer(request, True, False, data if method == "GET" else None)
+        self._dispatch(request, True, False, data if method == "GET" else None)
         return True
 
-    def _take(self, data: bytes, idle: bool) -> None:
+    def _feed(self, data: bytes, idle: bool) -> None:
         if self._in_message:
             self._raw_bytes += len(data)
             if not self._head_done:
@@ -328,28 +338,28 @@ class Connection(asyncio.Protocol):
                 self.parser = httptools.HttpRequestParser(self)
                 self._parse(data)
         except httptools.HttpParserUpgrade:
-            self._give_up(None)  # what follows a CONNECT is no request
+            self._stop_reading(None)  # data after a CONNECT is not a request
         except httptools.HttpParserError:
-            self._give_up(400)
+            self._stop_reading(400)
             self._pump()
             return
         if idle and not self._in_message and len(self._backlog) == 1:
-            request, alive, old, _ = self._backlog[0]
-            if alive and not old:
+            request, keep_alive, is_http10, _ = self._backlog[0]
+            if keep_alive and not is_http10:
                 if not request.chunked and b"expect" not in request.headers:
                     heads = self._server.heads
                     heads.learn(data, request.headers, request.body_length)
                 if request.method == "GET":
-                    self._backlog[0] = (request, alive, old, data)
+                    self._backlog[0] = (request, keep_alive, is_http10, data)
         if self._in_message and self._over_limits():
             return
         self._pump()
 
     def _parse(self, data: bytes) -> None:
-        """Parse, and answer in HTTP/1.1 who would like another protocol.
+        """Parse data, ignoring protocol upgrade requests and staying on HTTP/1.1.
 
-        Java's client asks for HTTP/2 with the first request of each connection, and
-        the parser takes no body then. So another goes on behind the head.
+        Java's client requests an HTTP/2 upgrade on each new connection, and the parser
+        then stops before the body. A new parser continues after the headers.
         """
         while True:
             try:
@@ -368,13 +378,13 @@ class Connection(asyncio.Protocol):
             if b"close" in headers.get(b"connection", b"").lower():
                 lines.append(b"connection: close\r\n")
             self.parser = httptools.HttpRequestParser(self)
-            self._head_again = True
+            self._replaying_head = True
             self.parser.feed_data(
                 b"POST / HTTP/%b\r\n%b\r\n" % (version, b"".join(lines))
             )
 
     def pause_writing(self) -> None:
-        """The client reads slowly: stop answering."""
+        """Stop sending responses because the client is reading slowly."""
         self._paused = True
         if self._stream is not None:
             self._stream.pause()
@@ -382,7 +392,7 @@ class Connection(asyncio.Protocol):
         self._server.unread.add(self, size, self._written)
 
     def resume_writing(self) -> None:
-        """The client has caught up."""
+        """Resume sending responses after the write buffer has drained."""
         self._paused = False
         self._server.unread.remove(self)
         if self._stream is not None:
@@ -392,8 +402,8 @@ class Connection(asyncio.Protocol):
     # --- httptools' callbacks
 
     def on_message_begin(self) -> None:
-        """A request starts."""
-        if self._head_again:
+        """Reset the parsing state for a new request."""
+        if self._replaying_head:
             return
         self._in_message = True
         self._head_done = False
@@ -405,11 +415,11 @@ class Connection(asyncio.Protocol):
         self._began = time.perf_counter()
 
     def on_url(self, url: bytes) -> None:
-        """A piece of the target came."""
+        """Append a chunk of the request target."""
         self._target += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """A header came; trailers are ignored."""
+        """Store a request header. Trailers are ignored."""
         if self._head_done:
             return
         name = name.lower()
@@ -418,9 +428,9 @@ class Connection(asyncio.Protocol):
         self._headers[name] = value
 
     def on_headers_complete(self) -> None:
-        """Find the route, whose limit the body has to keep."""
-        if self._head_again:
-            self._head_again = False
+        """Route the request and validate its framing and ``Expect`` headers."""
+        if self._replaying_head:
+            self._replaying_head = False
             return
         self._head_done = True
         if self._final:
@@ -435,20 +445,20 @@ class Connection(asyncio.Protocol):
             request.body_length = int(length)
         elif b"transfer-encoding" in self._headers:
             request.chunked = True
-        refusal = self._misframed()
-        if refusal is None and b"expect" in self._headers:
-            refusal = self._unexpected(request)
-            self._continues = refusal is None
-        if refusal is not None:
-            self._refuse(request, refusal)
+        rejection = self._check_framing()
+        if rejection is None and b"expect" in self._headers:
+            rejection = self._check_expect(request)
+            self._expects_continue = rejection is None
+        if rejection is not None:
+            self._reject(request, rejection)
 
-    def _misframed(self) -> Response | None:
-        """Return what to say to a head that leaves host or body unclear."""
+    def _check_framing(self) -> Response | None:
+        """Return an error response if ``Host`` or ``Transfer-Encoding`` is invalid."""
         headers = self._headers
         host = headers.get(b"host")
         if host is None and self.parser.get_http_version() != "1.0":
             return text_response(400, "400 Bad Request: missing required Host header")
-        if host and host.translate(None, _OF_HOSTS):
+        if host and host.translate(None, _HOST_CHARS):
             what = "too many Host headers" if b", " in host else "malformed Host header"
             return text_response(400, f"400 Bad Request: {what}")
         coding = headers.get(b"transfer-encoding")
@@ -456,8 +466,10 @@ class Connection(asyncio.Protocol):
             return text_response(501, "Unsupported transfer encoding")
         return None
 
-    def _unexpected(self, request: Request) -> Response | None:
-        """Return the answer to a client that need not send its body."""
+    def _check_expect(self, request: Request) -> Response | None:
+        """Return the final response to an ``Expect`` header, or ``None`` to
+        continue.
+        """
         if self._headers[b"expect"].lower() != b"100-continue":
             return Response(417)
         if request.route is None:
@@ -466,16 +478,20 @@ class Connection(asyncio.Protocol):
             return self._app.too_large(request)
         return None
 
-    def _refuse(self, request: Request, answer: Response) -> None:
-        """Answer in its turn a request that is not read to its end, then close."""
+    def _reject(self, request: Request, answer: Response) -> None:
+        """Queue an error response for a partly read request, and close after sending
+        it.
+        """
         request.route, request.early = None, answer
         self._backlog.append((request, False, False, None))
         self._request = None
-        self._in_message = self._continues = False
+        self._in_message = self._expects_continue = False
         self._final = True
 
     def on_body(self, body: bytes) -> None:
-        """Keep a piece of the body, unless there is too much of it."""
+        """Buffer or spool a chunk of the body, or discard it if the body is too
+        large.
+        """
         request = self._request
         if request is None or request.route is None:
             return
@@ -490,18 +506,20 @@ class Connection(asyncio.Protocol):
             self._body.append(body)
 
     def on_message_complete(self) -> None:
-        """A request is complete; it is answered in its turn."""
+        """Queue the completed request."""
         request = self._request
         if request and request.method != "CONNECT" and self.parser.should_upgrade():
-            return  # its body comes yet
-        self._in_message = self._continues = False
+            return  # the body of an upgrade request is still to come
+        self._in_message = self._expects_continue = False
         if request is None:
             return
         if self._body:
             body, self._body = self._body, []
             request.body = body[0] if len(body) == 1 else b"".join(body)
-        old = self.parser.get_http_version() == "1.0"
-        self._backlog.append((request, self.parser.should_keep_alive(), old, None))
+        is_http10 = self.parser.get_http_version() == "1.0"
+        self._backlog.append(
+            (request, self.parser.should_keep_alive(), is_http10, None)
+        )
         self._request = None
 
     # --- limits
@@ -510,7 +528,7 @@ class Connection(asyncio.Protocol):
         if not self._head_done:
             if self._head_bytes > self._app.options.max_head_bytes:
                 DEFAULT_HEAD_BYTES.reached()
-                self._give_up(431)
+                self._stop_reading(431)
                 return True
             return False
         request = self._request
@@ -518,18 +536,18 @@ class Connection(asyncio.Protocol):
             return False
         limit = request.route.body_limit if request.route else 0
         if request.body_length > limit + _DRAIN:
-            # Too much to read and throw away.
-            self._refuse(request, request.early or self._app.too_large(request))
+            # The body is too large to read and discard.
+            self._reject(request, request.early or self._app.too_large(request))
             self._pump()
             return True
         head = self._app.options.max_head_bytes
         if request.chunked and self._raw_bytes > head + 32 * request.body_length:
-            self._give_up(400)
+            self._stop_reading(400)
             return True
         return False
 
     def overdue(self, now: float) -> bool:
-        """Say whether a head has been under way for too long."""
+        """Return whether the client has exceeded the timeout for sending headers."""
         return (
             self._in_message
             and not self._head_done
@@ -540,10 +558,12 @@ class Connection(asyncio.Protocol):
         """Drop the connection."""
         self._transport.abort()
 
-    def _give_up(self, status: int | None) -> None:
-        """Read no more: answer what is due, or say ``status``, then close."""
+    def _stop_reading(self, status: int | None) -> None:
+        """Stop reading and close, after sending the pending responses or else
+        ``status``.
+        """
         self._final = True
-        if self._backlog or self._held is not None:
+        if self._backlog or self._pending_response is not None:
             return
         if status is not None and self._stream is None:
             text = STATUS_LINES[status].removeprefix(b"HTTP/1.1 ").rstrip()
@@ -551,13 +571,13 @@ class Connection(asyncio.Protocol):
                 b"%b%b%bContent-Length: %d\r\n\r\n%b"
                 % (STATUS_LINES[status], TEXT, _CLOSE, len(text), text)
             )
-        self._part()
+        self._linger_and_close()
 
-    def _part(self) -> None:
-        """End a connection whose client may still be sending.
+    def _linger_and_close(self) -> None:
+        """Close gracefully while the client might still be sending.
 
-        What comes is thrown away for a while: were the connection closed at once,
-        many a client would fail as it sends, and never read the answer.
+        Incoming data is discarded for a while. After an immediate close, many clients
+        would fail on their write and never read the response.
         """
         self._close_after = True
         transport = self._transport
@@ -566,17 +586,17 @@ class Connection(asyncio.Protocol):
                 transport.write_eof()
             self._server.loop.call_later(LINGER_SECONDS, transport.close)
 
-    # --- answers
+    # --- responses
 
     def _pump(self) -> None:
-        """Answer what is next, as long as nothing has to be waited for."""
+        """Handle queued requests in order until one has to wait."""
         backlog = self._backlog
-        while backlog and self._held is None and self._stream is None:
+        while backlog and self._pending_response is None and self._stream is None:
             if self._paused or self._close_after:
                 break
-            self._answer(*backlog.pop(0))
-        if self._continues and not backlog and self._held is None:
-            self._continues = False
+            self._dispatch(*backlog.pop(0))
+        if self._expects_continue and not backlog and self._pending_response is None:
+            self._expects_continue = False
             self._transport.write(_CONTINUE)
         if len(backlog) > MAX_BACKLOG:
             if self._reading:
@@ -587,21 +607,21 @@ class Connection(asyncio.Protocol):
             self._reading = True
             self._transport.resume_reading()
 
-    def _answer(
-        self, request: Request, alive: bool, old: bool, key: bytes | None
+    def _dispatch(
+        self, request: Request, keep_alive: bool, is_http10: bool, key: bytes | None
     ) -> None:
-        """Have a request answered, now or when its handler is done."""
+        """Run a request's handler and send the response, now or when it completes."""
         if self._left_s:
             request.left_s, self._left_s = self._left_s, 0.0
         answer = self._app.answer(request)
         if request.upload is not None:
             close_upload(request)
         if isinstance(answer, Response):
-            self._send(request, answer, alive, old, key)
+            self._send(request, answer, keep_alive, is_http10, key)
         elif answer.done():
-            self._send(request, outcome(answer), alive, old, None)
+            self._send(request, outcome(answer), keep_alive, is_http10, None)
         else:
-            self._hold(request, answer, alive, old)
+            self._hold(request, answer, keep_alive, is_http10)
             if key is not None:
                 self._flight = self._server.begin_flight(key, request)
 
@@ -609,19 +629,19 @@ class Connection(asyncio.Protocol):
         self,
         request: Request,
         answer: asyncio.Future[Response],
-        alive: bool,
-        old: bool,
+        keep_alive: bool,
+        is_http10: bool,
     ) -> None:
-        self._held = answer
+        self._pending_response = answer
 
         def settled(done: asyncio.Future[Response]) -> None:
-            if self._held is not done:
+            if self._pending_response is not done:
                 if not done.cancelled():
                     done.exception()
                 return
-            self._held = None
+            self._pending_response = None
             flight, self._flight = self._flight, None
-            self._send(request, outcome(done), alive, old, None, flight)
+            self._send(request, outcome(done), keep_alive, is_http10, None, flight)
             self._pump()
 
         when_done(answer, settled)
@@ -630,12 +650,12 @@ class Connection(asyncio.Protocol):
         self,
         request: Request,
         response: Response,
-        alive: bool,
-        old: bool,
+        keep_alive: bool,
+        is_http10: bool,
         key: bytes | None,
         flight: CoalescedRead | CoalescedBlockingRead | None = None,
     ) -> None:
-        """Write an answer; keep it if it may be given again."""
+        """Write a response, offer it to the cache and share it with any subscribers."""
         transport = self._transport
         if transport.is_closing():
             if flight is not None:
@@ -646,7 +666,7 @@ class Connection(asyncio.Protocol):
         head, body = self._app.render(request, response)
         lead = self._server.lead(response.status)
         if self._final and not self._backlog:
-            alive = False
+            keep_alive = False
         whole = response.stream is None and response.status in (200, 404)
         if key is not None and response.cells and whole:
             self._app.hot.offer(
@@ -662,60 +682,60 @@ class Connection(asyncio.Protocol):
             flight.complete(request, response)
         elif flight is not None:
             data = b"%b%b\r\n%b" % (lead, head, body)
-            if alive:
+            if keep_alive:
                 self._write(b"", data)
                 flight.complete(request, data)
                 return
             flight.complete(request, data)
         if response.stream is not None:
-            self._start_stream(response, lead + head, alive, old)
+            self._start_stream(response, lead + head, keep_alive, is_http10)
             return
-        if not alive:
+        if not keep_alive:
             head += _CLOSE
             self._close_after = True
-        elif old:
+        elif is_http10:
             head += b"Connection: keep-alive\r\n"
         if request.method == "HEAD":
             body = b""
-        if len(body) <= _JOINED:
+        if len(body) <= _MAX_JOINED_BODY:
             transport.write(b"%b%b\r\n%b" % (lead, head, body))
         else:
             self._write(b"%b%b\r\n" % (lead, head), body)
-        if self._final and not alive:
-            self._part()
-        elif not alive:
+        if self._final and not keep_alive:
+            self._linger_and_close()
+        elif not keep_alive:
             transport.close()
 
     def _write(self, head: bytes, body: bytes) -> None:
-        """Write a body that is not copied: others may share it."""
+        """Write a head and a body without copying the body, which can be shared."""
         self._written = body
         self._transport.writelines([head, body])
         self._written = b""
 
     def _start_stream(
-        self, response: Response, head: bytes, alive: bool, old: bool
+        self, response: Response, head: bytes, keep_alive: bool, is_http10: bool
     ) -> None:
         assert response.stream is not None
-        alive = alive and not old
-        head += _CLOSE if not alive else b""
-        if not old:
+        keep_alive = keep_alive and not is_http10
+        head += _CLOSE if not keep_alive else b""
+        if not is_http10:
             head += b"Transfer-Encoding: chunked\r\n"
         self._transport.write(head + b"\r\n")
 
         def ended() -> None:
             self._stream = None
-            if alive:
+            if keep_alive:
                 self._pump()
             else:
                 self._close_after = True
                 self._transport.close()
 
-        self._stream = Stream(self._transport, not old, ended)
+        self._stream = Stream(self._transport, not is_http10, ended)
         response.stream(self._stream)
 
 
 def outcome(done: asyncio.Future[Response]) -> Response:
-    """Return what a handler that is done answers."""
+    """Return the response of a completed handler, converting errors to responses."""
     if done.cancelled():
         return Response(503)
     error = done.exception()

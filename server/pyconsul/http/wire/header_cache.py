@@ -1,7 +1,7 @@
-"""Heads of requests as they came before.
+"""A cache of parsed request headers, which lets most requests skip the parser.
 
-A client says the same each time but for the first line. So what the parser made of
-the other lines is kept, and a whole request with known ones needs no parser.
+A client usually sends the same headers with every request, and only the request line
+changes.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import re
 from collections.abc import Mapping
 
 MAX_HEAD = 2048
-"""Longer heads are not kept."""
+"""Size in bytes above which a request's headers are not cached."""
 _MAX_KNOWN = 1024
 
-# What is odd in any way is left to the parser.
+# Anything unusual is left to the full parser.
 _FIRST_LINE = re.compile(rb"(GET|PUT|POST|DELETE) (/[!\"$-~]*) HTTP/1\.1\r\n")
 _METHODS = {b"GET": "GET", b"PUT": "PUT", b"POST": "POST", b"DELETE": "DELETE"}
 
@@ -21,13 +21,13 @@ Headers = Mapping[bytes, bytes]
 
 
 class HeaderCache:
-    """Header lines with what they mean."""
+    """Maps raw header blocks to their parsed headers and body length."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, tuple[Headers, int]] = {}
 
     def learn(self, data: bytes, headers: Headers, body_length: int) -> None:
-        """Keep the headers of a request that was parsed, and came as a whole."""
+        """Cache the parsed headers of a request that arrived complete in ``data``."""
         line = _FIRST_LINE.match(data)
         end = len(data) - body_length
         if line is None or end > MAX_HEAD or data[end - 4 : end] != b"\r\n\r\n":
@@ -37,7 +37,10 @@ class HeaderCache:
         self._known[data[line.end() : end]] = headers, body_length
 
     def find(self, data: bytes) -> tuple[str, bytes, Headers, bytes] | None:
-        """Return method, target, headers and body of a whole request, if known."""
+        """Return a complete request's method, target, headers and body, or ``None``.
+
+        ``None`` means that the headers are not cached and the request needs the parser.
+        """
         line = _FIRST_LINE.match(data)
         if line is None:
             return None

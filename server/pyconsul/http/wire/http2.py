@@ -1,7 +1,7 @@
-"""Many requests at a time on one connection of TLS, by HTTP/2.
+"""HTTP/2 server connections over TLS.
 
-Programs in Go take it where it is offered. One that watches hundreds of services
-would else need as many connections, and reach the limit of those.
+Go clients use HTTP/2 when it is offered. Without it, a client that watches hundreds of
+services would need as many connections and hit the connection limit.
 """
 
 from __future__ import annotations
@@ -36,37 +36,38 @@ from pyconsul.lib.futures import when_done
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address
 
-# It would tell of each header, tokens too, and take half the time of a request.
+# hpack's debug log includes every header, even tokens, and doubles the request time.
 logging.getLogger("hpack").setLevel(logging.WARNING)
 
 REQUESTS_MAX = 250
-"""Of one connection at a time, as Consul allows (observed)."""
+"""Maximum concurrent streams per connection, as observed in Consul."""
 WINDOW_BYTES = 1 << 20
-"""What a client may send before it hears that it was taken."""
+"""The flow-control window for data from the client."""
 BODIES_BYTES_MAX = Limit(8 << 20, "http2_body_bytes")
-"""Bodies begun on one connection, but for a single one; the request is refused, and
-may be sent again"""
+"""Request bodies buffered on one HTTP/2 connection, unless there is only one; the
+stream is refused and can be retried.
+"""
 CONTROL_BYTES_MAX = 1 << 20
-"""Of heads and acknowledgements that a client may leave unread; it is disconnected."""
-_TURN_S = 0.02
-_PART = 1 << 10
-"""Read at once: it may hold dozens of requests."""
+"""Bytes of unread headers and control frames at which a client is disconnected."""
+_TIME_SLICE_S = 0.02
+_PARSE_STEP_BYTES = 1 << 10
+"""Bytes parsed per step. Even this much can contain dozens of requests."""
 _SLOW_BYTES = 1 << 16
 
 
 class Http2Connection(asyncio.Protocol):
-    """One client connection."""
+    """An HTTP/2 connection from one client."""
 
     def __init__(self, server: Shared) -> None:
         self._server = server
         self._app = server.app
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self._remote = ""
-        self._counted = False
+        self._admitted = False
         self._paused = False
         self._received = bytearray()
         self._is_reading = True
-        self._is_over = False
+        self._is_closed = False
         self._unsent_bytes = 0
         self._body_bytes = 0
         self._exchanges: dict[int, Exchange] = {}
@@ -82,7 +83,9 @@ class Http2Connection(asyncio.Protocol):
     # --- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Count the client, and greet it or send it away."""
+        """Send the HTTP/2 settings, and close if the client has too many
+        connections.
+        """
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
@@ -99,45 +102,47 @@ class Http2Connection(asyncio.Protocol):
         http.decoder.max_header_list_size = head_bytes
         http.initiate_connection()
         http.increment_flow_control_window(WINDOW_BYTES)
-        self._counted = self._server.admit(self, self._remote)
-        if not self._counted:
+        self._admitted = self._server.admit(self, self._remote)
+        if not self._admitted:
             self._end(ErrorCodes.ENHANCE_YOUR_CALM)
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Give up what the client waited for."""
-        if self._counted:
+        """Cancel the client's pending requests and release their resources."""
+        if self._admitted:
             self._server.leave(self, self._remote)
         for exchange in list(self._exchanges.values()):
-            self._forget(exchange)
+            self._discard(exchange)
         self._server.unread.remove(self)
 
     def data_received(self, data: bytes) -> None:
-        """Take what the client sends, and answer what is complete."""
+        """Buffer data from the client and handle the complete requests."""
         self._received += data
         if self._is_reading:
             self._read()
 
     def _read(self) -> None:
-        """Read on, for a while: other clients have their turn, too."""
-        ends = time.perf_counter() + _TURN_S
+        """Parse buffered data for one time slice, so that other clients are not
+        starved.
+        """
+        ends = time.perf_counter() + _TIME_SLICE_S
         received = self._received
         try:
-            while received and not self._is_over:
-                part = bytes(received[:_PART])
-                del received[:_PART]
+            while received and not self._is_closed:
+                part = bytes(received[:_PARSE_STEP_BYTES])
+                del received[:_PARSE_STEP_BYTES]
                 for event in self._http.receive_data(part):
-                    self._take(event)
+                    self._handle_event(event)
                 if received and time.perf_counter() > ends:
                     self._server.loop.call_soon(self._read)
                     break
         except ProtocolError:
-            self._end(None)  # The client is told by what the library has to send.
+            self._end(None)  # h2 has already queued a GOAWAY frame.
         self.flush()
-        self._read_on(not received)
+        self._set_reading(not received)
 
-    def _read_on(self, wanted: bool) -> None:
-        """Have more data come, or wait with it."""
+    def _set_reading(self, wanted: bool) -> None:
+        """Pause or resume reading from the transport."""
         if wanted != self._is_reading and not self._transport.is_closing():
             self._is_reading = wanted
             if wanted:
@@ -146,16 +151,16 @@ class Http2Connection(asyncio.Protocol):
                 self._transport.pause_reading()
 
     def pause_writing(self) -> None:
-        """The client reads slowly: stop answering."""
+        """Stop sending response bodies because the client is reading slowly."""
         self._paused = True
 
     def resume_writing(self) -> None:
-        """The client has caught up."""
+        """Resume sending responses after the write buffer has drained."""
         self._paused = False
-        self._go_on()
+        self._resume_sending()
 
     def overdue(self, now: float) -> bool:
-        """Say that it may stay: a head comes whole, or is not waited for."""
+        """Return ``False``: the header timeout does not apply to HTTP/2."""
         return False
 
     def abort(self) -> None:
@@ -163,7 +168,7 @@ class Http2Connection(asyncio.Protocol):
         self._transport.abort()
 
     def _end(self, code: ErrorCodes | None) -> None:
-        self._is_over = True
+        self._is_closed = True
         self._received.clear()
         if code is not None:
             self._http.close_connection(code)
@@ -171,11 +176,11 @@ class Http2Connection(asyncio.Protocol):
         self._transport.close()
 
     def flush(self) -> None:
-        """Send what is ready."""
+        """Write the pending HTTP/2 frames to the transport."""
         data = self._http.data_to_send()
         if data and not self._transport.is_closing():
             self._transport.write(data)
-            # The rest of answers is kept back while the client reads slowly.
+            # Bodies are held back while paused, so only control data accumulates.
             if self._paused:
                 size = self._transport.get_write_buffer_size()
                 if size > CONTROL_BYTES_MAX:
@@ -183,25 +188,25 @@ class Http2Connection(asyncio.Protocol):
 
     # --- requests
 
-    def _take(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         if isinstance(event, RequestReceived):
             self._open(event)
         elif isinstance(event, DataReceived):
             size = event.flow_controlled_length
             self._http.acknowledge_received_data(size, event.stream_id)
             exchange = self._exchanges.get(event.stream_id)
-            if exchange is not None and not exchange.is_asked:
-                self._add(exchange, event.data)
+            if exchange is not None and not exchange.is_dispatched:
+                self._add_body(exchange, event.data)
         elif isinstance(event, StreamEnded):
             exchange = self._exchanges.get(event.stream_id)
-            if exchange is not None and not exchange.is_asked:
-                self._ask(exchange)
+            if exchange is not None and not exchange.is_dispatched:
+                self._dispatch(exchange)
         elif isinstance(event, StreamReset):
             exchange = self._exchanges.get(event.stream_id)
             if exchange is not None:
-                self._forget(exchange)
+                self._discard(exchange)
         elif isinstance(event, WindowUpdated):
-            self._go_on()
+            self._resume_sending()
 
     def _open(self, event: RequestReceived) -> None:
         headers: dict[bytes, bytes] = {}
@@ -222,18 +227,18 @@ class Http2Connection(asyncio.Protocol):
         exchange = Exchange(self, event.stream_id, request)
         self._exchanges[event.stream_id] = exchange
         if request.route is None or request.body_length > request.route.body_limit:
-            self._ask(exchange)
+            self._dispatch(exchange)
         elif b"expect" in headers:
             self._http.send_headers(event.stream_id, [(b":status", b"100")])
 
-    def _add(self, exchange: Exchange, data: bytes) -> None:
+    def _add_body(self, exchange: Exchange, data: bytes) -> None:
         request = exchange.request
         assert request.route is not None
         if request.chunked:
             request.body_length += len(data)
         if request.body_length > request.route.body_limit:
             self._take_body(exchange)
-            self._ask(exchange)
+            self._dispatch(exchange)
         elif request.route.spooled:
             spool(request, data)
         else:
@@ -242,20 +247,20 @@ class Http2Connection(asyncio.Protocol):
             self._body_bytes += len(data)
             alone = self._body_bytes == exchange.body_bytes
             if not alone and BODIES_BYTES_MAX.is_below(self._body_bytes):
-                # The client may send it again: nothing was done.
+                # Nothing was processed, so the client can retry the request.
                 self.reset(exchange, ErrorCodes.REFUSED_STREAM)
 
     def _take_body(self, exchange: Exchange) -> bytes:
-        """Return what came of a body, and keep it no longer."""
+        """Return the buffered request body and release the buffer."""
         body = b"".join(exchange.body)
         exchange.body.clear()
         self._body_bytes -= exchange.body_bytes
         exchange.body_bytes = 0
         return body
 
-    def _ask(self, exchange: Exchange) -> None:
-        """Have a request answered, now or when its handler is done."""
-        exchange.is_asked = True
+    def _dispatch(self, exchange: Exchange) -> None:
+        """Run a request's handler and send the response, now or when it completes."""
+        exchange.is_dispatched = True
         request = exchange.request
         request.body = self._take_body(exchange)
         answer = self._app.answer(request)
@@ -275,7 +280,7 @@ class Http2Connection(asyncio.Protocol):
         elif not answer.cancelled():
             answer.exception()
 
-    # --- answers
+    # --- responses
 
     def _reply(self, exchange: Exchange, response: Response) -> None:
         request = exchange.request
@@ -294,8 +299,8 @@ class Http2Connection(asyncio.Protocol):
         ends = not streams and not body
         try:
             self._http.send_headers(exchange.number, headers, end_stream=ends)
-        except ProtocolError:  # The client has just given it up.
-            self._forget(exchange)
+        except ProtocolError:  # The client has just reset the stream.
+            self._discard(exchange)
             return
         if response.stream is not None:
             exchange.stream = Stream(exchange, False, partial(self._finish, exchange))
@@ -303,21 +308,21 @@ class Http2Connection(asyncio.Protocol):
         elif body:
             self.keep(exchange, body)
         else:
-            self._forget(exchange)
+            self._discard(exchange)
 
     def _finish(self, exchange: Exchange) -> None:
-        """End the answer of a stream, once the client has taken it all."""
+        """End a streaming response once all its data has been sent."""
         exchange.is_complete = True
         if not exchange.unsent:
             try:
                 self._http.end_stream(exchange.number)
             except ProtocolError:
-                pass  # It is over already.
-            self._forget(exchange)
+                pass  # The stream is already closed.
+            self._discard(exchange)
             self.flush()
 
     def _send(self, exchange: Exchange) -> None:
-        """Send as much of an answer as the client takes now."""
+        """Send as much of a response as flow control currently allows."""
         http, number, unsent = self._http, exchange.number, exchange.unsent
         try:
             while unsent and not self._paused:
@@ -337,45 +342,45 @@ class Http2Connection(asyncio.Protocol):
                 http.send_data(number, bytes(piece), end_stream=ends)
                 self.flush()
                 if ends:
-                    self._forget(exchange)
-        except ProtocolError:  # The client has just given it up.
-            self._forget(exchange)
+                    self._discard(exchange)
+        except ProtocolError:  # The client has just reset the stream.
+            self._discard(exchange)
 
     def keep(self, exchange: Exchange, data: bytes) -> None:
-        """Send a piece of an answer, as soon as the client takes it."""
+        """Queue a chunk of a response and send it as flow control allows."""
         exchange.unsent.append(memoryview(data))
         exchange.unsent_bytes += len(data)
         self._unsent_bytes += len(data)
         self._send(exchange)
-        self._account()
+        self._update_backlog()
 
-    def _account(self) -> None:
+    def _update_backlog(self) -> None:
         if self._unsent_bytes:
             self._server.unread.add(self, self._unsent_bytes)
         else:
             self._server.unread.remove(self)
 
-    def _go_on(self) -> None:
+    def _resume_sending(self) -> None:
         for exchange in list(self._exchanges.values()):
             if exchange.unsent:
                 self._send(exchange)
             if exchange.stream is not None and exchange.unsent_bytes < _SLOW_BYTES:
                 exchange.stream.resume()
-        self._account()
+        self._update_backlog()
         self.flush()
 
     def reset(
         self, exchange: Exchange, code: ErrorCodes = ErrorCodes.INTERNAL_ERROR
     ) -> None:
-        """Break a request or an answer off: what was sent is not whole."""
+        """Reset an HTTP/2 stream, so that the client sees that it is incomplete."""
         try:
             self._http.reset_stream(exchange.number, code)
         except ProtocolError:
-            pass  # It is over already.
-        self._forget(exchange)
+            pass  # The stream is already closed.
+        self._discard(exchange)
         self.flush()
 
-    def _forget(self, exchange: Exchange) -> None:
+    def _discard(self, exchange: Exchange) -> None:
         if self._exchanges.pop(exchange.number, None) is None:
             return
         self._unsent_bytes -= exchange.unsent_bytes
@@ -391,7 +396,7 @@ class Http2Connection(asyncio.Protocol):
 
 
 class Exchange:
-    """A request and its answer; where a ``Stream`` writes to."""
+    """One HTTP/2 request and its response. A ``Stream`` can write to it."""
 
     __slots__ = (
         "_connection",
@@ -399,8 +404,8 @@ class Exchange:
         "body",
         "body_bytes",
         "held",
-        "is_asked",
         "is_complete",
+        "is_dispatched",
         "number",
         "request",
         "stream",
@@ -417,42 +422,42 @@ class Exchange:
         self.began = time.perf_counter()
         self.body: list[bytes] = []
         self.body_bytes = 0
-        self.is_asked = False  # what comes of the body after that is thrown away
+        self.is_dispatched = False  # once dispatched, further body data is discarded
         self.held: asyncio.Future[Response] | None = None
         self.stream: Stream | None = None
         self.unsent: deque[memoryview] = deque()
         self.unsent_bytes = 0
-        self.is_complete = False  # the answer, as far as it is ours to give
+        self.is_complete = False  # the whole response has been queued
 
     def write(self, data: bytes) -> None:
-        """Send a piece of the answer, or keep it until the client reads."""
+        """Send a response chunk, buffering it until the client can receive it."""
         if data:
             self._connection.keep(self, data)
             if self.stream is not None and self.unsent_bytes >= _SLOW_BYTES:
                 self.stream.pause()
 
     def writelines(self, list_of_data: Iterable[bytes]) -> None:
-        """Send several pieces."""
+        """Send several response chunks."""
         for part in list_of_data:
             self.write(part)
 
     def get_write_buffer_size(self) -> int:
-        """Return how much the client has not taken."""
+        """Return the number of response bytes that have not been sent yet."""
         return self.unsent_bytes
 
     def abort(self) -> None:
-        """Break the answer off."""
+        """Abort the response by resetting its stream."""
         self._connection.reset(self)
 
 
 class AlpnSelector(asyncio.Protocol):
-    """Becomes what the client and we agreed on as TLS began."""
+    """Selects HTTP/1.1 or HTTP/2 for a connection, as negotiated by ALPN."""
 
     def __init__(self, server: Shared) -> None:
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Hand the connection over."""
+        """Hand the transport over to the negotiated protocol."""
         agreed = transport.get_extra_info("ssl_object").selected_alpn_protocol()
         kind = Http2Connection if agreed == "h2" else Connection
         protocol = kind(self._server)

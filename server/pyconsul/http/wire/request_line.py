@@ -1,7 +1,7 @@
-"""Request lines that are right and yet not read by the parser.
+"""Rewriting of request lines that should be served but that httptools rejects.
 
-HTTP allows any word as a method, which then is refused with 405, and clients such
-as curl send a path as it was typed, with bytes that are no ASCII.
+HTTP allows any token as a method, and an unknown method should get a 405. Clients such
+as curl also send non-ASCII bytes in the path without escaping them.
 """
 
 from __future__ import annotations
@@ -14,15 +14,16 @@ _LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) ([^ \r\n]+) HTTP/1\.[01
 
 
 def normalize_request_line(data: bytes) -> tuple[str, bytes] | None:
-    """Return the method to take, ``""`` for the parser's, and data it can read.
+    """Rewrite a request line for the parser, and return ``(method, data)``.
 
-    ``None`` when the first line is none that could be spelled in another way.
+    ``method`` is the original method if it was replaced by ``GET``, or else ``""``.
+    Return ``None`` if rewriting cannot help.
     """
     match = _LINE.match(data)
     if match is None:
         return None
     word, target = match.groups()
-    method = "" if _is_read(word) else word.decode()
+    method = "" if _parser_accepts(word) else word.decode()
     plain = target
     if not target.isascii():
         plain = b"".join(
@@ -34,7 +35,7 @@ def normalize_request_line(data: bytes) -> tuple[str, bytes] | None:
     return method, b"%b %b%b" % (first, plain, data[match.end(2) :])
 
 
-def _is_read(method: bytes) -> bool:
+def _parser_accepts(method: bytes) -> bool:
     try:
         HttpRequestParser(object()).feed_data(method + b" / HTTP/1.1\r\n\r\n")
     except HttpParserError:

@@ -1,6 +1,6 @@
-"""Listeners, their limits, and what connections share.
+"""The HTTP server: listeners, connection limits and state shared by connections.
 
-A connection is ``connection.py``; what is answered is the ``HttpApp``'s matter.
+``connection.py`` implements a connection, and ``HttpApp`` produces the responses.
 """
 
 from __future__ import annotations
@@ -30,19 +30,22 @@ from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import place
 
 ROLE_SECONDS = 0.001
-"""How long what is known of lease and leader holds for kept answers; the
-lease ends long before anybody else can lead."""
+"""Seconds for which cache hits reuse the lease and last-contact status. This is safe
+because the lease expires long before another server can become the leader.
+"""
 
 CLIENT_CONNECTIONS = Limit(200, "http_conns_per_client")
-"""HTTP connections of one address (`limits.http_max_conns_per_client`); a 429."""
+"""HTTP connections from one address (`limits.http_max_conns_per_client`); more get
+status 429.
+"""
 _SWEEP_SECONDS = 15.0
 
 
 class HttpServer:
-    """Listeners over one ``HttpApp``; needs a running loop to start.
+    """Serves one ``HttpApp`` on any number of TCP, TLS and Unix listeners.
 
-    ``start`` may be called for several addresses; a taken port raises
-    ``OSError``. ``stop`` closes listeners and connections.
+    Call ``start`` in a running event loop, once per address. It raises ``OSError`` if
+    the port is in use. ``stop`` closes all listeners and connections.
     """
 
     def __init__(self, caller: Caller, routes: Routes, options: HttpOptions) -> None:
@@ -58,24 +61,25 @@ class HttpServer:
         self._watching_flights = False
         self._connections: set[Client] = set()
         self._clients: dict[str, int] = {}
-        self._leads: dict[int, bytes] = {}
+        self._status_prefixes: dict[int, bytes] = {}
         self._date_until = 0.0
         self._role_until = 0.0
-        self._may_lead = False
+        self._has_lease = False
         self._contact_ms = -1
         self._sweeper: asyncio.TimerHandle | None = None
         self.measure: Measure | None = None
-        """Told of requests when they are answered; of those a kept answer was
-        given to by ``HotAnswers.tell``."""
+        """Records each request when its response is sent. Cache hits are reported in
+        batches by ``ResponseCache.tell``.
+        """
 
     @property
     def connections(self) -> int:
-        """How many connections there are."""
+        """The number of open connections."""
         return len(self._connections)
 
     @property
     def most_connections(self) -> int:
-        """How many connections the client with the most of them has."""
+        """The highest number of connections from a single client address."""
         return max(self._clients.values(), default=0)
 
     async def start(
@@ -85,9 +89,10 @@ class HttpServer:
         tls: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None,
         handshake_s: float = 5.0,
     ) -> tuple[str, int]:
-        """Listen on TCP; return the address bound to.
+        """Listen on a TCP address and return the bound address.
 
-        ``tls``: what new connections are secured with, or returns that.
+        ``tls`` is an SSL context, or a function that returns one for each new
+        connection.
         """
         self._begin()
         if tls is not None:
@@ -116,7 +121,7 @@ class HttpServer:
         self._sockets.append(path)
 
     async def stop(self) -> None:
-        """Close listeners and connections; held requests are cancelled."""
+        """Close all listeners and connections, cancelling pending requests."""
         if self._sweeper is not None:
             self._sweeper.cancel()
             self._sweeper = None
@@ -148,7 +153,7 @@ class HttpServer:
         self._sweeper = self.loop.call_later(_SWEEP_SECONDS, self._sweep)
 
     def admit(self, connection: Client, remote: str) -> bool:
-        """Count a connection; say whether its client may have one more."""
+        """Register a connection; return ``False`` if its client is at the limit."""
         if remote:
             count = self._clients.get(remote, 0)
             limit = self.app.options.max_conns_per_client
@@ -160,7 +165,7 @@ class HttpServer:
         return True
 
     def leave(self, connection: Client, remote: str) -> None:
-        """Forget a connection that was admitted."""
+        """Unregister a connection that was admitted."""
         self._connections.discard(connection)
         if remote:
             count = self._clients[remote] - 1
@@ -172,9 +177,11 @@ class HttpServer:
     def begin_flight(
         self, key: bytes, request: Request
     ) -> CoalescedRead | CoalescedBlockingRead | None:
-        """Let equal requests share the answer of one that waits."""
+        """Register a pending request so that identical requests can share its
+        response.
+        """
         if request.shares_s:
-            # Another server's answer may be older than those who came meanwhile.
+            # Another server's reply could predate requests that subscribe later.
             leads = self.app.leads()
             return self.flights.begin_wait(key, request, self.loop) if leads else None
         flight = self.flights.begin(key, request, self.loop.time())
@@ -194,40 +201,41 @@ class HttpServer:
             self.loop.call_later(SLOW_S, self._watch_flights)
 
     def tally(self, request: Request) -> RequestCounter | None:
-        """Return what counts requests like this one."""
+        """Return the metrics counter for this kind of request, if any."""
         return None if self.measure is None else self.measure.tally(request)
 
     def forget_role(self) -> None:
-        """Ask anew who leads before the next kept answer is given."""
+        """Force a new leadership check before the next cached response is served."""
         self._role_until = 0.0
 
     def kept_head(self, answer: CachedResponse) -> bytes | None:
-        """Return the head of a kept answer (with its body, if that is small).
+        """Return a cached response's head, including the body if that is small.
 
-        ``None`` when it may not be given now.
+        Return ``None`` if the response cannot be served now, because this server lacks
+        the leader lease or its data is too stale.
         """
         now = self.loop.time()
         if now >= self._role_until:
             self._role_until = now + ROLE_SECONDS
-            self._may_lead = self.app.leads()
+            self._has_lease = self.app.leads()
             self._contact_ms = self.app.contact_ms()
         lead = self.lead(answer.status)
         if answer.tail is None:
-            return lead + answer.head if self._may_lead else None
+            return lead + answer.head if self._has_lease else None
         contact = self._contact_ms
         if not 0 <= contact <= answer.max_contact_ms:
             return None
         return b"%b%b%d%b" % (lead, answer.head, contact, answer.tail)
 
     def lead(self, status: int) -> bytes:
-        """Return the status line and the date, made once a second."""
+        """Return the status line and ``Date`` header, cached for the current second."""
         now = self.loop.time()
         if now >= self._date_until:
             self._date_until = now + 1.0 - time.time() % 1.0
-            self._leads.clear()
-        lead = self._leads.get(status)
+            self._status_prefixes.clear()
+        lead = self._status_prefixes.get(status)
         if lead is None:
             date = formatdate(usegmt=True).encode()
             lead = STATUS_LINES[status] + b"Date: " + date + b"\r\n"
-            self._leads[status] = lead
+            self._status_prefixes[status] = lead
         return lead

@@ -1,4 +1,4 @@
-"""What slow clients have not read: all together it has a limit."""
+"""A global limit on the response data that is buffered for slow clients."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from typing import Protocol
 from pyconsul_client.limits import Limit
 
 UNREAD = Limit(256 << 20, "http_unread_bytes")
-"""Bytes of answers that wait for slow clients, shared ones counted once; who has read
-nothing for the longest is disconnected."""
+"""Response bytes buffered for slow clients, with shared bodies counted once; the client
+that has been stalled longest is disconnected.
+"""
 
 
 class SlowClient(Protocol):
-    """A connection that takes no more at present."""
+    """A connection whose write buffer is full."""
 
     def abort(self) -> None:
         """Drop the connection."""
@@ -20,14 +21,14 @@ class SlowClient(Protocol):
 
 
 class WriteBacklog:
-    """The answers that clients hold back, longest first."""
+    """Tracks the unsent response bytes of slow clients, longest stalled first."""
 
     def __init__(self, limit: int = UNREAD) -> None:
         self._limit = limit
         self._clients: dict[SlowClient, tuple[int, object]] = {}
         self._sharing: dict[int, int] = {}
         self.size = 0
-        """Bytes held for all of them."""
+        """Total bytes buffered for all slow clients."""
 
     def __len__(self) -> int:
         return len(self._clients)
@@ -48,7 +49,7 @@ class WriteBacklog:
             slowest.abort()
 
     def remove(self, client: SlowClient) -> None:
-        """A client has caught up, or has gone."""
+        """Stop tracking a client that has caught up or disconnected."""
         if client not in self._clients:
             return
         size, held = self._clients.pop(client)

@@ -1,4 +1,4 @@
-"""Streaming answers: pieces written as they come (agent/monitor, snapshots)."""
+"""Streaming responses, such as ``agent/monitor`` and snapshots."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from pyconsul.lib.futures import succeed
 from pyconsul_client.limits import Limit
 
 _MAX_STREAM_BUFFER = Limit(16 << 20, "http_stream_bytes")
-"""What a client has not read of a stream; it is disconnected."""
+"""Unread bytes of a streaming response; above this, the client is disconnected."""
 
 
 class Outlet(Protocol):
-    """What a stream needs of a connection."""
+    """The transport methods that a ``Stream`` uses."""
 
     def write(self, data: bytes) -> None:
-        """Send a piece."""
+        """Send a chunk."""
         ...
 
     def writelines(self, list_of_data: Iterable[bytes]) -> None:
-        """Send several pieces."""
+        """Send several chunks."""
         ...
 
     def get_write_buffer_size(self) -> int:
-        """Return how much the client has not taken."""
+        """Return the number of bytes that have not been sent yet."""
         ...
 
     def abort(self) -> None:
-        """Break the connection, or the answer, off."""
+        """Abort the connection, or only the response on HTTP/2."""
         ...
 
 
 class Stream:
-    """The ``StreamSink`` of a connection: chunked, or until close for 1.0."""
+    """A ``StreamSink`` that writes to a connection, with optional chunked encoding."""
 
     def __init__(
         self, transport: Outlet, chunked: bool, ended: Callable[[], None]
@@ -47,7 +47,7 @@ class Stream:
         self._callbacks: list[Callable[[], None]] = []
 
     def write(self, data: bytes) -> None:
-        """Send a piece; a client that reads too slowly is disconnected."""
+        """Send a chunk, or disconnect the client if too much data is unread."""
         if not self._open or not data:
             return
         if _MAX_STREAM_BUFFER.is_below(self._transport.get_write_buffer_size()):
@@ -59,7 +59,7 @@ class Stream:
             self._transport.write(data)
 
     def close(self) -> None:
-        """End the answer."""
+        """Finish the response normally."""
         if self._open:
             if self._chunked:
                 self._transport.write(b"0\r\n\r\n")
@@ -67,35 +67,37 @@ class Stream:
             self._ended()
 
     def abort(self) -> None:
-        """Break the connection off: what was sent is not whole."""
+        """Abort the transport, so that the client sees that the response is
+        incomplete.
+        """
         if self._open:
             self._transport.abort()
 
     async def drain(self) -> None:
-        """Wait until the client has read enough, or has gone."""
+        """Wait until the write buffer has drained or the client has disconnected."""
         if self._resumed is not None:
             await asyncio.shield(self._resumed)
 
     def pause(self) -> None:
-        """The client reads slowly."""
+        """Make ``drain`` block because the client is reading slowly."""
         if self._resumed is None and self._open:
             self._resumed = asyncio.get_running_loop().create_future()
 
     def resume(self) -> None:
-        """The client has caught up."""
+        """Wake up ``drain`` because the client has caught up."""
         waiting, self._resumed = self._resumed, None
         if waiting is not None:
             succeed(waiting, None)
 
     def on_close(self, callback: Callable[[], None]) -> None:
-        """Call back once the answer has ended."""
+        """Register a callback for when the response ends."""
         if self._open:
             self._callbacks.append(callback)
         else:
             callback()
 
     def lost(self) -> None:
-        """The client has gone, or the answer is complete."""
+        """Mark the stream as closed and run its close callbacks."""
         if self._open:
             self._open = False
             self.resume()

@@ -1,7 +1,7 @@
-"""One connection by TLS: the protocol of the outside, the transport of the inside.
+"""A lightweight server-side TLS layer between a TCP transport and a protocol.
 
-asyncio's own way costs two times what the handling of a small request does. Here an
-answer is one record and one write, and nothing is read when nothing is there.
+asyncio's own TLS costs twice as much as handling a small request. Here a small response
+is one record and one write, and no read is attempted without pending data.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ from typing import Any, cast
 from pyconsul.lib.futures import fail, succeed
 
 RECORD = 1 << 14
-"""What a record of TLS holds."""
+"""Maximum payload of a TLS record in bytes."""
 
 
 class TlsConnection(asyncio.Transport, asyncio.Protocol):
-    """Makes the protocol of what is inside once the handshake is done."""
+    """A TLS connection: the TCP socket's protocol and the inner protocol's transport.
+
+    ``make`` creates the inner protocol after the handshake.
+    """
 
     __slots__ = (
-        "_inside",
         "_loop",
-        "_make",
         "_paused",
+        "_protocol",
+        "_protocol_factory",
         "_raw",
         "_received",
         "_tls",
@@ -39,66 +42,68 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._received, self._to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._to_send, server_side=True)
-        self._make = make
+        self._protocol_factory = make
         self._raw: asyncio.Transport = cast("asyncio.Transport", None)
-        self._inside: asyncio.Protocol | None = None
+        self._protocol: asyncio.Protocol | None = None
         self._paused = False
         self.ready: asyncio.Future[None] = self._loop.create_future()
-        """Done after the handshake; fails with ``OSError``."""
+        """Completes after the handshake, or fails with ``OSError``."""
 
-    # -- the protocol of the outside
+    # -- protocol interface, called by the TCP transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the connection."""
+        """Store the underlying TCP transport."""
         self._raw = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Take records, or a part of one."""
+        """Process received TLS data: continue the handshake, or decrypt it."""
         self._received.write(data)
-        if self._inside is None and not self._greet():
+        if self._protocol is None and not self._continue_handshake():
             return
         self._read(len(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the inside, or who waits for the handshake."""
-        if self._inside is not None:
-            self._inside.connection_lost(exc)
+        """Notify the inner protocol, or fail ``ready`` if the handshake is
+        unfinished.
+        """
+        if self._protocol is not None:
+            self._protocol.connection_lost(exc)
         fail(self.ready, exc or ConnectionResetError("EOF in the handshake"))
 
     def pause_writing(self) -> None:
-        """Tell the inside that the client takes too little."""
-        if self._inside is not None:
-            self._inside.pause_writing()
+        """Notify the inner protocol that the write buffer is full."""
+        if self._protocol is not None:
+            self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        """Tell the inside that the client takes more again."""
-        if self._inside is not None:
-            self._inside.resume_writing()
+        """Notify the inner protocol that the write buffer has drained."""
+        if self._protocol is not None:
+            self._protocol.resume_writing()
 
-    def _greet(self) -> bool:
-        """Go on with the handshake; return whether it is done."""
+    def _continue_handshake(self) -> bool:
+        """Continue the handshake and return whether it is complete."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             self._flush()
             return False
         except ssl.SSLError as error:
-            self._flush()  # the alert, which says why
+            self._flush()  # send the TLS alert
             self._raw.close()
             fail(self.ready, error)
             return False
         self._flush()
-        self._inside = self._make()
+        self._protocol = self._protocol_factory()
         succeed(self.ready, None)
-        self._inside.connection_made(self)
+        self._protocol.connection_made(self)
         return True
 
     def _read(self, size: int = RECORD) -> None:
-        """Give the inside what has come, in parts of ``size`` bytes at most, until it
-        wants no more.
+        """Pass decrypted data to the inner protocol, ``size`` bytes at a time, until
+        paused.
         """
-        tls, received, inside = self._tls, self._received, self._inside
-        assert inside is not None
+        tls, received, inner = self._tls, self._received, self._protocol
+        assert inner is not None
         while not (self._paused or self._raw.is_closing()):
             try:
                 data = tls.read(size)
@@ -110,24 +115,26 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             if not data:
                 self.close()
                 return
-            inside.data_received(data)
+            inner.data_received(data)
             if len(data) < size and not received.pending:
-                return  # else a record may have more
-        if self._to_send.pending:  # an answer of TLS itself
+                return  # a full read might have left data in the record
+        if self._to_send.pending:  # TLS itself has a message to send
             self._flush()
 
     def _flush(self) -> None:
         if self._to_send.pending:
             self._raw.write(self._to_send.read())
 
-    # -- the transport of the inside
+    # -- transport interface, called by the inner protocol
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Have another protocol take what comes."""
-        self._inside = cast("asyncio.Protocol", protocol)
+        """Replace the inner protocol."""
+        self._protocol = cast("asyncio.Protocol", protocol)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypt and send, record by record: a ``MemoryBIO`` copies what it holds
+        """Encrypt and send data.
+
+        Records are sent one at a time, because a ``MemoryBIO`` copies its contents
         whenever it grows.
         """
         if self._raw.is_closing():
@@ -147,7 +154,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
     def writelines(
         self, list_of_data: Iterable[bytes | bytearray | memoryview]
     ) -> None:
-        """Send parts, in one record if they fit."""
+        """Send several buffers, in a single record if they fit."""
         parts = list(list_of_data)
         if sum(map(len, parts)) <= RECORD:
             self.write(b"".join(parts))
@@ -157,45 +164,43 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
                 self.write(part)
 
     def pause_reading(self) -> None:
-        """Give no more data for now."""
+        """Stop delivering data to the inner protocol."""
         if not self._paused:
             self._paused = True
             self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        """Give data again, first what has come already."""
+        """Resume delivering data, starting with the data already received."""
         if self._paused:
             self._paused = False
             self._raw.resume_reading()
             self._loop.call_soon(self._read)
 
     def is_reading(self) -> bool:
-        """Tell whether data is given."""
+        """Return whether data is being delivered to the inner protocol."""
         return not self._paused
 
     def can_write_eof(self) -> bool:
-        """Tell that only the whole connection ends: many clients of TLS take the end
-        of one direction for the end of both.
-        """
+        """Return ``False``: many TLS clients treat a half-close as a full close."""
         return False
 
     def close(self) -> None:
-        """End it in order, once all is sent."""
+        """Send ``close_notify`` and close after the buffered data is sent."""
         if self._raw.is_closing():
             return
         try:
             self._tls.unwrap()
-        except ssl.SSLError:  # the client's farewell is not waited for
+        except ssl.SSLError:  # do not wait for the client's close_notify
             pass
         self._flush()
         self._raw.close()
 
     def abort(self) -> None:
-        """End it at once."""
+        """Close the connection immediately, discarding buffered data."""
         self._raw.abort()
 
     def is_closing(self) -> bool:
-        """Tell whether it ends."""
+        """Return whether the connection is closing or closed."""
         return self._raw.is_closing()
 
     def get_write_buffer_size(self) -> int:
@@ -203,7 +208,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return self._raw.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return what is known of the connection."""
+        """Return the ``ssl_object``, or other information from the TCP transport."""
         if name == "ssl_object":
             return self._tls
         return self._raw.get_extra_info(name, default)

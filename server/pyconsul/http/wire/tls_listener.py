@@ -1,7 +1,7 @@
-"""The HTTPS port: a look at the first byte, then a handshake or a 400.
+"""The HTTPS listener, which starts a TLS handshake or rejects plain HTTP with a 400.
 
-Each connection gets the certificates of its moment, so that new ones need no new
-listener and end no connection.
+Each connection gets the current SSL context, so certificates can be reloaded without
+restarting the listener or closing connections.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pyconsul_client.system.listen import peer_address
 
 log = logging.getLogger("agent")
 HANDSHAKES = Limit(200, "https_handshakes_per_client")
-"""Handshakes of one address at a time; one more connection is closed."""
+"""Concurrent TLS handshakes from one address; additional connections are closed."""
 PLAIN = (
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
 )
@@ -31,7 +31,7 @@ _READ = 1 << 16
 
 
 class TlsListener:
-    """Takes connections; ``connection`` makes the protocol of what is inside."""
+    """Accepts TLS connections. ``connection`` creates each one's inner protocol."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class TlsListener:
         connection: Callable[[], asyncio.Protocol],
         handshake_s: float,
     ) -> None:
-        """Listen; a taken port raises ``OSError``."""
+        """Start listening, or raise ``OSError`` if the port is in use."""
         self._context = context
         self._connection = connection
         self._handshake_s = handshake_s
@@ -53,11 +53,11 @@ class TlsListener:
         )
         self._socket.setblocking(False)
         self.address = self._socket.getsockname()[:2]
-        self._greeted: Counter[str] = Counter()
+        self._handshakes: Counter[str] = Counter()
         self._tasks = {asyncio.get_running_loop().create_task(self._accept())}
 
     async def close(self) -> None:
-        """Listen no more, and end handshakes; connections go on."""
+        """Stop listening and cancel handshakes. Established connections stay open."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -68,64 +68,65 @@ class TlsListener:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                taken, peer = await loop.sock_accept(self._socket)
+                sock, peer = await loop.sock_accept(self._socket)
             except OSError as error:
-                log.error('HTTPS takes no connections: error="%s"', error)
+                log.error('cannot accept HTTPS connections: error="%s"', error)
                 await asyncio.sleep(_PAUSE_S)
                 continue
             remote = peer_address(peer)
-            if HANDSHAKES.is_full(self._greeted[remote]):
-                taken.close()
+            if HANDSHAKES.is_full(self._handshakes[remote]):
+                sock.close()
                 continue
-            self._greeted[remote] += 1
-            task = loop.create_task(self._greet(taken, remote))
+            self._handshakes[remote] += 1
+            task = loop.create_task(self._handshake(sock, remote))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _greet(self, taken: socket.socket, remote: str) -> None:
+    async def _handshake(self, sock: socket.socket, remote: str) -> None:
         try:
             async with asyncio.timeout(self._handshake_s):
-                first = await _first_byte(taken)
+                first = await _first_byte(sock)
                 if first and first[0] != _HANDSHAKE:
-                    await _refuse(taken)
+                    await _reject_plain_http(sock)
             if not first or first[0] != _HANDSHAKE:
-                taken.close()
+                sock.close()
                 return
-            secured = TlsConnection(self._context(), self._connection)
+            tls = TlsConnection(self._context(), self._connection)
             loop = asyncio.get_running_loop()
-            outside, _ = await loop.connect_accepted_socket(lambda: secured, taken)
+            transport, _ = await loop.connect_accepted_socket(lambda: tls, sock)
             try:
                 async with asyncio.timeout(self._handshake_s):
-                    await secured.ready
+                    await tls.ready
             finally:
-                if secured.ready.cancelled():  # nobody waits any more
-                    outside.abort()
+                # the handshake timed out or was cancelled
+                if tls.ready.cancelled():
+                    transport.abort()
         except TimeoutError:
-            taken.close()
+            sock.close()
         except OSError as error:
             reason = describe_handshake_error(error)
             log.warning('TLS handshake error: from=%s error="%s"', remote, reason)
         except asyncio.CancelledError:
-            taken.close()
+            sock.close()
             raise
         finally:
-            self._greeted[remote] -= 1
-            if not self._greeted[remote]:
-                del self._greeted[remote]
+            self._handshakes[remote] -= 1
+            if not self._handshakes[remote]:
+                del self._handshakes[remote]
 
 
-async def _first_byte(taken: socket.socket) -> bytes:
-    """Return what comes first, and leave it where it is."""
+async def _first_byte(sock: socket.socket) -> bytes:
+    """Wait for the first byte on a socket and return it without consuming it."""
     loop = asyncio.get_running_loop()
     while True:
         with contextlib.suppress(BlockingIOError):
-            return taken.recv(1, socket.MSG_PEEK)
+            return sock.recv(1, socket.MSG_PEEK)
         ready = loop.create_future()
-        loop.add_reader(taken, _done, ready)
+        loop.add_reader(sock, _done, ready)
         try:
             await ready
         finally:
-            loop.remove_reader(taken)
+            loop.remove_reader(sock)
 
 
 def _done(future: asyncio.Future[None]) -> None:
@@ -133,11 +134,14 @@ def _done(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-async def _refuse(taken: socket.socket) -> None:
-    """Answer in plain text; what is unread when it closes would undo the answer."""
+async def _reject_plain_http(sock: socket.socket) -> None:
+    """Send a plain-HTTP 400, then drain the socket.
+
+    Closing with unread data would reset the connection and discard the response.
+    """
     loop = asyncio.get_running_loop()
-    await loop.sock_recv(taken, _READ)
-    await loop.sock_sendall(taken, PLAIN)
-    taken.shutdown(socket.SHUT_WR)
-    while await loop.sock_recv(taken, _READ):
+    await loop.sock_recv(sock, _READ)
+    await loop.sock_sendall(sock, PLAIN)
+    sock.shutdown(socket.SHUT_WR)
+    while await loop.sock_recv(sock, _READ):
         pass

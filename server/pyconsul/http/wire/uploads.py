@@ -1,4 +1,4 @@
-"""Bodies too large for memory: they wait in a file without a name."""
+"""Spooling of large request bodies to anonymous temporary files."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ from pyconsul.lib.tempfiles import dispose, temporary
 
 
 def spool(request: Request, data: bytes) -> None:
-    """Add a piece of the body to the request's file; raises ``OSError``."""
+    """Append a chunk of the body to the request's temporary file, or raise
+    ``OSError``.
+    """
     if request.upload is None:
         request.upload = temporary()
     request.upload.write(data)
 
 
 def close_upload(request: Request) -> None:
-    """Drop a body that nobody took."""
+    """Discard a spooled body that no handler has taken."""
     if request.upload is not None:
         dispose(request.upload)
         request.upload = None

@@ -1,4 +1,4 @@
-"""What gives rights, as fields of forms: policies, roles and identities by name."""
+"""Form fields for the policies, roles and identities of ACL tokens and roles."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 
 READ, WRITE = 'acl = "read"', 'acl = "write"'
 BOXES = 40
-"""Names that a form shows with a box each; of more, only those that are chosen."""
+"""Maximum number of checkboxes. With more names, only the selected ones get one."""
 
 
 def needs_acls(
     view: Callable[[PageRequest], Awaitable[Outcome]],
 ) -> Callable[[PageRequest], Awaitable[Outcome]]:
-    """Where access control is off, say so and how to turn it on."""
+    """Decorate a view to show how to enable ACLs if they are disabled."""
 
     async def shown(visit: PageRequest) -> Outcome:
         try:
@@ -39,25 +39,25 @@ def needs_acls(
     return shown
 
 
-# -- names in forms
+# -- form fields
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Names of one kind to choose from."""
+    """A form field for selecting policies or roles by name."""
 
     name: str
     title: str
     chosen: Sequence[str]
     others: Sequence[str]
     known: Sequence[str]
-    """To propose in a field, where there are too many for boxes."""
+    """Names to suggest in an input field if there are too many for checkboxes."""
 
 
 def choice(
     name: str, title: str, chosen: Iterable[str], known: Iterable[str]
 ) -> Choice:
-    """Return what a form shows of policies or roles."""
+    """Build the field that offers the ``known`` names, with ``chosen`` selected."""
     held, every = list(chosen), sorted(known)
     if len(every) > BOXES:
         return Choice(name, title, held, (), every[:500])
@@ -65,12 +65,12 @@ def choice(
 
 
 def chosen(form: Form, name: str) -> list[str]:
-    """Return the names that were chosen: by boxes, and written in the field."""
+    """Return the names selected by checkbox or typed into the text input."""
     return list(dict.fromkeys([*form.all(name), *words(form.get(f"{name}-more"))]))
 
 
 def services_text(some: Iterable[ACLServiceIdentity] | None) -> str:
-    """Return service identities as a field has them: ``web api@dc1,dc2``."""
+    """Format service identities for an input field: ``web api@dc1+dc2``."""
     return " ".join(
         one.service_name + (f"@{'+'.join(one.datacenters)}" if one.datacenters else "")
         for one in some or ()
@@ -78,7 +78,7 @@ def services_text(some: Iterable[ACLServiceIdentity] | None) -> str:
 
 
 def read_services(text: str) -> list[ACLServiceIdentity]:
-    """Return the service identities of a field."""
+    """Parse service identities from an input field."""
     found: list[ACLServiceIdentity] = []
     for word in words(text):
         name, _, datacenters = word.partition("@")
@@ -92,12 +92,12 @@ def read_services(text: str) -> list[ACLServiceIdentity]:
 
 
 def nodes_text(some: Iterable[ACLNodeIdentity] | None) -> str:
-    """Return node identities as a field has them: ``app-1@dc1``."""
+    """Format node identities for an input field: ``app-1@dc1``."""
     return " ".join(f"{one.node_name}@{one.datacenter}" for one in some or ())
 
 
 def read_nodes(text: str, datacenter: str) -> list[ACLNodeIdentity]:
-    """Return the node identities of a field; without ``@`` they are of here."""
+    """Parse node identities from an input field; ``@dc`` defaults to ``datacenter``."""
     found: list[ACLNodeIdentity] = []
     for word in words(text):
         name, _, of = word.partition("@")
@@ -110,7 +110,7 @@ def read_nodes(text: str, datacenter: str) -> list[ACLNodeIdentity]:
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """One rule, and what it comes from: ``kind`` and ``name`` of a record."""
+    """An ACL rule and the policy or identity that grants it."""
 
     text: str
     rule: Rule | None
@@ -121,7 +121,7 @@ class Grant:
 
 
 def of_policy(policy: ACLPolicy, role: str = "") -> list[Grant]:
-    """Return the rules of a policy; one that no reader knows as text."""
+    """Return a policy's rules, or one grant with the error if they do not parse."""
     try:
         rules = parse(policy.rules)
     except ConsulError as error:
@@ -133,7 +133,7 @@ def of_policy(policy: ACLPolicy, role: str = "") -> list[Grant]:
 
 
 def of_identities(holder: ACLToken | ACLRole, here: str, role: str = "") -> list[Grant]:
-    """Return what the identities of a token or role allow in a datacenter."""
+    """Return the rules that a token's or role's identities grant in a datacenter."""
     found: list[Grant] = []
     for service in holder.service_identities or ():
         name = f"service {service.service_name}"

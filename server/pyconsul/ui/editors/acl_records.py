@@ -1,4 +1,4 @@
-"""What the pages of tokens, policies, roles and auth methods do in the same way."""
+"""Helpers shared by the token, policy, role and auth method pages."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from pyconsul.ui.page import Outcome, PageRequest, Redirect, TemplateResponse
 
 
 def called(token: ACLToken | ACLTokenListStub) -> str:
-    """Return what people call a token: its description, else how its id begins."""
+    """Return a token's display name: its description or its accessor ID prefix."""
     return token.description or f"Token {token.accessor_id[:8]}"
 
 
 async def tokens_with(
     visit: PageRequest, *, policy: str = "", role: str = "", auth_method: str = ""
 ) -> Sequence[ACLTokenListStub]:
-    """Return all tokens, or those with one of these."""
+    """Return the tokens, optionally filtered by policy, role or auth method."""
     found: Sequence[ACLTokenListStub] = await visit.read(
         "ACL.TokenList",
         ACLTokenListRequest,
@@ -45,7 +45,7 @@ async def tokens_with(
 async def named(
     visit: PageRequest, what: str, method: str, args: Any, field: str
 ) -> Any:
-    """Return the record that the address names; ``None`` on the page of a new one."""
+    """Read the ACL record named in the URL; return ``None`` on a create page."""
     if not visit.names:
         return None
     fields: dict[str, Any] = {field: visit.names[0]}
@@ -56,23 +56,25 @@ async def named(
 
 
 def began(one: ACLPolicy | ACLRole | ACLToken | None) -> str:
-    """Return what a form begins with; the API has no check-and-set here."""
+    """Return a record's fingerprint, to detect edits made while a form is open."""
     return mark(one.hash, one.modify_index) if one else ""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteConfirmation:
-    """What somebody reads before a record goes."""
+    """The confirmation page for deleting an ACL record."""
 
     what: str
     back: tuple[str, str, str]
-    """The way to its page, by way of the list."""
+    """Path segments of the record's page. The first two are the path of its list."""
     began: str
     lines: Sequence[str]
     going: Sequence[str] = ()
 
     def ask(self, wrong: str = "") -> TemplateResponse:
-        """Return the question, again with the reason if it could not go."""
+        """Return the confirmation page, with the error of a failed deletion if
+        given.
+        """
         context = {
             "what": self.what,
             "back": self.back,
@@ -88,9 +90,11 @@ class DeleteConfirmation:
     async def delete(
         self, visit: PageRequest, form: Form, write: Callable[[], Awaitable[Any]]
     ) -> Outcome:
-        """Let the record go, if it is still the one that was shown."""
-        changed = "Somebody has changed it meanwhile. Look again."
-        done = await attempt_if(form, self.began, write, changed)
+        """Delete the record unless it changed after the confirmation page was shown."""
+        conflict_message = (
+            "This record was changed by another client. Review it and try again."
+        )
+        done = await attempt_if(form, self.began, write, conflict_message)
         if done.refused:
             return self.ask(done.refused)
         return Redirect(visit.link(*self.back[:2]))

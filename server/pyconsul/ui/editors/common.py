@@ -1,4 +1,4 @@
-"""What the forms of records have in common: their start, refusals, lists of names."""
+"""Helpers shared by edit forms: conflict detection, write errors and name lists."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from pyconsul.ui.forms import Form
 from pyconsul.ui.page import DeniedError
 
 CHANGED = (
-    "Somebody has changed this meanwhile, so nothing was saved. What you see below the "
-    "form is how it is now; save again to put yours in its place."
+    "Not saved: another client changed this record. The current version is shown "
+    "below the form. Save again to overwrite it."
 )
-CHANGED_MEANWHILE = "Somebody has changed it meanwhile: this is how it is now."
-"""Said where a record would go, and is asked about again."""
+CHANGED_MEANWHILE = "Another client changed this record. This is the current version."
+"""Shown on a delete confirmation page if the record changed in the meantime."""
 
 
 def mark(*parts: object) -> str:
-    """Return what tells one state of a record from another.
+    """Return a fingerprint of a record's state.
 
-    A form carries it where the API has no check-and-set: who saves is told if the
-    record is no more what the form began with.
+    Where the API has no check-and-set, a form carries the fingerprint so that saving
+    can detect a concurrent change.
     """
     return blake2b(repr(parts).encode("utf-8", "replace"), digest_size=12).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of a write: the answer, or why it was refused."""
+    """The result of a write: its return value, or an error message in ``refused``."""
 
     value: Any = None
     refused: str = ""
 
 
 async def attempt(write: Awaitable[Any]) -> Outcome:
-    """Write; a refusal is returned, so that the form comes back with its text."""
+    """Await a write and return any error as a message to show with the form."""
     try:
         return Outcome(await write)
     except DeniedError as error:
-        return Outcome(refused=f"Your token lacks this rule: {error.rule}")
+        return Outcome(refused=f"Your token needs this rule: {error.rule}")
     except ConsulError as error:
         text = str(error)
         return Outcome(refused=text[:1].upper() + text[1:])
@@ -50,17 +50,17 @@ async def attempt(write: Awaitable[Any]) -> Outcome:
 async def attempt_if(
     form: Form, began: str, write: Callable[[], Awaitable[Any]], changed: str = CHANGED
 ) -> Outcome:
-    """Write if the record is still what the form began with."""
+    """Run a write only if the form's fingerprint still equals ``began``."""
     if form.get("began") != began:
         return Outcome(refused=changed)
     return await attempt(write())
 
 
 def words(text: str) -> list[str]:
-    """Return the names of a field: between commas, spaces or lines, each once."""
+    """Split text at commas and whitespace, and remove duplicates."""
     return list(dict.fromkeys(text.replace(",", " ").split()))
 
 
 def some(names: Iterable[str], most: int = 500) -> list[str]:
-    """Return names to propose in a field; a browser is slow with more."""
+    """Return sorted names for autocompletion, truncated to keep browsers fast."""
     return sorted(names)[:most]

@@ -1,8 +1,8 @@
-"""Rights by path, method and header, as fields of a form. No input or output.
+"""Conversion between the HTTP permissions of intentions and form fields (sans-IO).
 
-Headers are written a line each, as selectors of CSS compare attributes: ``x-user`` (it
-is there), ``x-user=a``, ``^=`` begins, ``$=`` ends, ``~=`` fits a regular expression;
-``!`` in front turns it around.
+Header matches are written one per line, like CSS attribute selectors: ``x-user``
+(present), ``x-user=a`` (exact), ``^=`` (prefix), ``$=`` (suffix) and ``~=`` (regular
+expression). A leading ``!`` inverts the match.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from pyconsul.types.intentions import (
 from pyconsul.ui.editors.common import words
 from pyconsul.ui.forms import Form
 
-PATHS = {"prefix": "begins with", "exact": "is", "regex": "fits"}
+PATHS = {"prefix": "starts with", "exact": "is", "regex": "matches"}
 _HEADER = re.compile(r"(!?)([^\s=^$~!]+)(?:([\^$~]?)=(.*))?")
-_SIGNS = {"": "exact", "^": "prefix", "$": "suffix", "~": "regex"}
+_OPERATORS = {"": "exact", "^": "prefix", "$": "suffix", "~": "regex"}
 
 
 @dataclass(frozen=True, slots=True)
 class Fields:
-    """One right as a form has it."""
+    """One HTTP permission of an intention, as a row of form fields."""
 
     action: str = "allow"
     path: str = "prefix"
@@ -37,12 +37,12 @@ class Fields:
 
     @property
     def is_empty(self) -> bool:
-        """Nothing was written in it."""
+        """Whether the row has no path, methods or headers."""
         return not (self.at or self.methods or self.headers)
 
 
 def fields_of(one: IntentionPermission) -> Fields:
-    """Return a right as fields."""
+    """Convert an intention permission to form fields."""
     http = one.http or IntentionHTTPPermission()
     path = "exact" if http.path_exact else "regex" if http.path_regex else "prefix"
     return Fields(
@@ -55,9 +55,9 @@ def fields_of(one: IntentionPermission) -> Fields:
 
 
 def header_text(one: IntentionHTTPHeaderPermission) -> str:
-    """Return how a header has to be: ``!x-user^=a``."""
+    """Format a header match, such as ``!x-user^=a``."""
     text = ("!" if one.invert else "") + one.name
-    for sign, name in _SIGNS.items():
+    for sign, name in _OPERATORS.items():
         value: str = getattr(one, name)
         if value:
             return f"{text}{sign}={value}"
@@ -65,7 +65,7 @@ def header_text(one: IntentionHTTPHeaderPermission) -> str:
 
 
 def requests(one: IntentionPermission) -> str:
-    """Return which requests a right is about, in short: ``POST /v1/charges…``."""
+    """Summarize the requests that a permission matches: ``POST /v1/charges…``."""
     fields = fields_of(one)
     parts = [fields.methods.replace(" ", ", ")] if fields.methods else []
     if fields.at:
@@ -76,14 +76,16 @@ def requests(one: IntentionPermission) -> str:
 
 
 def read_rows(form: Form) -> list[Fields]:
-    """Return the rights of a form as they were written."""
+    """Return the permission rows of a submitted form, without validation."""
     names = ("p-action", "p-path", "p-at", "p-methods", "p-headers")
     columns = [form.all(name) for name in names]
     return [Fields(*row) for row in zip(*columns, strict=False)]
 
 
 def permissions(rows: Iterable[Fields]) -> list[IntentionPermission]:
-    """Return the rights that were filled in; raises ``BadRequestError``."""
+    """Convert the non-empty rows to permissions; raise ``BadRequestError`` if
+    invalid.
+    """
     return [_permission(row) for row in rows if not row.is_empty]
 
 
@@ -106,7 +108,7 @@ def _header(line: str) -> IntentionHTTPHeaderPermission:
     found = _HEADER.fullmatch(line.strip())
     if found is None:
         raise BadRequestError(
-            f'"{line.strip()}" says nothing about a header: write NAME or NAME=VALUE'
+            f'Invalid header match "{line.strip()}": use NAME or NAME=VALUE'
         )
     inverts, name, sign, value = found.groups()
     if sign is None:
@@ -123,19 +125,19 @@ def _header(line: str) -> IntentionHTTPHeaderPermission:
     )
 
 
-def can_show(all_of_them: Sequence[IntentionPermission]) -> bool:
-    """Tell whether a form would give these rights back as they are."""
+def can_show(entries: Sequence[IntentionPermission]) -> bool:
+    """Return whether the form can represent these permissions without loss."""
     try:
-        again = permissions(map(fields_of, all_of_them))
+        again = permissions(map(fields_of, entries))
     except BadRequestError:
         return False
-    return _plain(again) == _plain(all_of_them)
+    return _normalize(again) == _normalize(entries)
 
 
-def _plain(all_of_them: Iterable[IntentionPermission]) -> list[object]:
-    """Leave out what tells ``[]`` from ``None``."""
+def _normalize(entries: Iterable[IntentionPermission]) -> list[object]:
+    """Normalize permissions for comparison, treating ``None`` as ``[]``."""
     found: list[object] = []
-    for one in all_of_them:
+    for one in entries:
         http = one.http or IntentionHTTPPermission()
         path = http.path_exact, http.path_prefix, http.path_regex
         found.append((one.action, path, http.header or [], http.methods or []))

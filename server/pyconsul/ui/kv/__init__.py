@@ -1,1 +1,1 @@
-"""Keys on pages: names as folders, values as text, changes that overwrite nobody's."""
+"""The Key/Value pages: browsing, searching and conflict-safe editing."""

@@ -1,6 +1,6 @@
-"""Acts on a folder or a key as a whole: delete, copy, move, export, import.
+"""Operations on a whole key or KV prefix: delete, copy, move, export and import.
 
-Each has a page of its own that names what it touches.
+Each operation that writes has a confirmation page that shows the affected keys.
 """
 
 from __future__ import annotations
@@ -32,13 +32,17 @@ from pyconsul.ui.page import Download, Outcome, PageRequest, Redirect, TemplateR
 from pyconsul_client.limits import Limit
 
 TREE = Limit(20_000, "ui_tree_keys")
-"""Keys that the UI copies, moves or imports at once; more are for `pyconsul kv`."""
-_NAMED = 200
-"""Keys that a page names."""
+"""Keys that the UI copies, moves or imports in one operation; use `pyconsul kv` for
+more.
+"""
+_MAX_LISTED = 200
+"""Maximum number of keys listed on a confirmation page."""
 
 
 async def concerned(visit: PageRequest, name: str) -> list[DirEntry]:
-    """Return the key, or all of the folder; raises ``NotFoundError`` for none."""
+    """Return a key's entry or all entries under a prefix, or raise
+    ``NotFoundError``.
+    """
     if name.endswith("/") or not name:
         found = await below(visit, name)
     else:
@@ -50,23 +54,23 @@ async def concerned(visit: PageRequest, name: str) -> list[DirEntry]:
 
 
 def state_of(entries: Sequence[DirEntry]) -> str:
-    """Return what differs once somebody writes or deletes one of them."""
+    """Return a fingerprint that changes when any entry is written or deleted."""
     return f"{len(entries)}.{max((one.modify_index for one in entries), default=0)}"
 
 
 def back_to(visit: PageRequest, name: str, **values: object) -> Redirect:
-    """Lead to a folder or key."""
+    """Redirect to the page of a key or prefix."""
     is_key = name and not name.endswith("/")
     return Redirect(visit.link("kv", rest=f"{name}/edit" if is_key else name, **values))
 
 
-async def _about(
+async def _confirmation_context(
     visit: PageRequest, name: str, entries: Sequence[DirEntry], **more: Any
 ) -> dict[str, Any]:
     locked = await in_thread(lambda: [one for one in entries if one.session])
     return {
         **await frame(visit, name),
-        "entries": entries[:_NAMED],
+        "entries": entries[:_MAX_LISTED],
         "total": len(entries),
         "state": await in_thread(lambda: state_of(entries)),
         "locked": locked[:10],
@@ -82,9 +86,9 @@ async def _about(
 
 
 async def deletes(visit: PageRequest, name: str, problem: str = "") -> Outcome:
-    """Show what would go."""
+    """Show the confirmation page that lists the keys to delete."""
     entries = await concerned(visit, name)
-    context = await _about(visit, name, entries, problem=problem)
+    context = await _confirmation_context(visit, name, entries, problem=problem)
     size = await in_thread(lambda: sum(100 + len(one.value) for one in entries))
     context["returns"] = size <= ROOM
     context["word"] = name[:-1].rpartition("/")[2] if len(entries) > 1 else ""
@@ -92,22 +96,24 @@ async def deletes(visit: PageRequest, name: str, problem: str = "") -> Outcome:
 
 
 async def delete(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Delete it, if it is still what was shown."""
+    """Delete a key or prefix unless it changed after the confirmation was shown."""
     entries = await concerned(visit, name)
     if form.get("state") != await in_thread(lambda: state_of(entries)):
         return await deletes(
-            visit, name, "Somebody has written here since. Look at the list again."
+            visit,
+            name,
+            "Another client changed these keys. Review the list and try again.",
         )
     word = name[:-1].rpartition("/")[2]
     if len(entries) > 1 and form.get("sure").strip().rstrip("/") != word.strip():
-        return await deletes(visit, name, f"To delete them all, write “{word}”.")
-    back = await in_thread(lambda: [Edit(one.key, None, one) for one in entries])
+        return await deletes(visit, name, f"To delete all keys, type “{word}”.")
+    undo_edits = await in_thread(lambda: [Edit(one.key, None, one) for one in entries])
     try:
-        back = await delete_tree(visit, name, back)
+        undo_edits = await delete_tree(visit, name, undo_edits)
     except (StaleError, RefusedError) as error:
         return await deletes(visit, name, f"{error}.")
-    what = name if len(entries) == 1 else f"{counted(len(entries), 'key')} of {name}"
-    done = SHELF.put(visit, f"Deleted {what}.", back)
+    what = name if len(entries) == 1 else f"{counted(len(entries), 'key')} in {name}"
+    done = SHELF.put(visit, f"Deleted {what}.", undo_edits)
     above = name.rstrip("/").rpartition("/")
     return back_to(visit, above[0] + above[1], done=done)
 
@@ -118,9 +124,9 @@ async def delete(visit: PageRequest, name: str, form: Form) -> Outcome:
 async def moves(
     visit: PageRequest, name: str, to: str = "", problem: str = "", there: int = 0
 ) -> Outcome:
-    """Ask for the new name."""
+    """Show the form that asks for the destination of a copy or move."""
     entries = await concerned(visit, name)
-    context = await _about(visit, name, entries, problem=problem)
+    context = await _confirmation_context(visit, name, entries, problem=problem)
     context |= {"to": to or name, "there": there}
     return TemplateResponse(
         "key_move.html", lambda: context, 409 if problem or there else 200
@@ -128,21 +134,23 @@ async def moves(
 
 
 async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Copy keys to another name, or move them."""
-    to, goes = form.get("to").strip(), form.get("do") == "move"
+    """Copy or move a key or prefix to the destination given in the form."""
+    to, is_move = form.get("to").strip(), form.get("do") == "move"
     is_folder = name.endswith("/")
     if is_folder and to and not to.endswith("/"):
         to += "/"
     if not to or to.startswith("/") or to == name:
         return await moves(
-            visit, name, to, "Write another name, without a slash first."
+            visit, name, to, "Enter a different name that does not start with a slash."
         )
     if is_folder and to.startswith(name):
-        return await moves(visit, name, to, "A folder cannot go into itself.")
+        return await moves(
+            visit, name, to, "A prefix cannot be copied or moved into itself."
+        )
     entries = await concerned(visit, name)
     if TREE.is_below(len(entries)):
         raise ConsulError(
-            f"{len(entries):,} keys are too many for a page (ui_tree_keys: {TREE:,}). "
+            f"{len(entries):,} keys exceed the UI's limit (ui_tree_keys: {TREE:,}). "
             "Use pyconsul kv export and kv import"
         )
     if is_folder:
@@ -157,41 +165,43 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
     there = sum(edit.before is not None for edit in writes)
     if there and form.get("over") != str(there):
         return await moves(visit, name, to, there=there)
-    gone = [Edit(entry.key, entry, None) for entry in entries] if goes else []
+    gone = [Edit(entry.key, entry, None) for entry in entries] if is_move else []
     try:
-        back = await carry_out(visit, [*writes, *gone])
+        undo_edits = await carry_out(visit, [*writes, *gone])
     except (StaleError, RefusedError) as error:
         return await moves(visit, name, to, f"{error}.")
-    what = f"{counted(len(entries), 'key')} of {name}" if is_folder else name
-    done = SHELF.put(visit, f"{'Moved' if goes else 'Copied'} {what} to {to}.", back)
+    what = f"{counted(len(entries), 'key')} in {name}" if is_folder else name
+    done = SHELF.put(
+        visit, f"{'Moved' if is_move else 'Copied'} {what} to {to}.", undo_edits
+    )
     return back_to(visit, to, done=done)
 
 
-# -- what was done, and what is to be done
+# -- undo and confirmed imports
 
 
 async def carry(visit: PageRequest, name: str, form: Form) -> Outcome:
-    """Do what waits on the shelf: take back what was done, or import a file."""
+    """Apply edits saved in the undo store: an undo or a confirmed import."""
     done = SHELF.look(visit, form.get("id"))
     if done is None or not done.back:
-        raise ConsulError("This is too long ago: the agent does not have it any more")
-    back = await carry_out(visit, done.back)
+        raise ConsulError("This operation has expired and is no longer available")
+    undo_edits = await carry_out(visit, done.back)
     SHELF.drop(form.get("id"))
     if form.get("what") == "import":
-        said = f"Imported {counted(len(back), 'key')}."
+        message = f"Imported {counted(len(undo_edits), 'key')}."
     else:
-        said, back = "All is as it was before.", ()
+        message, undo_edits = "The change was undone.", ()
     here = name
     if name and not name.endswith("/") and await get(visit, name, follow=False) is None:
         here = name.rpartition("/")[0] + name.rpartition("/")[1]
-    return back_to(visit, here, done=SHELF.put(visit, said, back))
+    return back_to(visit, here, done=SHELF.put(visit, message, undo_edits))
 
 
 # -- files
 
 
 async def export(visit: PageRequest) -> Outcome:
-    """Return a folder as a file, as ``pyconsul kv export`` prints it."""
+    """Download the keys under a prefix in the format of ``pyconsul kv export``."""
     folder = visit.names[0]
     entries = await below(visit, folder)
     data = await in_thread(lambda: exported(entries))
@@ -200,7 +210,7 @@ async def export(visit: PageRequest) -> Outcome:
 
 
 def exported(entries: Sequence[DirEntry]) -> bytes:
-    """Return keys as JSON."""
+    """Encode KV entries in the JSON format of ``pyconsul kv export``."""
     items: list[str] = []
     for one in entries:
         key = json.dumps(one.key, ensure_ascii=False)
@@ -211,7 +221,7 @@ def exported(entries: Sequence[DirEntry]) -> bytes:
 
 
 async def download(visit: PageRequest) -> Outcome:
-    """Return a value as a file."""
+    """Download the value of a key as a file."""
     key = visit.names[0]
     entry = await get(visit, key, follow=False)
     if entry is None:
@@ -220,14 +230,14 @@ async def download(visit: PageRequest) -> Outcome:
 
 
 async def imports(visit: PageRequest, folder: str, problem: str = "") -> Outcome:
-    """Ask for a file."""
+    """Show the form for uploading a file of keys to import."""
     context = await frame(visit, folder)
     context |= {"plan": None, "problem": problem}
     return TemplateResponse("key_import.html", lambda: context, 400 if problem else 200)
 
 
 async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
-    """Show what a file would change; it waits on the shelf until somebody says yes."""
+    """Preview an import, and save its edits in the undo store until confirmed."""
     data, first = form.files.get("file", b""), form.get("below").strip()
     if first and not first.endswith("/"):
         first += "/"
@@ -238,11 +248,17 @@ async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
     if not given:
         return await imports(visit, folder, "There are no keys in this file.")
     if TREE.is_below(len(given)):
-        return await imports(visit, folder, f"More than {TREE:,} keys: use kv import.")
+        return await imports(
+            visit,
+            folder,
+            f"The file has more than {TREE:,} keys. Use pyconsul kv import.",
+        )
     wanted = {first + one.key: one for one in given}
     if any(not key or key.startswith("/") for key in wanted):
-        return await imports(visit, folder, "A key's name begins with a slash.")
-    common = _common(list(wanted))
+        return await imports(
+            visit, folder, "Key names must not be empty or start with a slash."
+        )
+    common = _common_prefix(list(wanted))
     known = {one.key: one for one in await below(visit, common)}
     edits = [
         Edit(key, known.get(key), DirEntry(key=key, value=one.value, flags=one.flags))
@@ -259,7 +275,7 @@ async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
     context = await frame(visit, folder)
     context |= {
         "problem": "",
-        "plan": changed[:_NAMED],
+        "plan": changed[:_MAX_LISTED],
         "same": len(edits) - len(changed),
         "new": sum(one.before is None for one in changed),
         "total": len(changed),
@@ -270,8 +286,8 @@ async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
     return TemplateResponse("key_import.html", lambda: context)
 
 
-def _common(keys: Sequence[str]) -> str:
-    """Return the folder that all keys are in."""
+def _common_prefix(keys: Sequence[str]) -> str:
+    """Return the longest common prefix of the keys that ends in a slash, or ``""``."""
     first, last = min(keys), max(keys)
     at = 0
     while at < min(len(first), len(last)) and first[at] == last[at]:

@@ -1,7 +1,7 @@
-"""Changes of keys: by check-and-set, in transactions, and the way back.
+"""KV writes with check-and-set, in transactions, with rollback.
 
-More keys than a transaction takes are written in several. If one of them fails, those
-before it are taken back; what could not be taken back is said.
+Edits that exceed one transaction are split into several. If one fails, the earlier ones
+are rolled back. If the rollback also fails, the error reports how many edits remain.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from pyconsul.types.messages import TxnKVOp, TxnOp, TxnRequest, TxnResponse
 from pyconsul.types.records import DirEntry
 from pyconsul.ui.page import DeniedError, PageRequest
 
-_HEAD = 100
-"""Bytes of an operation beside its key and value, generously."""
+_OP_OVERHEAD = 100
+"""Upper estimate of an operation's size in bytes, excluding its key and value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """A key as it was read, and as it shall be; None: there is none."""
+    """A change to one key. ``before`` or ``after`` is ``None`` if the key is absent."""
 
     key: str
     before: DirEntry | None
     after: DirEntry | None
 
     def operation(self) -> TxnOp:
-        """Return what does it unless somebody else wrote the key meanwhile."""
+        """Return the check-and-set transaction operation that applies this edit."""
         index = self.before.modify_index if self.before else 0
         if self.after is None:
             gone = DirEntry(key=self.key, modify_index=index)
@@ -43,33 +43,35 @@ class Edit:
 
 
 class StaleError(ConsulError):
-    """Somebody else wrote these keys meanwhile; nothing was changed."""
+    """Another client changed the keys after they were read; nothing was written."""
 
     def __init__(self, keys: Sequence[str]) -> None:
         names = ", ".join(keys[:3]) + (" and others" if len(keys) > 3 else "")
-        super().__init__(f"Somebody else has written {names}. Nothing was changed")
+        super().__init__(f"Another client changed {names}. Nothing was saved")
         self.keys = keys
 
 
 class RefusedError(DeniedError):
-    """The visitor's token may not write these keys; nothing was changed."""
+    """The user's token lacks permission to write the keys; nothing was written."""
 
     def __str__(self) -> str:
-        return f"Your token lacks this rule: {self.rule}"
+        return f"Your token needs this rule: {self.rule}"
 
 
 def rule(key: str, policy: str = "write") -> str:
-    """Return the rule that a token needs for a key, or for a folder."""
+    """Return the ACL rule that grants ``policy`` on a key or prefix."""
     kind = "key_prefix" if not key or key.endswith("/") else "key"
     name = key.replace("\\", "\\\\").replace('"', '\\"')
     return f'{kind} "{name}" {{ policy = "{policy}" }}'
 
 
 def steps(edits: Sequence[Edit], most_bytes: int) -> Iterator[Sequence[Edit]]:
-    """Yield the edits of one transaction after the other."""
+    """Split edits into batches that each fit in one transaction."""
     start = size = 0
     for at, edit in enumerate(edits):
-        own = _HEAD + len(edit.key) + (len(edit.after.value) if edit.after else 0)
+        own = (
+            _OP_OVERHEAD + len(edit.key) + (len(edit.after.value) if edit.after else 0)
+        )
         if at > start and (at - start >= MAX_OPERATIONS or size + own > most_bytes):
             yield edits[start:at]
             start, size = at, 0
@@ -79,39 +81,41 @@ def steps(edits: Sequence[Edit], most_bytes: int) -> Iterator[Sequence[Edit]]:
 
 
 async def carry_out(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
-    """Make all edits or none; return those that take them back.
+    """Apply all edits or none, and return the edits that undo them.
 
-    Raises ``StaleError`` where somebody else was first, and an error that says how far
-    it came where neither went on nor back.
+    Raise ``StaleError`` if another client changed a key first. If the rollback also
+    fails, raise a ``ConsulError`` that reports how many edits remain applied.
     """
     back: list[Edit] = []
-    for some in steps(edits, visit.options.txn_max_req_len):
+    for batch in steps(edits, visit.options.txn_max_req_len):
         try:
-            back[:0] = await _step(visit, some)
+            back[:0] = await _apply_transaction(visit, batch)
         except ConsulError as error:
             if back:
-                await _take_back(visit, back, len(edits), error)
+                await _roll_back(visit, back, len(edits), error)
             raise
     return back
 
 
-async def _take_back(
+async def _roll_back(
     visit: PageRequest, back: Sequence[Edit], total: int, why: ConsulError
 ) -> None:
     left = len(back)
     try:
-        for some in steps(back, visit.options.txn_max_req_len):
-            await _step(visit, some)
-            left -= len(some)
+        for batch in steps(back, visit.options.txn_max_req_len):
+            await _apply_transaction(visit, batch)
+            left -= len(batch)
     except ConsulError:
         raise ConsulError(
-            f"{left} of {total} changes are made, the others are not, and they could "
-            f"not be taken back ({why}). Look at the keys, then do it again"
+            f"Only {left} of {total} changes were applied, and they could not be "
+            f"rolled back ({why}). Check the keys, then try again"
         ) from why
 
 
-async def _step(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
-    """Make the edits of one transaction; return those that take them back."""
+async def _apply_transaction(
+    visit: PageRequest, edits: Sequence[Edit]
+) -> Sequence[Edit]:
+    """Apply edits in one transaction and return the edits that undo them."""
     response: TxnResponse = await visit.write(
         "Txn.Apply", TxnRequest, ops=[edit.operation() for edit in edits]
     )
@@ -130,10 +134,11 @@ async def _step(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
 async def delete_tree(
     visit: PageRequest, folder: str, back: Sequence[Edit]
 ) -> Sequence[Edit]:
-    """Delete a folder at once, however large; return ``back``, which writes it again.
+    """Delete a prefix atomically and return the edits that restore it.
 
-    Up to a transaction's size each key is checked. A larger folder goes as a whole,
-    with what was written there since it was read, which is just before.
+    ``back`` has one restoring edit per key. If the keys fit in one transaction, each is
+    deleted with check-and-set. A larger prefix is deleted with ``delete-tree``, which
+    also deletes keys written in the short time since it was read.
     """
     if len(back) <= MAX_OPERATIONS:
         return await carry_out(visit, [Edit(one.key, one.after, None) for one in back])

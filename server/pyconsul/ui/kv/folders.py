@@ -1,4 +1,4 @@
-"""Sorted keys as folders: counts by bisection, and a search that ends in time."""
+"""A tree view of sorted KV keys, and a time-limited search of names and values."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from pyconsul.types.records import DirEntry
 
 HITS = 100
 SEARCH_S = 0.2
-"""Of work, not of waiting for others on a busy machine."""
-_AT_ONCE = 64
+"""CPU time limit of a search in seconds. Waiting for a busy CPU does not count."""
+_CHECK_INTERVAL = 64
 BESIDE = 12
-"""Folders of a level that the tree shows."""
+"""Maximum number of prefixes that the sidebar tree shows per level."""
 
 
 class Entry(NamedTuple):
-    """A folder, which ends in a slash, with how many keys are inside; or a key."""
+    """A key, or a prefix (ending in a slash) that contains ``inside`` keys."""
 
     key: str
     inside: int = 0
@@ -28,7 +28,7 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Branch:
-    """A line of the tree beside a page; ``more`` folders of its level are left out."""
+    """A row of the sidebar tree: a prefix, or a count of ``more`` omitted ones."""
 
     key: str
     depth: int
@@ -37,25 +37,26 @@ class Branch:
 
     @property
     def name(self) -> str:
-        """The last part of the folder's name."""
+        """The last segment of the prefix."""
         return self.key[:-1].rpartition("/")[2] + "/"
 
 
 class Names:
-    """All keys that a visitor may list, in their order, which is that of bytes."""
+    """The keys that a user can list, sorted bytewise, with lookups by prefix."""
 
     def __init__(self, keys: Sequence[str]) -> None:
         self.keys = keys
 
     def span(self, folder: str) -> tuple[int, int]:
-        """Return where the keys of a folder begin and end."""
+        """Return the start and end index of the keys under a prefix."""
         start = bisect_left(self.keys, by_bytes(folder), key=by_bytes)
         return start, self._end(folder, start)
 
     def _end(self, folder: str, start: int) -> int:
-        """Return where the keys end that begin so, as the one at ``start`` may do.
+        """Return the index after the last key with this prefix, searching from
+        ``start``.
 
-        Steps grow from there, as most folders are small.
+        The search is exponential because most prefixes have few keys.
         """
         keys, step, known = self.keys, 1, start
         while known < len(keys) and keys[known].startswith(folder):
@@ -71,12 +72,12 @@ class Names:
         return start
 
     def count(self, folder: str) -> int:
-        """Return how many keys begin with the folder's name."""
+        """Return the number of keys under a prefix."""
         start, end = self.span(folder)
         return end - start
 
     def level(self, folder: str) -> Iterator[Entry]:
-        """Yield what is in a folder: keys, and folders with their counts."""
+        """Yield a prefix's direct children: keys, and prefixes with key counts."""
         keys = self.keys
         at, end = self.span(folder)
         while at < end:
@@ -93,7 +94,9 @@ class Names:
             at = stop
 
     def tree(self, folder: str) -> Iterator[Branch]:
-        """Yield the folders on the way to one, each level with some of its others."""
+        """Yield the sidebar rows: the path to ``folder``, with some siblings per
+        level.
+        """
         yield from self._branches("", folder, 0)
 
     def _branches(self, above: str, folder: str, depth: int) -> Iterator[Branch]:
@@ -115,7 +118,7 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a search found; ``seen`` of ``total`` keys were looked at to the end."""
+    """A search result. The values of ``seen`` out of ``total`` keys were searched."""
 
     entries: Sequence[DirEntry]
     seen: int
@@ -123,23 +126,23 @@ class Found:
 
     @property
     def is_full(self) -> bool:
-        """It stopped because there were enough hits."""
+        """Whether the search stopped because it reached the result limit."""
         return len(self.entries) >= HITS
 
 
 def search(entries: Sequence[DirEntry], text: str, below: int) -> Found:
-    """Look for a text in names, from their character ``below`` on, then in values."""
+    """Search key names (from character offset ``below``), then values, for ``text``."""
     until = thread_time() + SEARCH_S
     wanted = text.casefold()
     hits: dict[str, DirEntry] = {}
     for at, entry in enumerate(entries):
-        if at % _AT_ONCE == 0 and (len(hits) >= HITS or thread_time() > until):
+        if at % _CHECK_INTERVAL == 0 and (len(hits) >= HITS or thread_time() > until):
             return Found([*hits.values()][:HITS], 0, len(entries))
         if wanted in entry.key[below:].casefold():
             hits[entry.key] = entry
     raw = text.encode("utf-8", "surrogateescape").lower()
     for at, entry in enumerate(entries):
-        if len(hits) >= HITS or (at % _AT_ONCE == 0 and thread_time() > until):
+        if len(hits) >= HITS or (at % _CHECK_INTERVAL == 0 and thread_time() > until):
             return Found([*hits.values()][:HITS], at, len(entries))
         if raw in entry.value.lower() and entry.key not in hits:
             hits[entry.key] = entry

@@ -1,4 +1,4 @@
-"""A folder: what is in it, and a search at any depth."""
+"""The page that lists or recursively searches the keys under a KV prefix."""
 
 from __future__ import annotations
 
@@ -25,32 +25,34 @@ from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 from pyconsul.ui.tables import ROWS, Table
 
 FEW = 50
-"""A folder with as few keys shows all below it at once."""
+"""A prefix with at most this many keys is listed recursively by default."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A line of the list: a folder with ``count`` keys, or a key with its entry."""
+    """A row of the key list: a prefix with ``count`` keys, or a key and its entry."""
 
     key: str
     count: int = 0
     entry: DirEntry | None = None
     wanted: str = ""
-    """What was looked for."""
+    """The search text, if the row is a search result."""
 
     @property
     def secret(self) -> bool:
-        """The value is shown when asked for."""
+        """Whether the value is hidden until the user asks to see it."""
         return is_secret(self.key)
 
     @property
     def text(self) -> str | None:
-        """The beginning of the value, or what was found; None if it is no text."""
+        """A preview of the value, around the search match if any; ``None`` if
+        binary.
+        """
         return around(self.entry.value, self.wanted) if self.entry is not None else None
 
 
 async def show(visit: PageRequest, folder: str) -> Outcome:
-    """Show a folder, or what is found below it."""
+    """Show the keys under a prefix, or the search results if ``?q`` is given."""
     text = visit.query.get("q").strip()
     if text:
         return await _search(visit, folder, text)
@@ -61,7 +63,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
     digits = visit.query.get("page")
     page = int(digits) if digits.isascii() and digits.isdigit() else 1
 
-    def chosen() -> tuple[Sequence[Entry], int, int]:
+    def select_page() -> tuple[Sequence[Entry], int, int]:
         level = [] if is_deep else list(known.level(folder))
         found = end - start if is_deep else len(level)
         at = min(max(page, 1), max((found + ROWS - 1) // ROWS, 1))
@@ -71,7 +73,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
             return [Entry(key) for key in keys], found, at
         return level[first : first + ROWS], found, at
 
-    entries, found, page = await in_thread(chosen)
+    entries, found, page = await in_thread(select_page)
     keys = [one.key for one in entries if not one.inside]
     values = dict(
         zip(
@@ -83,7 +85,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
     rows = [
         Row(one.key, one.inside, values.get(one.key))
         for one in entries
-        if one.inside or values[one.key] is not None  # gone since
+        if one.inside or values[one.key] is not None  # deleted after it was listed
     ]
     pages = max((found + ROWS - 1) // ROWS, 1)
     table = Table(rows, found, end - start, {}, "", "", "", page, pages)
@@ -93,7 +95,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
 
 
 async def _search(visit: PageRequest, folder: str, text: str) -> Outcome:
-    """Look for a text; the page does not follow, as that would search on and on."""
+    """Show search results, without live updates, which would repeat the search."""
     entries = await below(visit, folder)
     found = await in_thread(lambda: search(entries, text, len(folder)))
     rows = [Row(one.key, 0, one, text) for one in found.entries]

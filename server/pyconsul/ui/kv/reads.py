@@ -1,4 +1,4 @@
-"""What pages of keys read: names, values, who holds a lock, when a key was written."""
+"""Reads for the Key/Value pages: key names, values, lock holders and write times."""
 
 from __future__ import annotations
 
@@ -25,17 +25,19 @@ T = TypeVar("T")
 
 
 async def in_thread(job: Callable[[], T]) -> T:
-    """Return what a long job gives, made beside the event loop."""
+    """Run a slow function in the UI's worker thread and return its result."""
     return await asyncio.get_running_loop().run_in_executor(THREAD, job)
 
 
 async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> Names:
-    """Return all keys that the visitor may list, at least those of a folder."""
+    """Return all keys that the user can list, or just ``folder``'s if that is
+    denied.
+    """
     try:
         keys: Sequence[str] = await visit.read(
             "KVS.ListKeys", KeyListRequest, follow=follow
         )
-    except PermissionDeniedError:  # lists need a right of their own
+    except PermissionDeniedError:  # listing the root can require ``list`` permission
         keys = await visit.read(
             "KVS.ListKeys",
             KeyListRequest,
@@ -47,7 +49,7 @@ async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> Name
 
 
 async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry | None:
-    """Return a key, None if there is none."""
+    """Return a key's entry, or ``None`` if the key does not exist."""
     row: Row | None = await visit.read(
         "KVS.Get", KeyRequest, key=key, follow=follow, rule=rule(key, "read")
     )
@@ -55,7 +57,7 @@ async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry 
 
 
 async def below(visit: PageRequest, folder: str) -> list[DirEntry]:
-    """Return all entries of a folder."""
+    """Return all entries under a prefix, recursively."""
     rows: Sequence[Row] = await visit.read(
         "KVS.List", KeyRequest, key=folder, follow=False, rule=rule(folder, "list")
     )
@@ -65,18 +67,19 @@ async def below(visit: PageRequest, folder: str) -> list[DirEntry]:
 async def holders(
     visit: PageRequest, entries: Iterable[DirEntry | None]
 ) -> Mapping[str, Session]:
-    """Return the sessions that hold locks of some keys, by their ids."""
+    """Return all sessions by ID if any of the entries is locked, otherwise ``{}``."""
     if not any(one is not None and one.session for one in entries):
         return {}
-    nobody: Sequence[Session] = ()
-    sessions = await visit.read_or(nobody, "Session.List", follow=False)
+    no_sessions: Sequence[Session] = ()
+    sessions = await visit.read_or(no_sessions, "Session.List", follow=False)
     return {one.id: one for one in sessions}
 
 
 class KeyAges:
-    """When keys were written, as far as the asked server remembers.
+    """The times of recent key writes, as recorded by the queried server.
 
-    It knows the last 500; of any other key only that it is older than the oldest.
+    The server records the last 500 changes. Any other key is only known to be older
+    than the oldest of them.
     """
 
     def __init__(self, known: Changes | None) -> None:
@@ -86,21 +89,23 @@ class KeyAges:
         self._now = time_ns()
 
     def knows(self, key: str) -> bool:
-        """Tell whether the time of the last write is known."""
+        """Return whether the time of the key's last write is known."""
         return key in self._at
 
     def written(self, key: str) -> Markup:
-        """Return how long ago a key was written."""
+        """Return HTML for the time since the key was last written."""
         change = self._at.get(key)
         if change is not None:
             return ago(change.at / S, self._now / S)
         if not self._oldest:
             return Markup("")
-        text = '<span title="older than what this server remembers">&gt; {}</span>'
+        text = (
+            '<span title="older than the change history of this server">&gt; {}</span>'
+        )
         return Markup(text).format(span((self._now - self._oldest) / S))
 
     def locked(self, key: str) -> Markup:
-        """Return how long ago a lock was taken, nothing if nobody remembers."""
+        """Return HTML for the time since the key was locked; empty if unknown."""
         change = self._at.get(key)
         if change is None or change.state != "taken":
             return Markup("")
@@ -108,7 +113,7 @@ class KeyAges:
 
 
 async def key_ages(visit: PageRequest) -> KeyAges:
-    """Return what the asked server remembers; one of Consul's does not."""
+    """Fetch the times of recent key writes. A Consul server provides none."""
     nothing: Changes | None = None
     return KeyAges(await visit.read_or(nothing, "Internal.Changes", follow=False))
 
@@ -116,12 +121,12 @@ async def key_ages(visit: PageRequest) -> KeyAges:
 async def frame(
     visit: PageRequest, name: str, known: Names | None = None
 ) -> dict[str, Any]:
-    """Return what is around a folder or key: the tree, the way up, what was done."""
+    """Return the template context for the sidebar tree, breadcrumbs and undo notice."""
     folder = name[: name.rstrip("/").rfind("/") + 1] if name[-1:] != "/" else name
     if known is None:
         try:
             known = await names(visit, folder, follow=False)
-        except ConsulError:  # the page is good without the tree
+        except ConsulError:  # the page is usable without the tree
             known = Names(())
     tree = await in_thread(lambda: list(known.tree(folder)))
     above = name.rstrip("/").split("/")[:-1]

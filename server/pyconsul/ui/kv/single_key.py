@@ -1,4 +1,4 @@
-"""One key: look at it, and change it without overwriting anybody."""
+"""Pages to view, edit and create a single key, with conflict detection."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from pyconsul.ui.page import (
 )
 
 SHOWN = 64_000
-"""Characters of a value that are shown at once, and bytes of a dump / 16."""
+"""Characters of a value shown by default. A hex dump shows ``SHOWN // 100`` lines."""
 
 
 async def show(visit: PageRequest, key: str) -> Outcome:
-    """Show a key; with ``?do=edit`` a form."""
+    """Show a key's value, or its edit form with ``?do=edit``."""
     entry = await get(visit, key)
     if entry is None:
         raise NotFoundError(f'There is no key "{key}"')
@@ -80,18 +80,18 @@ def _kind(key: str, text: str | None, value: bytes) -> str:
 
 @dataclass(slots=True)
 class Draft:
-    """What somebody writes, and the value and index that it began with."""
+    """An unsaved edit of a key, with the value and index that it is based on."""
 
     key: str
     entry: DirEntry | None
-    """As it is now."""
+    """The key's current entry."""
     base: str
     text: str
     index: int
     agreed: Sequence[str] = ()
-    """Questions that were answered: ``locked``, ``json``."""
+    """The warnings that the user has confirmed: ``locked`` or ``json``."""
     is_text: bool = True
-    """It can be edited as text."""
+    """Whether the value can be edited as text."""
 
 
 async def _form(
@@ -105,16 +105,16 @@ async def _form(
     review: bool = False,
     status: int = 200,
 ) -> Outcome:
-    """Return the form, with why nothing was saved."""
+    """Render the edit form, with the reason why the value was not saved, if any."""
     locks = await holders(visit, (draft.entry,))
     ages = await key_ages(visit)
     context = await frame(visit, draft.key)
 
     def make() -> dict[str, Any]:
         now = text_of(draft.entry.value) if draft.entry else ""
-        both = None
+        merged = None
         if stale and draft.entry and now is not None:
-            both = join(draft.base, draft.text, now)
+            merged = join(draft.base, draft.text, now)
         changed = draft.text != draft.base
         return context | {
             "draft": draft,
@@ -126,7 +126,7 @@ async def _form(
             "rule": rule,
             "ask": ask,
             "stale": stale,
-            "joins": both is not None,
+            "joins": merged is not None,
             "mine": diff(draft.base, draft.text) if changed or review else None,
             "theirs": diff(draft.base, now) if stale and now is not None else None,
             "rows": min(max(draft.text.count("\n") + 2, 6), 28),
@@ -137,14 +137,14 @@ async def _form(
 
 
 async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
-    """Take the form of a key."""
+    """Handle a key's edit form: save, merge, format, review or upload."""
     if "file" in form.files:
         return await _replace(visit, key, form)
     try:
         base = b64decode(form.get("base"), validate=True).decode()
         index = int(form.get("index"))
     except ValueError:
-        raise BadRequestError("The form does not say what it began with") from None
+        raise BadRequestError("The form lacks a valid base value or index") from None
     text = sent(form.get("value"), base)
     draft = Draft(key, None, base, text, index, form.all("agreed"))
     try:
@@ -156,24 +156,24 @@ async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
         problem = json_problem(text)
         if not problem:
             draft.text = await in_thread(lambda: formatted(text))
-        wrong = problem and f"This is no JSON: {problem}."
-        return await _form(visit, draft, problem=wrong, review=True)
+        message = problem and f"The value is not valid JSON: {problem}."
+        return await _form(visit, draft, problem=message, review=True)
     if do == "review":
         return await _form(visit, draft, review=True)
     now = entry.modify_index if entry else 0
     if do == "join" and entry is not None:
         theirs = text_of(entry.value)
-        both = theirs and await in_thread(lambda: join(base, text, theirs))
-        if not both:
+        merged = theirs and await in_thread(lambda: join(base, text, theirs))
+        if not merged:
             return await _form(visit, draft, stale=True, status=409)
-        draft = Draft(key, entry, theirs or "", both, now, draft.agreed)
+        draft = Draft(key, entry, theirs or "", merged, now, draft.agreed)
     elif do == "over" and form.get("seen") == str(now):
         draft.index = now
     return await _save(visit, draft, stays=do == "stay")
 
 
 async def _failed(visit: PageRequest, draft: Draft, error: ConsulError) -> Outcome:
-    """Return the form with an error; nobody loses a text because servers are away."""
+    """Render the edit form with an error, so that the user's text is not lost."""
     visit.strict = False
     if isinstance(error, DeniedError):
         return await _form(visit, draft, problem="denied", rule=error.rule, status=403)
@@ -182,8 +182,8 @@ async def _failed(visit: PageRequest, draft: Draft, error: ConsulError) -> Outco
 
 async def _save(visit: PageRequest, draft: Draft, *, stays: bool) -> Outcome:
     entry, value = draft.entry, draft.text.encode()
-    is_there = entry is not None and entry.value == value
-    if (entry.modify_index if entry else 0) != draft.index and not is_there:
+    is_unchanged = entry is not None and entry.value == value
+    if (entry.modify_index if entry else 0) != draft.index and not is_unchanged:
         return await _form(visit, draft, stale=True, status=409)
     if entry is not None and entry.session and "locked" not in draft.agreed:
         return await _form(visit, draft, ask="locked")
@@ -205,7 +205,7 @@ async def _save(visit: PageRequest, draft: Draft, *, stays: bool) -> Outcome:
 async def write(
     visit: PageRequest, key: str, entry: DirEntry | None, value: bytes
 ) -> str:
-    """Write a value; return the name of what takes it back."""
+    """Write a value with check-and-set and return the ID of its undo entry."""
     limit = visit.options.kv_max_value_size
     if len(value) > limit:
         raise ConsulError(
@@ -216,18 +216,20 @@ async def write(
     after = DirEntry(key=key, value=value, flags=entry.flags if entry else 0)
     back = await carry_out(visit, [Edit(key, entry, after)])
     if entry is None:
-        return SHELF.put(visit, "Written.")
-    return SHELF.put(visit, "Saved. The earlier value can be put back.", back)
+        return SHELF.put(visit, "Created.")
+    return SHELF.put(visit, "Saved. You can undo this change.", back)
 
 
 async def _replace(visit: PageRequest, key: str, form: Form) -> Outcome:
-    """Save a file as the value, byte for byte."""
+    """Replace a key's value with the exact bytes of an uploaded file."""
     entry = await get(visit, key, follow=False)
     now = entry.modify_index if entry else 0
     if form.get("index") != str(now):
         raise StaleError([key])
     if entry is not None and entry.session and "locked" not in form.all("agreed"):
-        raise ConsulError("The key is locked. Tick the box to write it all the same")
+        raise ConsulError(
+            "The key is locked. Select the checkbox to replace its value anyway"
+        )
     done = await write(visit, key, entry, form.files["file"])
     return Redirect(visit.link("kv", rest=f"{key}/edit", done=done))
 
@@ -236,7 +238,7 @@ async def _replace(visit: PageRequest, key: str, form: Form) -> Outcome:
 
 
 async def new(visit: PageRequest, folder: str) -> Outcome:
-    """Show the form of a new key."""
+    """Show the form for creating a key."""
     return await _new(visit, folder, folder, "")
 
 
@@ -254,19 +256,19 @@ async def _new(
 
 
 async def create(visit: PageRequest, folder: str, form: Form) -> Outcome:
-    """Write a new key, if there is none of that name."""
+    """Create a key unless it already exists."""
     key, text = form.get("key"), sent(form.get("value"), "")
     value = text.encode()
     if not key or key.startswith("/"):
-        problem = "A name begins with a letter, a digit or a sign, not with a slash."
+        problem = "The name must not be empty or start with a slash."
         return await _new(visit, folder, key, text, problem, 400)
     try:
         done = await write(visit, key, None, value)
     except StaleError:
-        problem = "There is such a key already. Nothing was changed."
+        problem = "This key already exists. Nothing was changed."
         return await _new(visit, folder, key, text, problem, 409)
     except DeniedError:
-        problem = f"Your token may not write it. It needs {rule(key)}."
+        problem = f"Your token cannot write this key. It needs {rule(key)}."
         return await _new(visit, folder, key, text, problem, 403)
     except ConsulError as error:
         return await _new(visit, folder, key, text, f"{error}.", 500)

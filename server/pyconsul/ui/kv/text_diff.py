@@ -1,4 +1,6 @@
-"""Values as text: what a form keeps, what differs, how two changes are joined."""
+"""Text handling for KV values: previews, diffs, three-way merges and JSON
+formatting.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +12,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from difflib import SequenceMatcher
 
-_LINES = 5000
-"""Lines in which changes are looked for one by one; more count as one change."""
-_MATCHES = 500_000
-"""Pairs of equal lines, likewise: they are what looking takes time for."""
-_MANY = 1000
-"""A longer part is first divided at lines that both texts have once."""
-_AROUND = 2
-"""Lines shown around a change."""
+_MAX_LINES = 5000
+"""Maximum lines to diff in detail. A longer region counts as a single change."""
+_MAX_MATCHES = 500_000
+"""Maximum pairs of equal lines to diff in detail; they dominate the running time."""
+_SPLIT_THRESHOLD = 1000
+"""A region with more lines is first split at lines that are unique in both texts."""
+_CONTEXT_LINES = 2
+"""Context lines shown around a change."""
 DIFF = 400
-"""Lines of a diff that are shown."""
+"""Maximum number of diff lines shown."""
 
 _SECRET = re.compile(r"passw|secret|token|private|credential|api[-_]?key", re.I)
 _SECRETS = re.compile(r"(^|/)(secrets?|passwords?|tokens?|private|credentials?)/", re.I)
@@ -27,9 +29,9 @@ _JSON = re.compile(r'"(?:[^"\\]|\\.)*"|[\[\]{},:]|[^\s\[\]{},:"]+')
 
 
 def newline(value: str) -> str | None:
-    r"""Return how the lines of a text end, or None where a form would change it.
+    r"""Return the newline style of ``value``, or ``None`` if a form would alter it.
 
-    A form sends ``\r\n`` for every end of a line.
+    Browsers submit every newline as ``\r\n``, so mixed newlines cannot be restored.
     """
     if "\0" in value or "\r" in value.replace("\r\n", ""):
         return None
@@ -40,7 +42,7 @@ def newline(value: str) -> str | None:
 
 
 def text_of(value: bytes) -> str | None:
-    """Return a value as text that a form brings back, None for any other."""
+    """Decode a value, or return ``None`` if an HTML form cannot preserve it."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -49,18 +51,18 @@ def text_of(value: bytes) -> str | None:
 
 
 def sent(text: str, base: str) -> str:
-    """Return what a form sent with the ends of lines that the text had before."""
+    """Convert the newlines of submitted text to the style used in ``base``."""
     return text.replace("\r\n", newline(base) or "\n")
 
 
 def is_secret(key: str) -> bool:
-    """Tell whether a key's name says that its value is not for all eyes."""
+    """Return whether a key's name suggests that its value is a secret."""
     name = key.rstrip("/").rpartition("/")[2]
     return bool(_SECRET.search(name) or _SECRETS.search(key))
 
 
 def preview(value: bytes, length: int = 200) -> str | None:
-    """Return the beginning of a value as one line; None if it is no text."""
+    """Return the start of a value as one line, or ``None`` if it is binary."""
     part = value[: length * 4]
     try:
         text = part.decode()
@@ -75,19 +77,19 @@ def preview(value: bytes, length: int = 200) -> str | None:
 
 
 def around(value: bytes, text: str) -> str | None:
-    """Return a preview of a value from shortly before a text that is in it."""
+    """Return a preview of a value that starts shortly before the match of ``text``."""
     at = value.lower().find(text.encode("utf-8", "surrogateescape").lower())
     if at < 60:
         return preview(value)
     at -= 30
-    while at < len(value) and value[at] & 0xC0 == 0x80:  # within a character
+    while at < len(value) and value[at] & 0xC0 == 0x80:  # UTF-8 continuation byte
         at += 1
     found = preview(value[at:])
     return found and f"…{found}"
 
 
 def hex_dump(value: bytes) -> Iterator[str]:
-    """Yield lines of 16 bytes: where, the bytes, what of them is text."""
+    """Yield hex dump lines, each with an offset, 16 bytes and their ASCII text."""
     for at in range(0, len(value), 16):
         part = value[at : at + 16]
         text = "".join(chr(byte) if 32 <= byte < 127 else "·" for byte in part)
@@ -97,32 +99,38 @@ def hex_dump(value: bytes) -> Iterator[str]:
 # -- changes
 
 Change = tuple[int, int, list[str]]
-"""These lines of the old text, from and to, became those."""
+"""The start and end of a line range in the old text, and its replacement lines."""
 
 
 def changes(old: Sequence[str], new: Sequence[str]) -> list[Change]:
-    """Return where two texts differ, by lines."""
+    """Return the line changes that turn ``old`` into ``new``."""
     start, end, most = 0, 0, min(len(old), len(new))
     while start < most and old[start] == new[start]:
         start += 1
     while end < most - start and old[-1 - end] == new[-1 - end]:
         end += 1
     left, right = old[start : len(old) - end], new[start : len(new) - end]
-    marks = _marks(left, right) if max(len(left), len(right)) > _MANY else []
+    marks = (
+        _unique_anchors(left, right)
+        if max(len(left), len(right)) > _SPLIT_THRESHOLD
+        else []
+    )
     found: list[Change] = []
     i = j = 0
     for k, m in [*marks, (len(left), len(right))]:
         if i < k or j < m:
-            found += _within(left[i:k], right[j:m], start + i)
+            found += _diff_region(left[i:k], right[j:m], start + i)
         i, j = k + 1, m + 1
     return found
 
 
-def _within(left: Sequence[str], right: Sequence[str], start: int) -> Iterator[Change]:
-    """Yield the changes of a part that begins at the line ``start``."""
+def _diff_region(
+    left: Sequence[str], right: Sequence[str], start: int
+) -> Iterator[Change]:
+    """Yield the changes in a region that begins at line ``start`` of the old text."""
     counts = Counter(right)
-    if max(len(left), len(right)) > _LINES or (
-        sum(counts[line] for line in left) > _MATCHES
+    if max(len(left), len(right)) > _MAX_LINES or (
+        sum(counts[line] for line in left) > _MAX_MATCHES
     ):
         yield start, start + len(left), list(right)
         return
@@ -132,15 +140,15 @@ def _within(left: Sequence[str], right: Sequence[str], start: int) -> Iterator[C
             yield start + i, start + j, list(right[k:m])
 
 
-def _marks(left: Sequence[str], right: Sequence[str]) -> list[tuple[int, int]]:
-    """Return places of lines that both have once, as many as come in one order.
+def _unique_anchors(left: Sequence[str], right: Sequence[str]) -> list[tuple[int, int]]:
+    """Return index pairs of lines that are unique in both texts and in the same order.
 
-    It is the longest rising row of their places (patience diff), in n log n steps.
+    This is the longest increasing subsequence of patience diff, in O(n log n).
     """
     ours, theirs = Counter(left), Counter(right)
     at = {line: j for j, line in enumerate(right) if theirs[line] == ours[line] == 1}
     both = [(i, at[line]) for i, line in enumerate(left) if line in at]
-    ends: list[int] = []  # by length of a row: its lowest end, and which that is
+    ends: list[int] = []  # smallest end value for each subsequence length
     last: list[int] = []
     before: list[int] = []
     for place, (_, j) in enumerate(both):
@@ -157,7 +165,9 @@ def _marks(left: Sequence[str], right: Sequence[str]) -> list[tuple[int, int]]:
 
 
 def join(base: str, mine: str, theirs: str) -> str | None:
-    """Merge two changes of a text by lines; None where they touch each other."""
+    """Merge two edits of ``base`` by line; return ``None`` if they overlap or
+    adjoin.
+    """
     lines = base.splitlines(True)
     edits = [
         edit
@@ -180,7 +190,7 @@ def join(base: str, mine: str, theirs: str) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line of a diff: ``-`` went, ``+`` came, a blank stayed, ``…`` are left out."""
+    """A diff line: ``-`` removed, ``+`` added, a space unchanged or ``…`` omitted."""
 
     kind: str
     old: int
@@ -190,7 +200,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Diff:
-    """What differs; ``more`` lines of it are not shown."""
+    """A diff of ``places`` changes, truncated by ``more`` lines."""
 
     lines: Sequence[Line]
     places: int
@@ -198,7 +208,7 @@ class Diff:
 
 
 def diff(old: str, new: str) -> Diff:
-    """Return what differs between two texts, with the lines around."""
+    """Return a line diff of two texts, with context lines."""
     before, after = old.splitlines(True), new.splitlines(True)
     found = changes(before, after)
     shown: list[Line] = []
@@ -207,40 +217,51 @@ def diff(old: str, new: str) -> Diff:
         if len(shown) >= DIFF:
             more += end - start + len(lines)
             continue
-        top = max(at, start - _AROUND)
+        top = max(at, start - _CONTEXT_LINES)
         if top > at:
             shown.append(Line("…", 0, 0, ""))
-        shown += _same(before, top, start, moved)
+        shown += _context_lines(before, top, start, moved)
         gone, came = before[start : min(end, start + DIFF)], lines[:DIFF]
         first = start + 1
-        shown += [Line("-", n, 0, _bare(one)) for n, one in enumerate(gone, first)]
+        shown += [
+            Line("-", n, 0, _strip_newline(one)) for n, one in enumerate(gone, first)
+        ]
         first += moved
-        shown += [Line("+", 0, n, _bare(one)) for n, one in enumerate(came, first)]
+        shown += [
+            Line("+", 0, n, _strip_newline(one)) for n, one in enumerate(came, first)
+        ]
         more += end - start - len(gone) + len(lines) - len(came)
         moved += len(lines) - (end - start)
         following = found[place + 1][0] if place + 1 < len(found) else len(before)
-        at = min(end + _AROUND, following)
-        shown += _same(before, end, at, moved)
+        at = min(end + _CONTEXT_LINES, following)
+        shown += _context_lines(before, end, at, moved)
     if found and at < len(before) and len(shown) < DIFF:
         shown.append(Line("…", 0, 0, ""))
     if old.endswith("\n") != new.endswith("\n"):
-        shown = [_ended(line, len(before), len(after), new) for line in shown]
+        shown = [
+            _note_missing_newline(line, len(before), len(after), new) for line in shown
+        ]
     return Diff(shown, len(found), more)
 
 
-def _ended(line: Line, old: int, new: int, text: str) -> Line:
-    """Say so where only the end of the last line differs."""
+def _note_missing_newline(line: Line, old: int, new: int, text: str) -> Line:
+    """Annotate a changed last line that has no trailing newline."""
     last = line.new == new if text and not text.endswith("\n") else line.old == old
     if line.kind not in "+-" or not last:
         return line
-    return replace(line, text=f"{line.text}  (no line end)")
+    return replace(line, text=f"{line.text}  (no newline at end)")
 
 
-def _same(lines: Sequence[str], start: int, end: int, moved: int) -> list[Line]:
-    return [Line(" ", n + 1, n + 1 + moved, _bare(lines[n])) for n in range(start, end)]
+def _context_lines(
+    lines: Sequence[str], start: int, end: int, moved: int
+) -> list[Line]:
+    return [
+        Line(" ", n + 1, n + 1 + moved, _strip_newline(lines[n]))
+        for n in range(start, end)
+    ]
 
 
-def _bare(line: str) -> str:
+def _strip_newline(line: str) -> str:
     return line.rstrip("\r\n")
 
 
@@ -248,7 +269,7 @@ def _bare(line: str) -> str:
 
 
 def json_problem(text: str) -> str:
-    """Return where a text is no JSON, ``""`` if it is."""
+    """Return the JSON syntax error in ``text``, or ``""`` if it is valid."""
     try:
         json.loads(text)
     except json.JSONDecodeError as error:
@@ -259,14 +280,14 @@ def json_problem(text: str) -> str:
 
 
 def is_json(key: str, text: str) -> bool:
-    """Tell whether a value is meant to be JSON."""
+    """Return whether a key ends in ``.json`` or its text is a JSON object or array."""
     if key.endswith(".json"):
         return True
     return text.lstrip()[:1] in ("{", "[") and not json_problem(text)
 
 
 def formatted(text: str) -> str:
-    """Return JSON indented; numbers, names and their order stay as they are."""
+    """Indent JSON, preserving key order and the spelling of numbers and strings."""
     out: list[str] = []
     depth, last = 0, ""
     for token in _JSON.findall(text):

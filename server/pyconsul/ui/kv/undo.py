@@ -1,4 +1,4 @@
-"""What "Put back" needs, for some minutes, in this agent's memory."""
+"""In-memory storage of the edits that undo recent KV changes made in the UI."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from pyconsul_client.limits import Limit
 KEEP_S = 600.0
 
 ROOM = Limit(64 << 20, "ui_put_back_bytes")
-"""Old values that the UI can put back, of ten minutes; the oldest go first."""
+"""Old values that the UI stores for undo, for ten minutes; the oldest are evicted
+first.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class UndoEntry:
-    """What somebody did, in words, and the edits that take it back."""
+    """A message that describes a completed operation, and the edits that undo it."""
 
     said: str
     back: Sequence[Edit]
@@ -30,30 +32,30 @@ class UndoEntry:
 
 
 class UndoStore:
-    """What was done lately, by a name that only who did it knows."""
+    """Recent operations, stored under random IDs and tied to the user's token."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, UndoEntry] = {}
+        self._entries: dict[str, UndoEntry] = {}
 
     def put(self, visit: PageRequest, said: str, back: Sequence[Edit] = ()) -> str:
-        """Keep what was done; return its name."""
-        self._clear()
+        """Store an operation's message and undo edits, and return the entry's ID."""
+        self._expire()
         size = sum(100 + len(one.after.value) for one in back if one.after)
         if ROOM.is_below(size):
             back, size = (), 0
-        while ROOM.is_below(size + sum(one.size for one in self._kept.values())):
-            del self._kept[next(iter(self._kept))]
+        while ROOM.is_below(size + sum(one.size for one in self._entries.values())):
+            del self._entries[next(iter(self._entries))]
         name = token_urlsafe(12)
         until = monotonic() + KEEP_S
-        self._kept[name] = UndoEntry(
+        self._entries[name] = UndoEntry(
             said, back, visit.token, visit.datacenter, size, until
         )
         return name
 
     def look(self, visit: PageRequest, name: str) -> UndoEntry | None:
-        """Return what the same visitor did, unless it was too long ago."""
-        self._clear()
-        done = self._kept.get(name)
+        """Return an entry, unless it expired or has another token or datacenter."""
+        self._expire()
+        done = self._entries.get(name)
         if done is None or (done.token, done.datacenter) != (
             visit.token,
             visit.datacenter,
@@ -62,13 +64,13 @@ class UndoStore:
         return done
 
     def drop(self, name: str) -> None:
-        """Forget it: it was taken back."""
-        self._kept.pop(name, None)
+        """Remove an entry after its edits were applied."""
+        self._entries.pop(name, None)
 
-    def _clear(self) -> None:
+    def _expire(self) -> None:
         now = monotonic()
-        for name in [name for name, one in self._kept.items() if one.until < now]:
-            del self._kept[name]
+        for name in [name for name, one in self._entries.items() if one.until < now]:
+            del self._entries[name]
 
 
 SHELF = UndoStore()

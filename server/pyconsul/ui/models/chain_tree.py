@@ -1,4 +1,4 @@
-"""Where requests to a service go, as a tree that can be drawn. No input or output."""
+"""Conversion of a service's discovery chain to a tree for display (sans-IO)."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from pyconsul.types.discovery_chain import (
 from pyconsul.types.durations import format_duration
 
 MOST = 200
-"""Steps that are drawn; chains of many splitters have more."""
+"""Maximum number of steps drawn. Chains with many splitters can have more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step of a request.
+    """A node in the displayed discovery chain.
 
-    ``kind`` is ``request``, ``route``, ``share`` or ``target``. ``entry`` is the config
-    entry that decides what comes next, as ``KIND/NAME``; empty: the default does.
+    ``kind`` is ``request``, ``route``, ``share`` (a traffic split) or ``target``.
+    ``entry`` is the config entry (``KIND/NAME``) that determines the next steps, or
+    empty for the defaults.
     """
 
     kind: str
@@ -33,13 +34,15 @@ class Step:
     entry: str = ""
     target: DiscoveryTarget | None = None
     others: Sequence[DiscoveryTarget] = ()
-    """Where requests go while the target has no instance that passes."""
+    """Failover targets, used while the target has no healthy instance."""
     then: Sequence[Step] = ()
 
 
 @dataclass(slots=True)
 class ChainTree:
-    """The tree of a service; ``entries`` have a part in it without being a step."""
+    """A service's routing tree. ``entries`` are config entries not shown at any
+    step.
+    """
 
     start: Step
     protocol: str
@@ -68,7 +71,7 @@ class _Builder:
         )
 
     def after(self, node_id: str) -> tuple[str, list[Step]]:
-        """Return what follows a step, and the entry that says so."""
+        """Return the config entry that defines a chain node, and the node's steps."""
         node = (self.chain.nodes or {}).get(node_id)
         self.left -= 1
         if node is None or self.left < 0:
@@ -89,7 +92,7 @@ class _Builder:
         failover = node.resolver.failover
         others = [self.target(one) for one in (failover and failover.targets) or ()]
         balancer = node.load_balancer.policy if node.load_balancer else ""
-        notes = [f"chosen by {balancer.replace('_', ' ')}"] if balancer else []
+        notes = [f"load balancing: {balancer.replace('_', ' ')}"] if balancer else []
         entry = self.entry("service-resolver", target.service)
         return "", [
             Step("target", named(target), notes, entry, target=target, others=others)
@@ -109,7 +112,7 @@ class _Builder:
 
 
 def journey(found: DiscoveryChain) -> ChainTree:
-    """Return the tree of a chain."""
+    """Build the display tree of a discovery chain."""
     chain = found.chain or CompiledDiscoveryChain()
     builder = _Builder(chain, frozenset(found.entries or ()))
     entry, then = builder.after(chain.start_node)
@@ -120,12 +123,12 @@ def journey(found: DiscoveryChain) -> ChainTree:
 
 
 def named(target: DiscoveryTarget) -> str:
-    """Return what a target is called: ``payments v2``."""
+    """Return a target's display name: its service and subset, as in ``payments v2``."""
     return f"{target.service} {target.service_subset}".rstrip()
 
 
 def matched(http: ServiceRouteHTTPMatch | None) -> str:
-    """Return which requests a route is for: ``POST /v1/charges…``."""
+    """Summarize the requests that a route matches: ``POST /v1/charges…``."""
     if http is None:
         return "all others"
     parts = [", ".join(http.methods)] if http.methods else []
@@ -152,14 +155,14 @@ def _compared(name: str, values: Mapping[str, str]) -> str:
 
 
 def changes(to: ServiceRouteDestination) -> list[str]:
-    """Return what a route does to its requests, in words."""
+    """Describe a route's path rewrite, timeout and retry settings."""
     notes: list[str] = []
     if to.prefix_rewrite:
-        notes.append(f"path becomes {to.prefix_rewrite}…")
+        notes.append(f"rewrite path to {to.prefix_rewrite}…")
     if to.request_timeout:
-        notes.append(f"within {format_duration(to.request_timeout)}")
+        notes.append(f"timeout {format_duration(to.request_timeout)}")
     if to.num_retries:
         notes.append(f"{to.num_retries} retries")
     if to.retry_on_status_codes:
-        notes.append(f"again after {', '.join(map(str, to.retry_on_status_codes))}")
+        notes.append(f"retry on {', '.join(map(str, to.retry_on_status_codes))}")
     return notes

@@ -1,4 +1,4 @@
-"""Since when a check is as it is, as far as the asked server remembers."""
+"""The times at which health checks last changed state, as recorded by a server."""
 
 from __future__ import annotations
 
@@ -16,18 +16,22 @@ S = 1_000_000_000
 
 
 class Ages:
-    """Times of changes; of servers that do not remember any, none."""
+    """Looks up when checks changed state. Empty if the server keeps no history."""
 
     def __init__(self, known: Changes | None) -> None:
         self.known = known or Changes()
         self._now = time_ns()
 
     def changed(self, checks: Iterable[HealthCheck]) -> int:
-        """Return when one of the checks last changed its state; 0: unknown."""
+        """Return the latest state change among the checks (Unix ns), or 0 if
+        unknown.
+        """
         return max(map(self._since, checks), default=0)
 
     def lasts(self, checks: Iterable[HealthCheck], state: str) -> int:
-        """Return since when there is a check in a state; 0: unknown."""
+        """Return the earliest time a check entered ``state`` (Unix ns), or 0 if
+        unknown.
+        """
         return min(
             (self._since(one) for one in checks if one.status == state), default=0
         )
@@ -36,18 +40,20 @@ class Ages:
         return self.known.since.get(f"{check.node}/{check.check_id}", 0)
 
     def show(self, at: int) -> Markup:
-        """Return how long ago that was; for 0 how long the server runs at least."""
+        """Return HTML for the time since ``at``; for 0, "more than" the server's
+        uptime.
+        """
         if at:
             return ago(at / S, self._now / S)
         if not self.known.started:
             return Markup("")
         ran = (self._now - self.known.started) / S
         return Markup(
-            '<span class="soft" title="longer than this server runs">&gt; {}</span>'
+            '<span class="soft" title="before this server started">&gt; {}</span>'
         ).format(span(ran))
 
 
 async def ages(visit: PageRequest) -> Ages:
-    """Return what the asked server remembers; one of Consul's does not."""
+    """Fetch the times of check state changes. A Consul server provides none."""
     nothing: Changes | None = None
     return Ages(await visit.read_or(nothing, "Internal.Changes", follow=False))

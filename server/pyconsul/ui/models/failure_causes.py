@@ -1,4 +1,4 @@
-"""What is wrong, by its causes: one full disk under four services is one thing."""
+"""Grouping of failing checks by cause, such as one full disk under four services."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pyconsul.ui.models.health import SERF, Service
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """A failing check, or several that say the same of one service."""
+    """A failing node check, or a service's failing checks with the same status."""
 
     state: str
     what: str
     where: str
-    """``node``, ``on app-1``, ``4 instances``."""
+    """The location to display: ``node``, ``on app-1`` or ``4 instances``."""
     service: str
-    """The service it is about, or ``""`` for a node."""
+    """The failing service, or ``""`` for a node check."""
     node: str
     says: str
     touches: Sequence[str]
@@ -29,36 +29,36 @@ class Cause:
 def causes(
     failing: Iterable[HealthCheck], services: Mapping[str, Service]
 ) -> list[Cause]:
-    """Return the causes of trouble, worst first."""
+    """Group failing checks by cause, worst first."""
     of_nodes: dict[str, list[HealthCheck]] = {}
     of_services: dict[tuple[str, str], list[HealthCheck]] = {}
-    real = _behind_sidecars(services)
+    real = _services_by_sidecar(services)
     checks = list(failing)
     dead = {one.node for one in checks if one.check_id == SERF and _is_critical(one)}
     for check in checks:
         if check.node in dead and check.check_id != SERF:
-            continue  # nobody runs it any more
+            continue  # the node's agent is down, so this result is stale
         if not check.service_id:
             of_nodes.setdefault(check.node, []).append(check)
             continue
         name = real.get((check.node, check.service_id), check.service_name)
         of_services.setdefault((name, check.status), []).append(check)
-    found = [_of_service(name, some) for (name, _), some in of_services.items()]
+    found = [_service_cause(name, some) for (name, _), some in of_services.items()]
     if of_nodes:
-        # Names, in order and each once.
+        # The inner dicts are ordered sets of service names.
         on_nodes: dict[str, dict[str, None]] = {node: {} for node in of_nodes}
         for service in services.values():
             for one in service.instances:
                 if (names := on_nodes.get(one.row.node.node)) is not None:
                     names[service.name] = None
         for node, some in of_nodes.items():
-            found += [_of_node(node, one, list(on_nodes[node])) for one in some]
+            found += [_node_cause(node, one, list(on_nodes[node])) for one in some]
     found.sort(key=lambda one: (rank(one.state), one.what))
     return found
 
 
 def says(check: HealthCheck) -> str:
-    """Return what a check says in one line, or what it is called."""
+    """Return a check's output or notes as one line, or its name if both are empty."""
     return " ".join((check.output or check.notes).split())[:300] or check.name
 
 
@@ -66,7 +66,7 @@ def _is_critical(check: HealthCheck) -> bool:
     return check.status not in ("passing", "warning")
 
 
-def _behind_sidecars(services: Mapping[str, Service]) -> dict[tuple[str, str], str]:
+def _services_by_sidecar(services: Mapping[str, Service]) -> dict[tuple[str, str], str]:
     return {
         (one.sidecar.node.node, one.sidecar.service.id): service.name
         for service in services.values()
@@ -75,7 +75,7 @@ def _behind_sidecars(services: Mapping[str, Service]) -> dict[tuple[str, str], s
     }
 
 
-def _of_service(name: str, checks: list[HealthCheck]) -> Cause:
+def _service_cause(name: str, checks: list[HealthCheck]) -> Cause:
     first = checks[0]
     instances = {(one.node, one.service_id) for one in checks}
     alone = len(instances) == 1
@@ -84,5 +84,5 @@ def _of_service(name: str, checks: list[HealthCheck]) -> Cause:
     return Cause(first.status, what, where, name, "", says(first), (name,), checks)
 
 
-def _of_node(node: str, check: HealthCheck, touched: Sequence[str]) -> Cause:
-    return Cause(check.status, node, "node", "", node, says(check), touched, (check,))
+def _node_cause(node: str, check: HealthCheck, affected: Sequence[str]) -> Cause:
+    return Cause(check.status, node, "node", "", node, says(check), affected, (check,))

@@ -1,4 +1,4 @@
-"""How well instances, services and nodes are, and why not."""
+"""Aggregated health states of service instances and services."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SERF = "serfHealth"
 
 
 def state_of(checks: Iterable[HealthCheck]) -> str:
-    """Return the worst state of some checks, ``unknown`` for none."""
+    """Return the worst status among the checks, or ``unknown`` if there are none."""
     found = "unknown"
     for check in checks:
         status = check.status
@@ -34,9 +34,10 @@ def bad(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
 
 
 class Instance:
-    """An instance of a service with all that speaks for it.
+    """A service instance with its sidecar and all checks that affect it.
 
-    It is as well as the worst of its own checks, its node's and its sidecar's.
+    Its state is the worst of its own checks, its node's checks and its sidecar's
+    checks.
     """
 
     __slots__ = ("checks", "row", "sidecar", "state")
@@ -63,20 +64,20 @@ class Service:
         self.instances = instances
         self.kind = instances[0].row.service.kind
         self.states = [one.state for one in instances]
-        """Of each instance, worst first."""
+        """The state of each instance, worst first."""
         if len(self.states) > 1:
             self.states.sort(key=rank)
         self.state = self.states[0]
 
     @property
     def tags(self) -> list[str]:
-        """The tags that any instance has."""
+        """The sorted union of all instances' tags."""
         tags = [one.row.service.tags for one in self.instances]
         return sorted({tag for some in tags if some for tag in some})
 
     @property
     def nodes(self) -> list[str]:
-        """The nodes it is on."""
+        """The names of the nodes that run an instance of the service."""
         return sorted({one.row.node.node for one in self.instances})
 
     @property
@@ -86,9 +87,9 @@ class Service:
 
 
 def services(rows: Sequence[Row]) -> dict[str, Service]:
-    """Return the services of ``Internal.ServiceDump``, sidecars at their instances.
+    """Group ``Internal.ServiceDump`` rows by service, attaching sidecars to instances.
 
-    A sidecar whose instance is not there is a service like others.
+    A sidecar whose instance is missing is listed as an ordinary service.
     """
     records: list[CheckServiceNode] = [row.record for row in rows]
     sidecars: dict[tuple[str, str], CheckServiceNode] = {}
@@ -114,7 +115,7 @@ def services(rows: Sequence[Row]) -> dict[str, Service]:
 
 
 def calls(all_services: Mapping[str, Service]) -> dict[str, list[str]]:
-    """Return whom each service calls, as the sidecars declare it."""
+    """Return each service's upstream services, as declared by its sidecars."""
     found: dict[str, list[str]] = {}
     for name, service in all_services.items():
         called: set[str] = set()

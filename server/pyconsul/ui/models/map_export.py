@@ -1,4 +1,4 @@
-"""Maps as SVG files of their own, and as text: for reports and terminals."""
+"""Export of the service topology and network map as standalone SVG or as text."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ path.denied { stroke: var(--critical); stroke-dasharray: 3 3 }
 .critical { fill: var(--critical) } .warning { fill: var(--warning) }
 .passing { fill: var(--passing) } .unknown { fill: var(--unknown) }
 </style>"""
-_MARKS = {
+_ICONS = {
     "critical": "M0 0l3 3-3 3 2 2 3-3 3 3 2-2-3-3 3-3-2-2-3 3-3-3z",
     "warning": "M5 -2l6 10h-12z",
     "passing": "M5 0a3 3 0 1 0 .01 0z",
     "unknown": "M0 2h10v2h-10z",
 }
-"""The shapes of states, as in the pages; colour never stands alone."""
+"""SVG paths of the health state icons, so that colour is never the only cue."""
 
 
 @dataclass(frozen=True, slots=True)
 class Spot:
-    """A service in a map: its worst state, and that in words."""
+    """A service in the topology: its worst health state and a summary text."""
 
     state: str
     says: str
 
 
 def _levels(calls: Mapping[str, Sequence[str]], names: Sequence[str]) -> dict[str, int]:
-    """Return a column for each service, to the right of those that call it.
+    """Assign each service a column to the right of its callers.
 
-    Of a circle one call leads back, or nobody could stand anywhere.
+    One edge of each cycle is ignored, because a cycle has no valid order.
     """
     levels = dict.fromkeys(names, 0)
     done: set[str] = set()
@@ -83,8 +83,8 @@ def services_svg(
     calls: Mapping[str, Sequence[str]],
     denied: frozenset[tuple[str, str]] = frozenset(),
 ) -> str:
-    """Draw who calls whom, from left to right; ``denied`` calls are dotted."""
-    drawn, alone = _parted(spots, calls)
+    """Draw the service topology as SVG, left to right; ``denied`` calls are dotted."""
+    drawn, alone = _partition_connected(spots, calls)
     levels = _levels(calls, drawn)
     columns: list[list[str]] = [[] for _ in range(max(levels.values(), default=0) + 1)]
     for name in drawn:
@@ -97,8 +97,8 @@ def services_svg(
     at: dict[str, tuple[int, int, int]] = {}
     x = _EDGE
     for column in columns:
-        if x > _EDGE:  # near those that call them, so that fewer lines cross
-            column.sort(key=lambda name: _middle(callers[name], at))
+        if x > _EDGE:  # sort by the callers' positions so that fewer lines cross
+            column.sort(key=lambda name: _mean_y(callers[name], at))
         texts = [text for one in column for text in (one, spots[one].says)]
         width = max(map(len, texts), default=0)
         top = _EDGE + (high - len(column) * _ROW) // 2
@@ -110,7 +110,7 @@ def services_svg(
         spot = spots[name]
         parts.append(
             f'<rect x="{left}" y="{top}" width="{width}" height="{_ROW - 8}" rx="6"/>'
-            f"{_mark(spot.state, left + 10, top + 9)}</path>"
+            f"{_icon(spot.state, left + 10, top + 9)}</path>"
             f'<text x="{left + 28}" y="{top + 16}">{escape(name)}</text>'
             f'<text class="soft" x="{left + 28}" y="{top + 30}">'
             f"{escape(spot.says)}</text>"
@@ -119,24 +119,24 @@ def services_svg(
     for text in wrap(_ALONE + ", ".join(alone), wide // 7) if alone else ():
         parts.append(f'<text class="soft" x="{_EDGE}" y="{y}">{escape(text)}</text>')
         y += 18
-    return _file(wide, y, "Who calls whom", parts)
+    return _svg_document(wide, y, "Service topology", parts)
 
 
-def _parted(
+def _partition_connected(
     spots: Mapping[str, Spot], calls: Mapping[str, Sequence[str]]
 ) -> tuple[list[str], list[str]]:
-    """Return the services that call or are called, and the others."""
+    """Partition the services into those with callers or upstreams, and the rest."""
     near = {*calls, *(name for some in calls.values() for name in some)}
     return sorted(near), sorted(spots.keys() - near)
 
 
-def _mark(state: str, x: int, y: int) -> str:
-    """Return the beginning of a state's shape."""
+def _icon(state: str, x: int, y: int) -> str:
+    """Return the opening ``<path>`` tag of a health state's icon."""
     place = f'transform="translate({x} {y})"'
-    return f'<path class="{state}" {place} d="{_MARKS[state]}">'
+    return f'<path class="{state}" {place} d="{_ICONS[state]}">'
 
 
-def _middle(names: Sequence[str], at: Mapping[str, tuple[int, int, int]]) -> float:
+def _mean_y(names: Sequence[str], at: Mapping[str, tuple[int, int, int]]) -> float:
     return fmean([at[one][1] for one in names if one in at] or [0])
 
 
@@ -165,7 +165,7 @@ def services_text(
     calls: Mapping[str, Sequence[str]],
     denied: frozenset[tuple[str, str]] = frozenset(),
 ) -> str:
-    """Write who calls whom: each service once, below it those that it calls."""
+    """Format the service topology as text, listing upstreams under each service."""
     lines: list[str] = []
     for name in sorted(calls):
         lines.append(f"{name}  {spots[name].says}")
@@ -173,20 +173,20 @@ def services_text(
             branch = "└─" if place == len(calls[name]) else "├─"
             may = "  denied" if (name, one) in denied else ""
             lines.append(f"  {branch} {one}  {spots[one].says}{may}")
-    alone = _parted(spots, calls)[1]
+    alone = _partition_connected(spots, calls)[1]
     if alone:
         lines.append(_ALONE + ", ".join(alone))
     return "\n".join(lines)
 
 
 def nodes_svg(map_: NetworkMap) -> str:
-    """Draw the map of the nodes as a file."""
+    """Draw the network map of the nodes as a standalone SVG document."""
     parts = [
         f'<circle class="ring" cx="{map_.x}" cy="{map_.y}" r="{radius}"/>'
         for radius in map_.rings
     ]
     parts += [
-        _mark(one.state, one.x - 5, one.y - 3)
+        _icon(one.state, one.x - 5, one.y - 3)
         + f"<title>{escape(one.name)}</title></path>"
         for one in map_.dots
     ]
@@ -197,13 +197,13 @@ def nodes_svg(map_: NetworkMap) -> str:
             f"{escape(one.name + away)}</text>"
         )
     parts.append(
-        f'<text class="soft" x="8" y="{HEIGHT - 8}">there and back, one ring is '
+        f'<text class="soft" x="8" y="{HEIGHT - 8}">RTT, one ring is '
         f"{map_.step * 1000:.1f} ms</text>"
     )
-    return _file(WIDTH, HEIGHT, "The nodes by round trips", parts)
+    return _svg_document(WIDTH, HEIGHT, "Nodes by RTT", parts)
 
 
-def _file(width: int, height: int, title: str, parts: Iterable[str]) -> str:
+def _svg_document(width: int, height: int, title: str, parts: Iterable[str]) -> str:
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" '

@@ -1,7 +1,7 @@
-"""Network tomography as a picture: nodes on the two axes in which they differ most.
+"""The network map: node coordinates projected onto their two principal axes.
 
-Coordinates have eight dimensions, of which a screen shows two. So lengths in the
-picture are nearly, not exactly, the round trips; tables beside it have the numbers.
+Network coordinates have eight dimensions, so distances on the map only approximate the
+round-trip times. The tables next to the map show the numbers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pyconsul.types.coordinates import Coord, Coordinate, round_trip
 
 WIDTH, HEIGHT = 592, 420
 DOTS = 400
-"""Nodes that are drawn; those in trouble first."""
+"""Maximum number of nodes drawn. Nodes that are not passing take priority."""
 
 _MARGIN = 44
 _GROUPS = ("zone", "az", "availability-zone", "availability_zone", "rack", "region")
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Dot:
-    """A node in the picture."""
+    """A node's position and health state on the map."""
 
     name: str
     state: str
@@ -38,7 +38,7 @@ class Dot:
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """The name of a group of nodes, and how far from the middle it is."""
+    """The label of a node group; ``away`` is its RTT from the centre in seconds."""
 
     name: str
     away: float
@@ -48,7 +48,7 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class NetworkMap:
-    """The picture; ``step`` is what a ring stands for, in seconds."""
+    """A network map ready to draw; ``step`` is the RTT between rings in seconds."""
 
     dots: Sequence[Dot]
     labels: Sequence[Label]
@@ -59,7 +59,7 @@ class NetworkMap:
 
 
 def places(found: Iterable[Coordinate]) -> dict[str, Coord]:
-    """Return the coordinate of each node, of the default segment if it has several."""
+    """Return each node's network coordinate, preferring the default segment."""
     known: dict[str, Coord] = {}
     for one in found:
         if one.coord is not None and (not one.segment or one.node not in known):
@@ -73,26 +73,26 @@ def atlas(
     metas: Mapping[str, Mapping[str, str] | None],
     middle: str = "",
 ) -> NetworkMap | None:
-    """Draw nodes around ``middle``, or around the largest group; ``None`` for one.
+    """Build a map centred on the node ``middle``, or else on the largest node group.
 
-    The last picture is kept: a page is made anew for each check that changes, few of
-    which move a node or change its state.
+    Return ``None`` for fewer than two nodes. The last map is cached, because pages are
+    rendered again on every check change, which rarely affects the map.
     """
     global _last
     given = coordinates, states, metas, middle
     last = _last
     if last is None or last[0] != given:
-        last = _last = given, _drawn(coordinates, states, metas, middle)
+        last = _last = given, _build_map(coordinates, states, metas, middle)
     return last[1]
 
 
-_Given = tuple[
+_MapInputs = tuple[
     Mapping[str, Coord], Mapping[str, str], Mapping[str, Mapping[str, str] | None], str
 ]
-_last: tuple[_Given, NetworkMap | None] | None = None
+_last: tuple[_MapInputs, NetworkMap | None] | None = None
 
 
-def _drawn(
+def _build_map(
     coordinates: Mapping[str, Coord],
     states: Mapping[str, str],
     metas: Mapping[str, Mapping[str, str] | None],
@@ -104,10 +104,10 @@ def _drawn(
     groups = _grouped(coordinates, metas)
     if middle not in coordinates:
         largest = max(groups.values(), key=len)
-        middle = _inmost(largest, coordinates)
+        middle = _most_central(largest, coordinates)
     start = coordinates[middle]
-    flat = _flatten({name: coordinates[name].vec for name in coordinates}, start.vec)
-    # Everything fits, with the middle where it leaves the most room.
+    flat = _project({name: coordinates[name].vec for name in coordinates}, start.vec)
+    # Scale and centre the bounding box to fill the drawing area.
     xs, ys = [at[0] for at in flat.values()], [at[1] for at in flat.values()]
     wide, high = max(max(xs) - min(xs), 1e-9), max(max(ys) - min(ys), 1e-9)
     scale = min((WIDTH - 2 * _MARGIN) / wide, (HEIGHT - 2 * _MARGIN) / high)
@@ -132,14 +132,14 @@ def _drawn(
             highest = min(spot[1] for spot in spots) - 14
             lowest = max(spot[1] for spot in spots) + 24
             label = Label(name, 0.0 if middle in members else away, x, highest)
-            labels.append(_apart(labels, dots, label, lowest))
+            labels.append(_place_label(labels, dots, label, lowest))
     return NetworkMap(dots, labels, rings, round(left), round(top), step)
 
 
 def _grouped(
     coordinates: Mapping[str, Coord], metas: Mapping[str, Mapping[str, str] | None]
 ) -> dict[str, list[str]]:
-    """Return the nodes by the first usual word that tells some of them apart."""
+    """Group nodes by the first location metadata key that yields 2 to 12 groups."""
     for key in _GROUPS:
         groups: dict[str, list[str]] = {}
         for name in coordinates:
@@ -151,8 +151,8 @@ def _grouped(
     return {"": list(coordinates)}
 
 
-def _inmost(names: Sequence[str], coordinates: Mapping[str, Coord]) -> str:
-    """Return the node nearest to the middle of some."""
+def _most_central(names: Sequence[str], coordinates: Mapping[str, Coord]) -> str:
+    """Return the node that is closest to the centroid of the given nodes."""
     some = names[:DOTS]
     middle = [
         fmean(axis) for axis in zip(*(coordinates[n].vec for n in some), strict=True)
@@ -160,15 +160,15 @@ def _inmost(names: Sequence[str], coordinates: Mapping[str, Coord]) -> str:
     return min(some, key=lambda name: math.dist(coordinates[name].vec, middle))
 
 
-def _flatten(
+def _project(
     vectors: Mapping[str, Sequence[float]], origin: Sequence[float]
 ) -> dict[str, tuple[float, float]]:
-    """Return vectors on the two directions in which they differ most."""
+    """Project vectors onto their two principal components, relative to ``origin``."""
     sample = list(vectors.values())[:DOTS]
     means = [fmean(axis) for axis in zip(*sample, strict=True)]
     around = [[a - b for a, b in zip(one, means, strict=True)] for one in sample]
-    first = _direction(around, ())
-    second = _direction(around, first)
+    first = _principal_component(around, ())
+    second = _principal_component(around, first)
     if sum(first) < 0:
         first = [-part for part in first]
     if sum(second) < 0:
@@ -180,8 +180,10 @@ def _flatten(
     }
 
 
-def _direction(rows: list[list[float]], without: Sequence[float]) -> list[float]:
-    """Return the direction in which rows differ most, by power iteration."""
+def _principal_component(
+    rows: list[list[float]], without: Sequence[float]
+) -> list[float]:
+    """Return the principal component orthogonal to ``without``, by power iteration."""
     size = len(rows[0])
     columns = list(zip(*rows, strict=True))
     spread = [[sum(map(mul, one, other)) for other in columns] for one in columns]
@@ -200,14 +202,16 @@ def _direction(rows: list[list[float]], without: Sequence[float]) -> list[float]
 
 
 def _step(wanted: float) -> float:
-    """Return a round number of seconds near ``wanted``, for the rings."""
+    """Round a ring spacing down to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(max(wanted, 1e-6)))
     return max((n * power for n in _STEPS if n * power <= wanted), default=power)
 
 
-def _apart(others: list[Label], dots: Sequence[Dot], label: Label, below: int) -> Label:
-    """Return a label above its group, or below it where something else is."""
-    # Phones draw letters of about 14 units; the round trip stands behind the name.
+def _place_label(
+    others: list[Label], dots: Sequence[Dot], label: Label, below: int
+) -> Label:
+    """Position a label above or below its group, avoiding dots and other labels."""
+    # On phones a character is about 14 units wide. The RTT follows the name.
     half = 7 * (len(label.name) + (7 if label.away else 0))
     x = min(max(label.x, half), max(WIDTH - half, half))
 

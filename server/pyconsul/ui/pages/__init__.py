@@ -1,1 +1,1 @@
-"""One file a topic; each tells its pages in ``PAGES``."""
+"""The UI's pages. Each module covers one topic and lists its pages in ``PAGES``."""

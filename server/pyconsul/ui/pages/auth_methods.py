@@ -1,4 +1,4 @@
-"""Auth methods: who vouches for logins, and what a login gives."""
+"""Pages for ACL auth methods and their binding rules."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ from pyconsul.ui.tables import table
 TYPES = ("jwt", "kubernetes")
 _HIDDEN = "<hidden>"
 _SECRETS = ("ServiceAccountJWT", "OIDCClientSecret")
-"""Settings that the form hides; left as they are, they stay."""
-_BEGINNING = {
+"""Settings that the form masks. They keep their value unless the mask is edited."""
+_EXAMPLE_CONFIG = {
     "JWKSURL": "https://sso.example/keys",
     "BoundIssuer": "https://sso.example/",
     "BoundAudiences": ["consul"],
@@ -89,8 +89,8 @@ async def _rules(visit: PageRequest, name: str) -> Sequence[ACLBindingRule]:
     return found
 
 
-def _began(one: ACLAuthMethod | None) -> str:
-    """Return what a form begins with; the API has no check-and-set here."""
+def _fingerprint(one: ACLAuthMethod | None) -> str:
+    """Return the auth method's fingerprint, to detect concurrent edits."""
     return mark(one.modify_index) if one else ""
 
 
@@ -101,8 +101,8 @@ def _config_text(one: ACLAuthMethod) -> str:
     return written(shown)
 
 
-def _length(nanoseconds: int) -> str:
-    """Return a length of time as people write it: ``8h``."""
+def _short_duration(nanoseconds: int) -> str:
+    """Format a duration without trailing zero units, such as ``8h``."""
     text = format_duration(nanoseconds) if nanoseconds else ""
     for end in ("m0s", "h0m"):
         text = text[:-2] if text.endswith(end) else text
@@ -114,37 +114,41 @@ async def _form(
     method: ACLAuthMethod | None,
     given: ACLAuthMethod,
     text: str,
-    wrong: str = "",
+    message: str = "",
     ttl: str = "",
 ) -> Outcome:
     context = {
         "method": method,
         "given": given,
         "text": text,
-        "ttl": ttl or _length(given.max_token_ttl),
+        "ttl": ttl or _short_duration(given.max_token_ttl),
         "gone": visit.query.get("gone"),
-        "began": _began(method),
+        "began": _fingerprint(method),
         "rules": await _rules(visit, method.name) if method else (),
         "types": TYPES,
         "kinds": KINDS,
-        "wrong": wrong,
+        "wrong": message,
     }
-    return TemplateResponse("auth_method.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse(
+        "auth_method.html", lambda: context, 409 if message else 200
+    )
 
 
 @needs_acls
 async def one_method(visit: PageRequest) -> Outcome:
-    """Show an auth method in its form, with its binding rules."""
+    """Show an auth method's edit form and its binding rules."""
     method = await _read(visit)
     if method is None:
-        # Who may not even read them is told so before writing anything.
+        # Report a missing ACL permission before the user fills in the form.
         await visit.read("ACL.AuthMethodList", rule=READ)
-        return await _form(visit, None, ACLAuthMethod(type="jwt"), written(_BEGINNING))
+        return await _form(
+            visit, None, ACLAuthMethod(type="jwt"), written(_EXAMPLE_CONFIG)
+        )
     return await _form(visit, method, method, _config_text(method))
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
-    """Write an auth method, add a binding rule or delete one."""
+    """Save an auth method, or add or delete one of its binding rules."""
     method = await _read(visit)
     if method is not None and "bind-type" in form:
         return await _add_rule(visit, method, form)
@@ -163,23 +167,23 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         description=form.get("description").strip(),
         token_locality="global" if "global" in form else "local",
     )
-    if _began(method) != form.get("began"):
+    if _fingerprint(method) != form.get("began"):
         return await _form(visit, method, given, text, CHANGED, ttl)
     try:
         config: object = json.loads(text)
         if not isinstance(config, dict):
-            raise ValueError("the settings have to stand between { and }")
+            raise ValueError("expected a JSON object")
         given = replace(
             given,
-            config=_unhidden(cast("dict[str, Any]", config), method),
+            config=_restore_secrets(cast("dict[str, Any]", config), method),
             max_token_ttl=parse_duration(ttl) if ttl else 0,
         )
     except DurationError:
-        wrong = f'"{ttl}" is no length of time: write 30m or 8h'
-        return await _form(visit, method, given, text, wrong, ttl)
+        message = f'Invalid duration "{ttl}": use a value such as 30m or 8h'
+        return await _form(visit, method, given, text, message, ttl)
     except (ValueError, RecursionError) as error:
-        wrong = f"The settings are no JSON: {error}"
-        return await _form(visit, method, given, text, wrong, ttl)
+        message = f"The configuration is not valid JSON: {error}"
+        return await _form(visit, method, given, text, message, ttl)
     write = visit.write(
         "ACL.AuthMethodSet", ACLAuthMethodSetRequest, rule=WRITE, auth_method=given
     )
@@ -189,8 +193,10 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     return Redirect(visit.link("acls", "auth-methods", given.name))
 
 
-def _unhidden(config: dict[str, Any], method: ACLAuthMethod | None) -> dict[str, Any]:
-    """Put secrets back that the form did not show."""
+def _restore_secrets(
+    config: dict[str, Any], method: ACLAuthMethod | None
+) -> dict[str, Any]:
+    """Replace masked values in a submitted configuration with the stored secrets."""
     held = (method and method.config) or {}
     return {k: held.get(k, v) if v == _HIDDEN else v for k, v in config.items()}
 
@@ -217,26 +223,30 @@ async def _done(visit: PageRequest, method: ACLAuthMethod, refused: str) -> Outc
 
 @needs_acls
 async def ask(visit: PageRequest) -> Outcome:
-    """Ask before an auth method goes, and name what goes with it."""
-    return (await _farewell(visit)).ask()
+    """Show the delete confirmation, with the auth method's binding rules and tokens."""
+    return (await _confirmation(visit)).ask()
 
 
-async def _farewell(visit: PageRequest) -> DeleteConfirmation:
+async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     method = await _read(visit)
     assert method is not None
     rules = await _rules(visit, method.name)
-    going = [f"binding rule: {one.bind_type} {one.bind_name}" for one in rules]
-    going += [called(one) for one in await tokens_with(visit, auth_method=method.name)]
-    lines = ["Nobody can log in by it any more."]
-    lines += ["These go with it:"] if going else []
+    affected = [f"binding rule: {one.bind_type} {one.bind_name}" for one in rules]
+    affected += [
+        called(one) for one in await tokens_with(visit, auth_method=method.name)
+    ]
+    lines = ["Logins with this auth method will no longer work."]
+    lines += (
+        ["These binding rules and tokens will also be deleted:"] if affected else []
+    )
     back = ("acls", "auth-methods", method.name)
     return DeleteConfirmation(
-        f"auth method “{method.name}”", back, _began(method), lines, going
+        f"auth method “{method.name}”", back, _fingerprint(method), lines, affected
     )
 
 
 async def delete(visit: PageRequest, form: Form) -> Outcome:
-    """Delete an auth method, if it is still the one that was shown."""
+    """Delete an auth method unless it changed after the confirmation was shown."""
 
     def write() -> Awaitable[Any]:
         return visit.write(
@@ -246,12 +256,12 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
             auth_method_name=visit.names[0],
         )
 
-    return await (await _farewell(visit)).delete(visit, form, write)
+    return await (await _confirmation(visit)).delete(visit, form, write)
 
 
 PAGES = (
     Page("acls/auth-methods", view),
-    # A method may be called "create", so the form of a new one has another place.
+    # An auth method can be named "create", so the create form has a separate path.
     Page("acls/new-auth-method", one_method, act=save, live=False),
     Page("acls/auth-methods/{}", one_method, act=save, live=False),
     Page("acls/auth-methods/{}/delete", ask, act=delete, live=False),

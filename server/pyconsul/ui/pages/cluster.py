@@ -1,4 +1,4 @@
-"""The servers: who leads, who votes, who is behind, what may fail, what ends soon."""
+"""The servers page: Raft roles, log lag, failure tolerance, CA expiry and Autopilot."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ _SOON_S = 30 * 86400
 
 async def view(visit: PageRequest) -> Outcome:
     """Show the servers of a datacenter."""
-    return await _shown(visit)
+    return await _servers_page(visit)
 
 
-async def _shown(visit: PageRequest, wrong: str = "") -> Outcome:
+async def _servers_page(visit: PageRequest, message: str = "") -> Outcome:
     raft: RaftConfiguration = await visit.read(
         "Operator.RaftGetConfiguration", EmptyRequest, rule=READ, follow=False
     )
     health = await visit.read_or(
         AutopilotHealth(), "Operator.ServerHealth", follow=False
     )
-    # These calls never wait. What the page follows is the health of the servers' nodes.
+    # The calls above do not block, so watch the servers' health checks for updates.
     await visit.read_or(
         None, "Health.ServiceNodes", ServiceSpecificRequest, service_name="consul"
     )
@@ -60,30 +60,30 @@ async def _shown(visit: PageRequest, wrong: str = "") -> Outcome:
             "roots": sorted(roots.roots or (), key=lambda one: not one.active),
             "soon": _SOON_S,
             "day": _day,
-            "wrong": wrong,
+            "wrong": message,
         }
 
-    return TemplateResponse("cluster.html", make, 409 if wrong else 200)
+    return TemplateResponse("cluster.html", make, 409 if message else 200)
 
 
 def _day(nanoseconds: int) -> str:
-    """Return the day of a time."""
+    """Format Unix nanoseconds as a UTC date."""
     return datetime.fromtimestamp(nanoseconds / 1e9, UTC).strftime("%Y-%m-%d")
 
 
 async def ask(visit: PageRequest) -> Outcome:
-    """Ask before another server is to lead."""
+    """Show the confirmation page for a leadership transfer."""
     return TemplateResponse("cluster_leader.html", dict[str, Any])
 
 
 async def transfer(visit: PageRequest, form: Form) -> Outcome:
-    """Make another server lead."""
+    """Transfer Raft leadership to another server."""
     write = visit.write(
         "Operator.TransferLeader", RaftTransferLeaderRequest, rule=WRITE
     )
     done = await attempt(write)
     if done.refused:
-        return await _shown(visit, done.refused)
+        return await _servers_page(visit, done.refused)
     return Redirect(visit.link("cluster"))
 
 

@@ -1,4 +1,4 @@
-"""Config entries, as JSON that can be changed; written by check-and-set."""
+"""Pages that list config entries and edit them as JSON, with check-and-set."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 from pyconsul.ui.tables import table
 
 ABOUT = {
-    "service-defaults": "the protocol of a service, how its proxies work",
-    "service-router": "which requests go elsewhere",
-    "service-splitter": "shares of the requests, for new versions",
-    "service-resolver": "versions, redirects, failover",
-    "service-intentions": "who may call a service",
-    "proxy-defaults": "what holds for all proxies",
-    "mesh": "what holds for the whole mesh",
-    "ingress-gateway": "what is reachable from outside",
-    "terminating-gateway": "what the mesh reaches outside",
+    "service-defaults": "protocol and proxy settings of a service",
+    "service-router": "routing by path, method or header",
+    "service-splitter": "traffic splitting",
+    "service-resolver": "subsets, redirects and failover",
+    "service-intentions": "allowed and denied source services",
+    "proxy-defaults": "defaults for all proxies",
+    "mesh": "mesh-wide settings",
+    "ingress-gateway": "services exposed outside the mesh",
+    "terminating-gateway": "external services reachable from the mesh",
 }
-_BEGINNINGS: Mapping[str, Mapping[str, Any]] = {
+_EXAMPLES: Mapping[str, Mapping[str, Any]] = {
     "service-defaults": {"Protocol": "http"},
     "service-router": {
         "Routes": [
@@ -66,12 +66,12 @@ _BEGINNINGS: Mapping[str, Mapping[str, Any]] = {
     },
     "terminating-gateway": {"Services": [{"Name": "outside"}]},
 }
-"""What the form of a new entry begins with."""
+"""The example that the form for a new entry starts with, by kind."""
 _LINE = 80
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """List the entries that the token may read."""
+    """List the config entries that the token can read."""
     rows: Sequence[Row] = await visit.read("ConfigEntry.List", ConfigEntryQuery)
 
     def make() -> Mapping[str, Any]:
@@ -93,7 +93,7 @@ async def view(visit: PageRequest) -> Outcome:
 async def _read(visit: PageRequest) -> ConfigEntry | None:
     kind, name = visit.names
     if kind not in KINDS:
-        raise NotFoundError(f'There is no kind "{kind}" of config entries')
+        raise NotFoundError(f'Unknown config entry kind "{kind}"')
     row: Row | None = await visit.read(
         "ConfigEntry.Get",
         ConfigEntryQuery,
@@ -112,7 +112,7 @@ def _text(entry: ConfigEntry) -> str:
 
 
 def written(value: Any, indent: str = "") -> str:
-    """Return JSON for people: what fits into a line stands in one."""
+    """Format a value as indented JSON, keeping short nested values on one line."""
     line = json.dumps(value, ensure_ascii=False)
     if not isinstance(value, dict | list) or (indent and len(indent + line) <= _LINE):
         return line
@@ -132,7 +132,7 @@ def _lines(parts: Sequence[str], indent: str) -> str:
 
 
 def _form(
-    visit: PageRequest, entry: ConfigEntry | None, text: str, wrong: str = ""
+    visit: PageRequest, entry: ConfigEntry | None, text: str, message: str = ""
 ) -> TemplateResponse:
     kind, name = visit.names
     context = {
@@ -140,35 +140,37 @@ def _form(
         "name": name,
         "entry": entry,
         "text": text,
-        "wrong": wrong,
-        "now": _text(entry) if entry is not None and wrong == CHANGED else "",
+        "wrong": message,
+        "now": _text(entry) if entry is not None and message == CHANGED else "",
         "about": ABOUT.get(kind, ""),
     }
-    return TemplateResponse("config_entry.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse(
+        "config_entry.html", lambda: context, 409 if message else 200
+    )
 
 
 async def edit(visit: PageRequest) -> Outcome:
-    """Show an entry in its form, or a beginning of one that there is not."""
+    """Show a config entry's edit form, with an example if the entry does not exist."""
     entry = await _read(visit)
     if entry is not None:
         return _form(visit, entry, _text(entry))
     kind, name = visit.names
     head = {"Kind": kind} if kind == "mesh" else {"Kind": kind, "Name": name}
-    return _form(visit, None, written(head | dict(_BEGINNINGS.get(kind, {}))))
+    return _form(visit, None, written(head | dict(_EXAMPLES.get(kind, {}))))
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
-    """Write an entry, if it is still the one that the form began with."""
+    """Save a config entry unless it changed after the form was loaded."""
     kind, name = visit.names
     text, began = form.get("text"), form.get("began")
     try:
         entry = decode_entry(text.encode("utf-8", "replace"))
     except DecodeError as error:
-        return _form(visit, await _read(visit), text, f"This is no entry: {error}")
+        return _form(visit, await _read(visit), text, f"Invalid config entry: {error}")
     named = FIXED_NAMES.get(entry.kind, entry.name)
     if (entry.kind, named) != (kind, name):
-        wrong = f'This form is for {kind} "{name}"; Kind and Name have to stay'
-        return _form(visit, await _read(visit), text, wrong)
+        message = f'This form is for {kind} "{name}". Kind and Name cannot be changed'
+        return _form(visit, await _read(visit), text, message)
     index = int(began) if began.isascii() and began.isdigit() else 0
     write = visit.write(
         "ConfigEntry.Apply",
@@ -192,7 +194,7 @@ def _rule(kind: str, name: str) -> str:
 
 
 async def ask(visit: PageRequest) -> Outcome:
-    """Ask before an entry goes."""
+    """Show the confirmation page for deleting a config entry."""
     entry = await _read(visit)
     if entry is None:
         return Redirect(visit.link("config"))
@@ -201,13 +203,13 @@ async def ask(visit: PageRequest) -> Outcome:
 
 
 async def delete(visit: PageRequest, form: Form) -> Outcome:
-    """Delete an entry, if it is still the one that was shown."""
+    """Delete a config entry unless it changed after the confirmation was shown."""
     entry = await _read(visit)
     if entry is None:
         return Redirect(visit.link("config"))
-    wrong = ""
+    message = ""
     if str(entry.modify_index) != form.get("began"):
-        wrong = CHANGED_MEANWHILE
+        message = CHANGED_MEANWHILE
     else:
         done = await attempt(
             visit.write(
@@ -218,15 +220,15 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
                 entry=entry,
             )
         )
-        wrong = done.refused
-    if not wrong:
+        message = done.refused
+    if not message:
         return Redirect(visit.link("config"))
-    context = {"entry": entry, "text": _text(entry), "wrong": wrong}
+    context = {"entry": entry, "text": _text(entry), "wrong": message}
     return TemplateResponse("config_gone.html", lambda: context, 409)
 
 
 async def new(visit: PageRequest) -> Outcome:
-    """Lead to the form of an entry by its kind and name."""
+    """Redirect to the edit form for the kind and name given in the query."""
     kind = visit.query.get("kind")
     name = FIXED_NAMES.get(kind, visit.query.get("name").strip())
     names = (kind, name) if kind in KINDS and name else ()

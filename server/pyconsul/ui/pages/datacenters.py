@@ -1,4 +1,4 @@
-"""All datacenters: how each is, how far away, and how far its copies are."""
+"""The datacenters page: health, RTT and replication status of each datacenter."""
 
 from __future__ import annotations
 
@@ -19,42 +19,42 @@ from pyconsul.ui.page import PATIENCE_S, Outcome, Page, PageRequest, TemplateRes
 
 @dataclass(frozen=True, slots=True)
 class Datacenter:
-    """What is known of a datacenter; ``failing`` is ``None``: it does not answer."""
+    """The status of a datacenter. ``failing`` is ``None`` if it is unreachable."""
 
     name: str
     failing: Sequence[str] | None
     error: str
     copies: ReplicationStatus | None
     bad_nodes: frozenset[str] = frozenset()
-    """Nodes with a critical check of their own, not of a service on them."""
+    """Nodes with a critical node check. Service checks do not count."""
 
     @property
     def state(self) -> str:
-        """How it is, in one word."""
+        """The datacenter's overall health: ``passing`` or ``critical``."""
         return (
             "passing" if self.failing is not None and not self.failing else "critical"
         )
 
     def state_of(self, server: str) -> str:
-        """How one of its servers is, whatever else fails in the datacenter."""
+        """Return the health state of one server, based only on its node checks."""
         if self.failing is None:
             return "unknown"
         return "critical" if server in self.bad_nodes else "passing"
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Ask all datacenters at once; who does not answer holds up nobody."""
+    """Show all datacenters, querying them concurrently with a short timeout."""
     names: Sequence[str] = await visit.read(
         "Catalog.ListDatacenters", EmptyRequest, follow=False
     )
-    found = await asyncio.gather(*(_ask(visit, name) for name in names))
-    nowhere: list[DatacenterMap] = []
+    found = await asyncio.gather(*(_fetch_status(visit, name) for name in names))
+    no_maps: list[DatacenterMap] = []
     maps = await visit.read_or(
-        nowhere, "Coordinate.ListDatacenters", EmptyRequest, follow=False
+        no_maps, "Coordinate.ListDatacenters", EmptyRequest, follow=False
     )
 
     def make() -> Mapping[str, Any]:
-        # Each pool has a space of its own: only the largest can be drawn.
+        # Each gossip pool has its own coordinate space, so draw only the largest.
         pools: dict[str, list[DatacenterMap]] = {}
         for one in maps:
             pools.setdefault(one.area_id, []).append(one)
@@ -75,7 +75,7 @@ async def view(visit: PageRequest) -> Outcome:
             "own": own,
             "primaries": len(primaries),
             "servers": servers,
-            "away": {name: _away(servers, own, name) for name in servers},
+            "away": {name: _median_rtt(servers, own, name) for name in servers},
             "map": atlas(
                 every,
                 states,
@@ -87,7 +87,7 @@ async def view(visit: PageRequest) -> Outcome:
     return TemplateResponse("datacenters.html", make)
 
 
-async def _ask(visit: PageRequest, name: str) -> Datacenter:
+async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
     try:
         async with asyncio.timeout(PATIENCE_S):
             rows: Sequence[Row] = await visit.read(
@@ -97,7 +97,7 @@ async def _ask(visit: PageRequest, name: str) -> Datacenter:
                 datacenter=name,
             )
     except TimeoutError:
-        return Datacenter(name, None, "It does not answer", None)
+        return Datacenter(name, None, "The request timed out", None)
     except ConsulError as error:
         return Datacenter(name, None, str(error), None)
     failing = {row.record.service_name or row.record.node for row in rows}
@@ -108,13 +108,15 @@ async def _ask(visit: PageRequest, name: str) -> Datacenter:
         "Operator.ReplicationStatus",
         EmptyRequest,
         datacenter=name,
-        allow_stale=False,  # only the leader copies, and knows
+        allow_stale=False,  # only the leader replicates
         follow=False,
     )
     return Datacenter(name, sorted(failing), "", copies, bad)
 
 
-def _away(servers: Mapping[str, Mapping[str, Coord]], start: str, end: str) -> float:
+def _median_rtt(
+    servers: Mapping[str, Mapping[str, Coord]], start: str, end: str
+) -> float:
     """Return the median round trip between the servers of two datacenters."""
     trips = [
         round_trip(one, other)

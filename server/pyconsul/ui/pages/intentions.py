@@ -1,4 +1,4 @@
-"""Who may call whom: the rules, what decides about a pair, and forms to change them."""
+"""Pages that list, check, edit and delete intentions."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
-_BLANK = 2
-"""Empty rows for further rights in a form."""
+_BLANK_ROWS = 2
+"""Number of empty permission rows in the form."""
 
 
 async def _all(visit: PageRequest) -> Sequence[Intention]:
@@ -39,18 +39,20 @@ async def _all(visit: PageRequest) -> Sequence[Intention]:
 
 
 async def _services(visit: PageRequest) -> list[str]:
-    """Return names to propose in fields."""
+    """Return service names for autocompletion."""
     nothing: dict[str, list[str]] = {}
     return some(await visit.read_or(nothing, "Catalog.ListServices", follow=False))
 
 
-def _said(one: Intention) -> str:
-    """Return what a rule does: ``allow``, ``deny`` or ``some``."""
+def _action(one: Intention) -> str:
+    """Return an intention's action: ``allow``, ``deny`` or ``some`` (HTTP
+    permissions).
+    """
     return "some" if one.permissions else one.action
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show the rules that the token may read, and answer who may call whom."""
+    """List the readable intentions, and check a source and destination if given."""
     rules = await _all(visit)
     services = await _services(visit)
     source, target = visit.query.get("source"), visit.query.get("destination")
@@ -65,22 +67,22 @@ async def view(visit: PageRequest) -> Outcome:
             sorts={
                 "to": lambda one: (one.destination_name, *precedence_key(one)),
                 "from": lambda one: (one.source_name, one.destination_name),
-                "action": lambda one: (_said(one), one.destination_name),
+                "action": lambda one: (_action(one), one.destination_name),
             },
             facts={
                 "from": lambda one: (one.source_name,),
                 "to": lambda one: (one.destination_name,),
-                "action": lambda one: (_said(one),),
+                "action": lambda one: (_action(one),),
             },
         )
-        fitting = [one for one in rules if one.destination_name in (target, WILDCARD)]
-        asked = source and target
+        matching = [one for one in rules if one.destination_name in (target, WILDCARD)]
+        has_query = source and target
         return {
             "table": shown,
             "services": services,
             "source": source,
             "target": target,
-            "decision": decide(fitting, source, default) if asked else None,
+            "decision": decide(matching, source, default) if has_query else None,
             "opens": default.allows,
             "requests": requests,
         }
@@ -88,7 +90,7 @@ async def view(visit: PageRequest) -> Outcome:
     return TemplateResponse("intentions.html", make)
 
 
-# -- one rule
+# -- create and edit
 
 
 def _find(rules: Sequence[Intention], names: tuple[str, ...]) -> Intention | None:
@@ -96,8 +98,8 @@ def _find(rules: Sequence[Intention], names: tuple[str, ...]) -> Intention | Non
     return next(fits, None)
 
 
-def _began(one: Intention | None) -> str:
-    """Return what a form of a rule begins with; the API has no check-and-set here."""
+def _fingerprint(one: Intention | None) -> str:
+    """Return the intention's fingerprint, to detect concurrent edits."""
     if one is None:
         return ""
     return mark(one.action, one.permissions, one.description)
@@ -111,10 +113,10 @@ async def _form(
     wrong: str = "",
 ) -> Outcome:
     services = await _services(visit)
-    rows = [row for row in rows if not row.is_empty] + [Fields()] * _BLANK
+    rows = [row for row in rows if not row.is_empty] + [Fields()] * _BLANK_ROWS
     context = {
         "one": one,
-        "began": _began(one),
+        "began": _fingerprint(one),
         "given": given,
         "rows": rows,
         "paths": PATHS,
@@ -127,7 +129,7 @@ async def _form(
 
 
 async def new(visit: PageRequest) -> Outcome:
-    """Show the form of a new rule."""
+    """Show the form for creating an intention."""
     given = {
         "source": visit.query.get("source"),
         "destination": visit.query.get("destination"),
@@ -138,21 +140,23 @@ async def new(visit: PageRequest) -> Outcome:
 
 
 async def edit(visit: PageRequest) -> Outcome:
-    """Show a rule in its form."""
+    """Show the form for editing an intention."""
     one = _find(await _all(visit), visit.names)
     if one is None:
-        raise NotFoundError("There is no such intention, or you may not see it")
+        raise NotFoundError(
+            "This intention does not exist, or you lack permission to see it"
+        )
     given = {
         "source": one.source_name,
         "destination": one.destination_name,
-        "action": _said(one),
+        "action": _action(one),
         "description": one.description,
     }
     return await _form(visit, one, given, list(map(fields_of, one.permissions or ())))
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
-    """Write a rule, if it is still what the form began with."""
+    """Save an intention unless it changed after the form was loaded."""
     fields = ("source", "destination", "action", "description")
     given = {name: form.get(name).strip() for name in fields}
     if visit.names:
@@ -160,13 +164,13 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     rows = read_rows(form)
     names = given["source"], given["destination"]
     one = _find(await _all(visit), names)
-    if _began(one) != form.get("began"):
-        wrong = CHANGED if visit.names else "There is such an intention already."
+    if _fingerprint(one) != form.get("began"):
+        wrong = CHANGED if visit.names else "This intention already exists."
         return await _form(visit, one, given, rows, wrong)
     try:
         some_requests = permissions(rows) if given["action"] == "some" else None
         if given["action"] == "some" and not some_requests:
-            raise BadRequestError("Say which requests: a path, a method or a header")
+            raise BadRequestError("Specify a path, method or header to match")
     except BadRequestError as error:
         return await _form(visit, one, given, rows, str(error))
     intention = Intention(
@@ -193,11 +197,14 @@ async def _write(visit: PageRequest, op: str, intention: Intention) -> Any:
     )
 
 
-# -- what a rule's end means
+# -- delete
 
 
 async def ask(visit: PageRequest, wrong: str = "") -> Outcome:
-    """Ask before a rule goes, and say what decides then; ``wrong``: why once more."""
+    """Show the delete confirmation, with the action that will apply afterwards.
+
+    ``wrong`` is the error message of a failed attempt.
+    """
     rules = await _all(visit)
     one = _find(rules, visit.names)
     if one is None:
@@ -214,7 +221,7 @@ async def ask(visit: PageRequest, wrong: str = "") -> Outcome:
     context = {
         "one": one,
         "then": then,
-        "began": _began(one),
+        "began": _fingerprint(one),
         "requests": requests,
         "wrong": wrong,
     }
@@ -224,17 +231,17 @@ async def ask(visit: PageRequest, wrong: str = "") -> Outcome:
 
 
 async def delete(visit: PageRequest, form: Form) -> Outcome:
-    """Delete a rule, if it is still the one that was shown."""
+    """Delete an intention unless it changed after the confirmation was shown."""
     one = _find(await _all(visit), visit.names)
     if one is not None:
-        if _began(one) != form.get("began"):
+        if _fingerprint(one) != form.get("began"):
             return await ask(visit, CHANGED_MEANWHILE)
         await _write(visit, "delete", one)
     return Redirect(visit.link("intentions"))
 
 
 async def old(visit: PageRequest) -> Outcome:
-    """Lead an address of Consul's UI, with an id or names, to the rule."""
+    """Redirect a Consul UI URL, which has an ID or names, to the intention's page."""
     wanted = visit.names[0]
     parts = wanted.split(":")
     if len(parts) == 4:
@@ -244,7 +251,9 @@ async def old(visit: PageRequest) -> Outcome:
             return Redirect(
                 visit.link("intentions", one.source_name, one.destination_name)
             )
-    raise NotFoundError("There is no such intention, or you may not see it")
+    raise NotFoundError(
+        "This intention does not exist, or you lack permission to see it"
+    )
 
 
 PAGES = (

@@ -1,4 +1,4 @@
-"""Keys: folders, one key, and what one does with them."""
+"""URL dispatch for the Key/Value pages."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from pyconsul.ui.page import Outcome, Page, PageRequest
 
 
 def named(path: str) -> tuple[str, str]:
-    """Return what an address of Consul's UI means: ``folder``, ``key`` or ``new``.
+    """Parse a KV path into its page type (``folder``, ``key`` or ``new``) and name.
 
-    ``a/b/`` is a folder, ``a/b/edit`` the key ``a/b``, ``a/create`` a new key there.
+    As in Consul's UI, ``a/b/`` is a prefix, ``a/b/edit`` is the key ``a/b``, and
+    ``a/create`` is the form for a new key in ``a/``. Any other path has the type
+    ``""``.
     """
     above, slash, last = path.rpartition("/")
     if not last:
@@ -24,9 +26,9 @@ def named(path: str) -> tuple[str, str]:
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show a folder or a key, or the page of an act."""
+    """Show a prefix, a key, or the form of the operation selected by ``?do``."""
     kind, name = named(visit.names[0])
-    if not kind:  # as one types it
+    if not kind:  # a hand-typed URL, without "/" or "/edit"
         entry = await single_key.get(visit, name, follow=False)
         return bulk.back_to(visit, name if entry is not None else f"{name}/")
     if kind == "new":
@@ -44,7 +46,7 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def act(visit: PageRequest, form: Form) -> Outcome:
-    """Take the forms of these pages."""
+    """Dispatch a submitted Key/Value form to its handler."""
     kind, name = named(visit.names[0])
     do = form.get("do")
     if kind == "new":
@@ -59,11 +61,11 @@ async def act(visit: PageRequest, form: Form) -> Outcome:
         return await bulk.take_file(visit, name, form)
     if kind == "key":
         return await single_key.act(visit, name, form)
-    raise BadRequestError("The form does not say what to do")
+    raise BadRequestError("The form does not specify a valid action")
 
 
 PAGES = (
-    Page("kv/*", view, menu="Keys", place=40, act=act),
+    Page("kv/*", view, menu="Key/Value", place=40, act=act),
     Page("download/*", bulk.download, live=False),
     Page("export/*", bulk.export, live=False),
 )

@@ -1,4 +1,4 @@
-"""Log in with a token, log out, choose a colour scheme."""
+"""Pages for logging in with a token, logging out and choosing a colour theme."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 from pyconsul.ui.urls import tail
 
 
-def _shown(following: str, wrong: str = "") -> TemplateResponse:
-    context = {"next": following, "wrong": wrong}
-    return TemplateResponse("log_in.html", lambda: context, 403 if wrong else 200)
+def _login_page(next_page: str, message: str = "") -> TemplateResponse:
+    context = {"next": next_page, "wrong": message}
+    return TemplateResponse("log_in.html", lambda: context, 403 if message else 200)
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show the form."""
-    return _shown(visit.query.get("next"))
+    """Show the login form."""
+    return _login_page(visit.query.get("next"))
 
 
 async def act(visit: PageRequest, form: Form) -> Outcome:
-    """Keep a token or forget it, then go on to where the visitor came from."""
-    following = Redirect("./" + tail(form.get("next").lstrip("/")))
+    """Set or clear the token or theme cookie, then redirect to the previous page."""
+    next_page = Redirect("./" + tail(form.get("next").lstrip("/")))
     if "theme" in form:
-        return Redirect(following.address, {THEME: form.get("theme")})
+        return Redirect(next_page.address, {THEME: form.get("theme")})
     token = form.get("token").strip()
     if not token:
-        return Redirect(following.address, {TOKEN: ""})
+        return Redirect(next_page.address, {TOKEN: ""})
     visit.token = token
     try:
         await visit.read(
@@ -37,14 +37,16 @@ async def act(visit: PageRequest, form: Form) -> Outcome:
             token_id_type="secret",
         )
     except PermissionDeniedError:
-        return _shown(form.get("next"), "The servers do not know this token.")
+        return _login_page(form.get("next"), "This token does not exist.")
     except ConsulError as error:
-        return _shown(form.get("next"), f"The token could not be checked: {error}.")
-    return Redirect(following.address, {TOKEN: token})
+        return _login_page(
+            form.get("next"), f"The token could not be checked: {error}."
+        )
+    return Redirect(next_page.address, {TOKEN: token})
 
 
 async def colours(visit: PageRequest) -> Outcome:
-    """Let one choose a colour scheme."""
+    """Show the form for choosing a colour theme."""
     context = {"next": visit.query.get("next")}
     return TemplateResponse("colours.html", lambda: context)
 

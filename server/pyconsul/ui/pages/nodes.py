@@ -1,4 +1,4 @@
-"""All nodes by distance, with their map; and one node."""
+"""The node list with its network map, and the page of a single node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RULE = 'node_prefix "" { policy = "read" }'
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A node in the list; ``away`` in seconds, infinite where nobody knows."""
+    """A row of the node list. ``away`` is the RTT in seconds, infinite if unknown."""
 
     node: Node
     state: str
@@ -32,15 +32,17 @@ class Shape:
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show the nodes, as far as they are from one that can be chosen."""
+    """List the nodes with their RTT from the node in ``?from``, or from this agent."""
     listed: Sequence[Row] = await visit.read("Catalog.ListNodes", rule=RULE)
     visit.need(listed, RULE)
     checks: Sequence[Row] = await visit.read(
         "Health.ChecksInState", ChecksInStateRequest, state="any"
     )
     dump: ServiceDump = await visit.read("Internal.ServiceDump")
-    nowhere: Sequence[Coordinate] = ()
-    coordinates = await visit.read_or(nowhere, "Coordinate.ListNodes", follow=False)
+    no_coordinates: Sequence[Coordinate] = ()
+    coordinates = await visit.read_or(
+        no_coordinates, "Coordinate.ListNodes", follow=False
+    )
 
     def make() -> Mapping[str, Any]:
         nodes: dict[str, Node] = {row.record.node: row.record for row in listed}
@@ -97,7 +99,7 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def one_node(visit: PageRequest) -> Outcome:
-    """Show a node: checks, instances, locks, what is near."""
+    """Show a node's checks, service instances, sessions and nearest nodes."""
     name = visit.names[0]
     found: Sequence[NodeInfo] = await visit.read(
         "Internal.NodeInfo",
@@ -106,15 +108,19 @@ async def one_node(visit: PageRequest) -> Outcome:
         node=name,
     )
     if not found:
-        raise NotFoundError(f'There is no node "{name}", or you may not see it')
+        raise NotFoundError(
+            f'Node "{name}" does not exist, or you lack permission to see it'
+        )
     info = found[0]
     nothing: Sequence[Session] = ()
     sessions = await visit.read_or(
         nothing, "Session.NodeSessions", NodeSpecificRequest, node=name
     )
     known = await ages(visit)
-    nowhere: Sequence[Coordinate] = ()
-    coordinates = await visit.read_or(nowhere, "Coordinate.ListNodes", follow=False)
+    no_coordinates: Sequence[Coordinate] = ()
+    coordinates = await visit.read_or(
+        no_coordinates, "Coordinate.ListNodes", follow=False
+    )
 
     def make() -> Mapping[str, Any]:
         at = places(coordinates)
@@ -152,7 +158,7 @@ async def one_node(visit: PageRequest) -> Outcome:
 
 
 async def tab(visit: PageRequest) -> Outcome:
-    """Lead an address of Consul's UI to the part of our page."""
+    """Redirect the URL of a node tab in Consul's UI to the matching page section."""
     part = {"health-checks": "checks", "service-instances": "instances"}
     part |= {"lock-sessions": "locks", "metadata": "meta", "rtt": "near"}
     anchor = part.get(visit.names[1].split("/")[0], "")

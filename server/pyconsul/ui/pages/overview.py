@@ -1,4 +1,4 @@
-"""How all is: what is wrong and why, what changed lately, the servers, the map."""
+"""The overview page: failure causes, recent changes, servers and the network map."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LATELY = 8
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show the whole datacenter."""
+    """Show the health overview of a datacenter."""
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
     visit.need(dump.rows, RULE)
     checks: Sequence[Row] = await visit.read(
@@ -30,10 +30,12 @@ async def view(visit: PageRequest) -> Outcome:
     )
     listed: Sequence[Row] = await visit.read("Catalog.ListNodes")
     known = await ages(visit)
-    nobody: AutopilotHealth | None = None
-    servers = await visit.read_or(nobody, "Operator.ServerHealth", follow=False)
-    nowhere: Sequence[Coordinate] = ()
-    coordinates = await visit.read_or(nowhere, "Coordinate.ListNodes", follow=False)
+    no_health: AutopilotHealth | None = None
+    servers = await visit.read_or(no_health, "Operator.ServerHealth", follow=False)
+    no_coordinates: Sequence[Coordinate] = ()
+    coordinates = await visit.read_or(
+        no_coordinates, "Coordinate.ListNodes", follow=False
+    )
 
     def make() -> Mapping[str, Any]:
         found = services(dump.rows)
@@ -58,9 +60,10 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 def folded(changes: Sequence[Change]) -> list[tuple[Change, int]]:
-    """Return changes, each with how many of its kind followed it at once.
+    """Collapse bursts of similar changes into ``(change, number of others)`` pairs.
 
-    Of checks each counts; a hundred keys that a program writes are one thing.
+    Key, service and node changes are collapsed, so a bulk write takes one line. Check
+    changes are always listed individually.
     """
     found: list[tuple[Change, int]] = []
     for change in changes:

@@ -1,4 +1,4 @@
-"""Policies: what they say, who has them, what exists that they touch."""
+"""Pages for ACL policies: their rules, their users and the resources they affect."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
-_BEGINNING = """\
+_EXAMPLE_RULES = """\
 service_prefix "" {
   policy = "read"
 }
@@ -49,7 +49,7 @@ key_prefix "config/shop/" {
 
 @dataclass(frozen=True, slots=True)
 class Touched:
-    """A rule with the names it is about today; ``None`` where they are not known."""
+    """An ACL rule and the existing names that it matches, or ``None`` if unknown."""
 
     rule: str
     kind: str
@@ -57,7 +57,7 @@ class Touched:
     names: Sequence[str] | None
 
 
-async def _touched(visit: PageRequest, rules: str) -> list[Touched]:
+async def _match_rules(visit: PageRequest, rules: str) -> list[Touched]:
     try:
         parsed = parse(rules)
     except ConsulError:
@@ -65,20 +65,20 @@ async def _touched(visit: PageRequest, rules: str) -> list[Touched]:
     none: dict[str, list[str]] = {}
     listed = await visit.read_or(none, "Catalog.ListServices", follow=False)
     services = sorted(name for name in listed if not name.endswith(SIDECAR))
-    nobody: list[Row] = []
-    rows = await visit.read_or(nobody, "Catalog.ListNodes", follow=False)
+    no_nodes: list[Row] = []
+    rows = await visit.read_or(no_nodes, "Catalog.ListNodes", follow=False)
     nodes = sorted(row.record.node for row in rows)
     known = {"service": services, "intention": services, "node": nodes}
     known |= {"session": nodes, "agent": nodes}
 
-    def fits(rule: Rule, name: str) -> bool:
+    def matches(rule: Rule, name: str) -> bool:
         return name.startswith(rule.name) if rule.prefix else name == rule.name
 
     found: list[Touched] = []
     for one in parsed:
         names = known.get(one.resource)
         if names is not None:
-            names = [name for name in names if fits(one, name)]
+            names = [name for name in names if matches(one, name)]
         kind = "services" if one.resource in ("service", "intention") else "nodes"
         kind = "kv" if one.resource == "key" else kind
         found.append(Touched(written(one), kind, one.name if one.prefix else "", names))
@@ -87,7 +87,7 @@ async def _touched(visit: PageRequest, rules: str) -> list[Touched]:
 
 @needs_acls
 async def policies(visit: PageRequest) -> Outcome:
-    """List the policies, each with how many tokens and roles have it."""
+    """List the policies, each with the number of tokens and roles that use it."""
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
     tokens = await tokens_with(visit)
     roles: Sequence[ACLRole] = await visit.read(
@@ -120,13 +120,13 @@ async def _policy(visit: PageRequest) -> ACLPolicy | None:
 
 
 async def _policy_form(
-    visit: PageRequest, policy: ACLPolicy | None, given: ACLPolicy, wrong: str = ""
+    visit: PageRequest, policy: ACLPolicy | None, given: ACLPolicy, message: str = ""
 ) -> Outcome:
     tokens = await tokens_with(visit, policy=policy.id) if policy else ()
     roles: Sequence[ACLRole] = ()
     if policy is not None:
         roles = await visit.read("ACL.RoleList", ACLRoleListRequest, policy=policy.id)
-    touched = await _touched(visit, given.rules) if policy else []
+    touched = await _match_rules(visit, given.rules) if policy else []
     context = {
         "policy": policy,
         "given": given,
@@ -136,26 +136,26 @@ async def _policy_form(
         "touched": touched,
         "called": called,
         "all": policy is not None and policy.id == MANAGEMENT_ID,
-        "wrong": wrong,
+        "wrong": message,
     }
-    return TemplateResponse("policy.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("policy.html", lambda: context, 409 if message else 200)
 
 
 @needs_acls
 async def one_policy(visit: PageRequest) -> Outcome:
-    """Show a policy in its form, who has it and what it touches."""
+    """Show a policy's edit form, its tokens and roles, and the affected resources."""
     policy = await _policy(visit)
-    return await _policy_form(visit, policy, policy or ACLPolicy(rules=_BEGINNING))
+    return await _policy_form(visit, policy, policy or ACLPolicy(rules=_EXAMPLE_RULES))
 
 
 async def save_policy(visit: PageRequest, form: Form) -> Outcome:
-    """Write a policy, if it is still the one that the form began with."""
+    """Save a policy unless it changed after the form was loaded."""
     policy = await _policy(visit)
     given = replace(
         policy or ACLPolicy(),
         name=form.get("name").strip(),
         description=form.get("description").strip(),
-        # Browsers end the lines of a form as DOS does.
+        # Browsers submit newlines as CRLF.
         rules=form.get("rules").replace("\r\n", "\n"),
         datacenters=words(form.get("datacenters")) or None,
     )
@@ -175,29 +175,33 @@ async def save_policy(visit: PageRequest, form: Form) -> Outcome:
 
 @needs_acls
 async def ask_policy(visit: PageRequest) -> Outcome:
-    """Ask before a policy goes, and name who loses it."""
-    return (await _farewell_policy(visit)).ask()
+    """Show the delete confirmation, with the tokens and roles that use the policy."""
+    return (await _confirmation(visit)).ask()
 
 
-async def _farewell_policy(visit: PageRequest) -> DeleteConfirmation:
+async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     policy = await _policy(visit)
     assert policy is not None
     tokens = await tokens_with(visit, policy=policy.id)
     roles: Sequence[ACLRole] = await visit.read(
         "ACL.RoleList", ACLRoleListRequest, policy=policy.id
     )
-    going = [f"role {one.name}" for one in roles] + [called(one) for one in tokens]
+    affected = [f"role {one.name}" for one in roles] + [called(one) for one in tokens]
     return DeleteConfirmation(
         f"policy “{policy.name}”",
         ("acls", "policies", policy.id),
         began(policy),
-        ["These lose what it allows:" if going else "No token and no role has it."],
-        going,
+        [
+            "These tokens and roles will lose its permissions:"
+            if affected
+            else "No tokens or roles use this policy."
+        ],
+        affected,
     )
 
 
 async def delete_policy(visit: PageRequest, form: Form) -> Outcome:
-    """Delete a policy, if it is still the one that was shown."""
+    """Delete a policy unless it changed after the confirmation was shown."""
 
     def write() -> Awaitable[Any]:
         wanted = visit.names[0]
@@ -205,7 +209,7 @@ async def delete_policy(visit: PageRequest, form: Form) -> Outcome:
             "ACL.PolicyDelete", ACLPolicyDeleteRequest, rule=WRITE, policy_id=wanted
         )
 
-    return await (await _farewell_policy(visit)).delete(visit, form, write)
+    return await (await _confirmation(visit)).delete(visit, form, write)
 
 
 PAGES = (

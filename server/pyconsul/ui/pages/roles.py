@@ -1,4 +1,4 @@
-"""Roles: the policies and identities that tokens have together."""
+"""Pages for ACL roles, which bundle policies and identities for tokens."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def _role(visit: PageRequest) -> ACLRole | None:
 
 
 async def _role_form(
-    visit: PageRequest, role: ACLRole | None, given: ACLRole, wrong: str = ""
+    visit: PageRequest, role: ACLRole | None, given: ACLRole, message: str = ""
 ) -> Outcome:
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
     held = [one.name for one in given.policies or ()]
@@ -87,20 +87,20 @@ async def _role_form(
         "nodes": nodes_text(given.node_identities),
         "tokens": await tokens_with(visit, role=role.id) if role else (),
         "called": called,
-        "wrong": wrong,
+        "wrong": message,
     }
-    return TemplateResponse("role.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("role.html", lambda: context, 409 if message else 200)
 
 
 @needs_acls
 async def one_role(visit: PageRequest) -> Outcome:
-    """Show a role in its form, and who has it."""
+    """Show a role's edit form and the tokens that use the role."""
     role = await _role(visit)
     return await _role_form(visit, role, role or ACLRole())
 
 
 async def save_role(visit: PageRequest, form: Form) -> Outcome:
-    """Write a role, if it is still the one that the form began with."""
+    """Save a role unless it changed after the form was loaded."""
     role = await _role(visit)
     given = replace(
         role or ACLRole(),
@@ -122,32 +122,36 @@ async def save_role(visit: PageRequest, form: Form) -> Outcome:
 
 @needs_acls
 async def ask_role(visit: PageRequest) -> Outcome:
-    """Ask before a role goes, and name who loses it."""
-    return (await _farewell_role(visit)).ask()
+    """Show the delete confirmation, with the tokens that use the role."""
+    return (await _confirmation(visit)).ask()
 
 
-async def _farewell_role(visit: PageRequest) -> DeleteConfirmation:
+async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     role = await _role(visit)
     assert role is not None
-    going = [called(one) for one in await tokens_with(visit, role=role.id)]
+    affected = [called(one) for one in await tokens_with(visit, role=role.id)]
     return DeleteConfirmation(
         f"role “{role.name}”",
         ("acls", "roles", role.id),
         began(role),
-        ["These tokens lose what it allows:" if going else "No token has it."],
-        going,
+        [
+            "These tokens will lose its permissions:"
+            if affected
+            else "No tokens use this role."
+        ],
+        affected,
     )
 
 
 async def delete_role(visit: PageRequest, form: Form) -> Outcome:
-    """Delete a role, if it is still the one that was shown."""
+    """Delete a role unless it changed after the confirmation was shown."""
 
     def write() -> Awaitable[Any]:
         return visit.write(
             "ACL.RoleDelete", ACLRoleDeleteRequest, rule=WRITE, role_id=visit.names[0]
         )
 
-    return await (await _farewell_role(visit)).delete(visit, form, write)
+    return await (await _confirmation(visit)).delete(visit, form, write)
 
 
 PAGES = (

@@ -1,4 +1,4 @@
-"""Where requests to a service go: routes, shares, targets, and who says so."""
+"""The routing page: a service's routes, splits, targets and their config entries."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pyconsul.ui.models.chain_tree import journey, named
 from pyconsul.ui.models.health import state_of
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
-_COUNTED = 20
-"""Targets whose instances are counted."""
+_MAX_TARGETS = 20
+"""Maximum number of targets whose instance health is fetched."""
 
 
 async def view(visit: PageRequest) -> Outcome:
@@ -32,7 +32,7 @@ async def view(visit: PageRequest) -> Outcome:
         return TemplateResponse("mesh_off.html", lambda: {"name": name})
     tree = journey(found)
     states: dict[str, list[str]] = {}
-    for target in tree.targets[:_COUNTED]:
+    for target in tree.targets[:_MAX_TARGETS]:
         unknown: Sequence[Row] = []
         rows = await visit.read_or(
             unknown,

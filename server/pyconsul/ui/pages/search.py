@@ -1,4 +1,4 @@
-"""One search for anything that has a name."""
+"""The global search page, which finds resources of all kinds by name."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from pyconsul.ui.editors.acl_records import called
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
 SHOWN = 20
-"""Names of each kind; the rest is counted."""
+"""Maximum results shown per resource kind. The rest are only counted."""
 
 Place = tuple[str, str, str]
-"""A name as people see it, its address, and what else to say."""
+"""A search result: its display name, its URL and a detail text."""
 Describe = Callable[[str], tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What fits of one kind; ``more`` leads to a list that can be filtered, too."""
+    """The results for one resource kind. ``more`` is the URL of its filtered list."""
 
     kind: str
     places: Sequence[Place]
@@ -41,10 +41,10 @@ class Found:
 
 
 def best(names: Iterable[str], words: Sequence[str]) -> tuple[list[str], int]:
-    """Return the best of the names with all words, and how many these are.
+    """Return the best names that contain all words, and the total number of matches.
 
-    A name that is the word goes before one that begins with it, and that before all
-    others; then short ones come first.
+    Exact matches of the first word rank first, then prefix matches, then the rest.
+    Shorter names break ties.
     """
     first = words[0]
     found = [name for name in names if all(word in name.casefold() for word in words)]
@@ -58,7 +58,7 @@ def best(names: Iterable[str], words: Sequence[str]) -> tuple[list[str], int]:
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Look in everything that the token may read."""
+    """Search the names of all resources that the token can read."""
     text = visit.query.get("q").strip()
     words = text.casefold().split()
     if not words:
@@ -68,7 +68,7 @@ async def view(visit: PageRequest) -> Outcome:
     keys: Sequence[str] = await visit.read_or([], "KVS.ListKeys", KeyListRequest)
     entries: list[Row] = await visit.read_or([], "ConfigEntry.List", ConfigEntryQuery)
     rules = await visit.read_or(Intentions(), "Intention.List", IntentionListRequest)
-    access = await _access(visit) if visit.options.acl_enabled else {}
+    access = await _acl_records(visit) if visit.options.acl_enabled else {}
     datacenters: list[str] = await visit.read_or(
         [], "Catalog.ListDatacenters", EmptyRequest
     )
@@ -79,10 +79,10 @@ async def view(visit: PageRequest) -> Outcome:
         def add(
             kind: str, names: Iterable[str], place: Describe, more: str = ""
         ) -> None:
-            """Only what is shown gets an address: there may be very many names."""
-            fitting, count = best(names, words)
-            if fitting:
-                shown = [(name, *place(name)) for name in fitting]
+            """Add one kind's results, building URLs only for shown names."""
+            matches, count = best(names, words)
+            if matches:
+                shown = [(name, *place(name)) for name in matches]
                 found.append(Found(kind, shown, count, more))
 
         def of_key(name: str) -> tuple[str, str]:
@@ -94,7 +94,7 @@ async def view(visit: PageRequest) -> Outcome:
             return address, "some requests" if one.permissions else one.action
 
         pairs = {
-            f"{_every(one.source_name)} to {_every(one.destination_name)}": one
+            f"{_label(one.source_name)} to {_label(one.destination_name)}": one
             for one in rules.intentions
         }
         addresses = {row.record.node: row.record.address for row in nodes}
@@ -111,7 +111,7 @@ async def view(visit: PageRequest) -> Outcome:
             lambda name: (link("nodes", name), addresses[name]),
             link("nodes", q=text),
         )
-        add("Keys", keys, of_key)
+        add("Key/Value", keys, of_key)
         add("Intentions", pairs, of_rule, link("intentions", q=text))
         add(
             "Config entries",
@@ -132,7 +132,7 @@ async def view(visit: PageRequest) -> Outcome:
     return TemplateResponse("search.html", make)
 
 
-def _every(service: str) -> str:
+def _label(service: str) -> str:
     return "every service" if service == "*" else service
 
 
@@ -140,8 +140,8 @@ def _is_exact(found: Found, text: str) -> bool:
     return found.places[0][0].casefold() == text.casefold()
 
 
-async def _access(visit: PageRequest) -> dict[str, dict[str, tuple[str, str]]]:
-    """Return tokens, policies and the like; nothing to who may not read them."""
+async def _acl_records(visit: PageRequest) -> dict[str, dict[str, tuple[str, str]]]:
+    """Return the URL and detail text of each readable ACL record, by kind and name."""
     tokens: list[ACLTokenListStub] = await visit.read_or(
         [],
         "ACL.TokenList",
@@ -156,11 +156,12 @@ async def _access(visit: PageRequest) -> dict[str, dict[str, tuple[str, str]]]:
     def link(kind: str, name: str) -> str:
         return visit.link("acls", kind, name)
 
-    # Several tokens may have one description: each is found.
-    often = Counter(map(called, tokens))
+    # Tokens can share a description, so append the accessor ID to duplicates.
+    name_counts = Counter(map(called, tokens))
     return {
         "Tokens": {
-            called(one) + (f" ({one.accessor_id})" if often[called(one)] > 1 else ""): (
+            called(one)
+            + (f" ({one.accessor_id})" if name_counts[called(one)] > 1 else ""): (
                 link("tokens", one.accessor_id),
                 one.accessor_id[:8],
             )

@@ -1,4 +1,4 @@
-"""All services, what needs attention first; and one service."""
+"""The service list, with failing services first, and the page of a single service."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from pyconsul.ui.urls import segment
 
 RULE = 'service_prefix "" { policy = "read" }'
 TABS = ("instances", "topology", "intentions", "tags")
-"""Tabs of Consul's page that are parts of ours."""
+"""Tabs of Consul's service page that are sections of the page here."""
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show the services that the token may read."""
+    """List the services that the token can read."""
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
     visit.need(dump.rows, RULE)
     known = await ages(visit)
@@ -53,13 +53,13 @@ async def view(visit: PageRequest) -> Outcome:
             meta=_meta,
             state=lambda one: one.state,
         )
-        in_trouble = [one for one in shown.rows if one.state in ("critical", "warning")]
+        failing = [one for one in shown.rows if one.state in ("critical", "warning")]
         if not visit.query.get("sort"):
-            in_trouble.sort(key=lambda one: (rank(one.state), one.name))
+            failing.sort(key=lambda one: (rank(one.state), one.name))
         return {
             "table": shown,
-            "troubles": [_trouble(one, known) for one in in_trouble],
-            "others": [one for one in shown.rows if one not in in_trouble],
+            "troubles": [_failing_row(one, known) for one in failing],
+            "others": [one for one in shown.rows if one not in failing],
             "instances": sum(len(one.instances) for one in found.values()),
             "ages": known,
         }
@@ -73,8 +73,8 @@ def _meta(service: Service) -> Iterator[tuple[str, str]]:
         yield from (one.row.node.meta or {}).items()
 
 
-def _trouble(service: Service, known: Ages) -> Mapping[str, Any]:
-    """Return a service with what its worst check says."""
+def _failing_row(service: Service, known: Ages) -> Mapping[str, Any]:
+    """Return the list row of a failing service, with its worst check's output."""
     check = bad(service.checks)[0]
     return {
         "service": service,
@@ -85,23 +85,25 @@ def _trouble(service: Service, known: Ages) -> Mapping[str, Any]:
 
 
 async def one_service(visit: PageRequest) -> Outcome:
-    """Show a service: its instances, why some fail, and whom it talks to."""
+    """Show a service's instances, failing checks, topology and intentions."""
     name = visit.names[0]
     dump: ServiceDump = await visit.read("Internal.ServiceDump", rule=RULE)
     known = await ages(visit)
-    nowhere: Sequence[Coordinate] = ()
-    coordinates = await visit.read_or(nowhere, "Coordinate.ListNodes", follow=False)
+    no_coordinates: Sequence[Coordinate] = ()
+    coordinates = await visit.read_or(
+        no_coordinates, "Coordinate.ListNodes", follow=False
+    )
     rules = await _rules(visit, name)
     rows = dump.rows
     if not any(row.record.service.service == name for row in rows):
         raise NotFoundError(
-            f'No instance of "{name}" is registered, or you may not see it'
+            f'No instance of "{name}" is registered, or you lack permission to see it'
         )
 
     def make() -> Mapping[str, Any]:
         found = services(rows)
         service = found.get(name)
-        if service is None:  # a sidecar, which is shown at its instances
+        if service is None:  # a sidecar, which is normally attached to its instance
             own = [row.record for row in rows if row.record.service.service == name]
             service = Service(name, [Instance(one) for one in own])
         at = places(coordinates)
@@ -133,7 +135,7 @@ async def one_service(visit: PageRequest) -> Outcome:
 
 
 async def _rules(visit: PageRequest, name: str) -> Sequence[Intention]:
-    """Return the intentions to a service, the first that fits decides."""
+    """Return the intentions whose destination is a service, in precedence order."""
     wanted = IntentionMatchEntry(namespace=NAMESPACE, name=name)
     match = IntentionQueryMatch(type="destination", entries=[wanted])
     nothing: Sequence[Sequence[Intention]] = ((),)
@@ -144,12 +146,12 @@ async def _rules(visit: PageRequest, name: str) -> Sequence[Intention]:
 
 
 def _decide(rules: Sequence[Intention], source: str) -> Intention | None:
-    """Return the intention that decides on requests of a service."""
+    """Return the first intention that matches a source service."""
     return next((one for one in rules if one.source_name in (source, WILDCARD)), None)
 
 
 async def tab(visit: PageRequest) -> Outcome:
-    """Lead an address of Consul's UI to the part of our page."""
+    """Redirect the URL of a service tab in Consul's UI to the matching page section."""
     name, part = visit.names
     part = part.split("/")[0]
     anchor = f"#{part}" if part in TABS else ""
@@ -157,7 +159,9 @@ async def tab(visit: PageRequest) -> Outcome:
 
 
 async def old_instance(visit: PageRequest) -> Outcome:
-    """Lead ``services/NAME/instances/NODE/ID/...`` to the instance."""
+    """Redirect Consul's ``services/NAME/instances/NODE/ID/...`` to the instance's
+    row.
+    """
     name, node, one = visit.names[:3]
     return Redirect(
         f"{visit.link('services', name, open=one)}#{segment(f'i-{node}-{one}')}"

@@ -1,4 +1,4 @@
-"""Sessions and locks: who holds what, and since when."""
+"""Pages that list sessions with their locks, and destroy a session."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ RULE = 'session_prefix "" { policy = "read" }'
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A session and the keys that it locks, as far as the visitor may see them."""
+    """A session and its locked keys that the user can read."""
 
     session: Session
     keys: Sequence[str]
 
     @property
     def label(self) -> str:
-        """Its name, or else its id."""
+        """The session's name, or its ID if it has no name."""
         return self.session.name or self.session.id
 
 
 async def _locks(visit: PageRequest) -> Sequence[Row]:
-    """Return all keys; only a server has them at hand, to look again at each change."""
+    """Return all KV rows. Only a server watches them, because it has them locally."""
     nothing: Sequence[Row] = ()
     return await visit.read_or(
         nothing, "KVS.List", KeyRequest, follow=visit.options.server
     )
 
 
-def _held(rows: Sequence[Row]) -> Mapping[str, list[str]]:
+def _keys_by_session(rows: Sequence[Row]) -> Mapping[str, list[str]]:
     held: dict[str, list[str]] = {}
     for row in rows:
         if row.record.session:
@@ -54,15 +54,15 @@ def _held(rows: Sequence[Row]) -> Mapping[str, list[str]]:
 
 
 async def view(visit: PageRequest) -> Outcome:
-    """Show all sessions, those that hold something first."""
+    """List all sessions, sorted by their number of locks by default."""
     sessions: Sequence[Session] = await visit.read("Session.List", rule=RULE)
     rows = await _locks(visit)
     ages = await key_ages(visit)
     done = visit.query.get("done")
-    said = SHELF.look(visit, done) if done else None
+    notice = SHELF.look(visit, done) if done else None
 
     def make() -> Mapping[str, Any]:
-        held = _held(rows)
+        held = _keys_by_session(rows)
         found = [Holder(one, held.get(one.id, ())) for one in sessions]
         return {
             "table": table(
@@ -78,32 +78,34 @@ async def view(visit: PageRequest) -> Outcome:
             ),
             "locks": sum(len(one.keys) for one in found),
             "ages": ages,
-            "done": said,
+            "done": notice,
             "rule": RULE if visit.options.acl_enabled and not sessions else "",
         }
 
     return TemplateResponse("sessions.html", make)
 
 
-async def _one(visit: PageRequest) -> Holder:
+async def _read_session(visit: PageRequest) -> Holder:
     name = visit.names[0]
     found: Sequence[Session] = await visit.read(
         "Session.Get", SessionSpecificRequest, session_id=name, follow=False
     )
     if not found:
-        raise NotFoundError("This session has ended, or you may not see it")
-    return Holder(found[0], _held(await _locks(visit)).get(name, ()))
+        raise NotFoundError(
+            "This session no longer exists, or you lack permission to see it"
+        )
+    return Holder(found[0], _keys_by_session(await _locks(visit)).get(name, ()))
 
 
 async def ending(visit: PageRequest) -> Outcome:
-    """Show what the end of a session frees."""
-    holder = await _one(visit)
+    """Show the confirmation page for destroying a session, with its locked keys."""
+    holder = await _read_session(visit)
     return TemplateResponse("session_end.html", lambda: {"one": holder})
 
 
 async def end(visit: PageRequest, _: Form) -> Outcome:
-    """End a session."""
-    holder = await _one(visit)
+    """Destroy a session."""
+    holder = await _read_session(visit)
     await visit.write(
         "Session.Apply",
         SessionRequest,
@@ -113,7 +115,7 @@ async def end(visit: PageRequest, _: Form) -> Outcome:
     )
     what = "deleted" if holder.session.behavior == "delete" else "released"
     freed = f": {counted(len(holder.keys), 'lock')} {what}" if holder.keys else ""
-    done = SHELF.put(visit, f"Ended {holder.label}{freed}.")
+    done = SHELF.put(visit, f"Destroyed {holder.label}{freed}.")
     return Redirect(visit.link("sessions", done=done))
 
 

@@ -1,4 +1,4 @@
-"""Tokens: what each may do and why, forms to make and change them."""
+"""Pages that list, edit and delete ACL tokens and explain their permissions."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateRespo
 from pyconsul.ui.tables import table
 
 OWN = "self"
-"""Stands for the visitor's own token, which anybody may look at."""
+"""URL segment for the user's own token, which needs no ACL permission to view."""
 _FIRST = ("key", "service", "node", "session", INTENTION)
 RESOURCES = (*_FIRST, *(one for one in (*NAMED, *SINGLE) if one not in _FIRST))
-"""What one can ask about, the usual first."""
+"""The resource types offered by the permission check, most common first."""
 
 
 @needs_acls
@@ -102,15 +102,17 @@ async def _read(visit: PageRequest, wanted: str) -> ACLToken:
         token_id_type=by,
     )
     if answer.token is None:
-        raise NotFoundError("There is no such token; its time may be over")
+        raise NotFoundError("This token does not exist. It might have expired")
     return answer.token
 
 
 async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
-    """Return all rules of a token, as far as the visitor may read policies."""
-    nobody: list[ACLRole] = []
+    """Return a token's rules from its identities and its readable roles and
+    policies.
+    """
+    no_roles: list[ACLRole] = []
     roles = await visit.read_or(
-        nobody,
+        no_roles,
         "ACL.RoleBatchRead",
         ACLRoleBatchGetRequest,
         role_ids=[one.id for one in token.roles or ()],
@@ -135,22 +137,25 @@ async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
 
 @needs_acls
 async def one_token(visit: PageRequest) -> Outcome:
-    """Show a token: what it may do, and what gives it that."""
+    """Show a token and its rules, and run the permission check given in the query."""
     token = await _read(visit, visit.names[0])
     grants = await _grants(visit, token)
-    asked = ACLAuthorizationRequest(
+    permission_check = ACLAuthorizationRequest(
         resource=visit.query.get("resource"),
         segment=visit.query.get("name"),
         access=visit.query.get("access"),
     )
     hidden = token.secret_id.startswith("<")
-    answer, wrong = None, ""
-    if asked.resource and not hidden:
+    answer, message = None, ""
+    if permission_check.resource and not hidden:
         read = visit.read(
-            "ACL.Explain", ACLExplainRequest, question=asked, token=token.secret_id
+            "ACL.Explain",
+            ACLExplainRequest,
+            question=permission_check,
+            token=token.secret_id,
         )
         done = await attempt(read)
-        answer, wrong = done.value, done.refused
+        answer, message = done.value, done.refused
     links = token.policies or ()
 
     def make() -> Mapping[str, Any]:
@@ -161,9 +166,9 @@ async def one_token(visit: PageRequest) -> Outcome:
             "all": any(one.id == MANAGEMENT_ID for one in links),
             "hidden": hidden,
             "shows": bool(visit.query.get("secret")) and not hidden,
-            "asked": asked,
+            "asked": permission_check,
             "answer": answer,
-            "wrong": wrong.removeprefix("Bad request: "),
+            "wrong": message.removeprefix("Bad request: "),
             "resources": RESOURCES,
             "own": visit.names[0] == OWN,
         }
@@ -172,14 +177,14 @@ async def one_token(visit: PageRequest) -> Outcome:
 
 
 async def clone(visit: PageRequest, form: Form) -> Outcome:
-    """Make another token that may do the same."""
+    """Clone a token and redirect to the new token's page."""
     token = await _read(visit, visit.names[0])
     made: ACLToken = await visit.write(
         "ACL.TokenClone",
         ACLTokenSetRequest,
         rule=WRITE,
         acl_token=ACLToken(
-            accessor_id=token.accessor_id, description=f"{token.description} (another)"
+            accessor_id=token.accessor_id, description=f"{token.description} (clone)"
         ),
     )
     return Redirect(visit.link("acls", "tokens", made.accessor_id, secret=1))
@@ -189,7 +194,7 @@ async def clone(visit: PageRequest, form: Form) -> Outcome:
 
 
 async def _form(
-    visit: PageRequest, token: ACLToken | None, given: ACLToken, wrong: str = ""
+    visit: PageRequest, token: ACLToken | None, given: ACLToken, message: str = ""
 ) -> Outcome:
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
     roles: Sequence[ACLRole] = await visit.read(
@@ -208,26 +213,26 @@ async def _form(
         ],
         "services": services_text(given.service_identities),
         "nodes": nodes_text(given.node_identities),
-        "wrong": wrong,
+        "wrong": message,
     }
-    return TemplateResponse("token_edit.html", lambda: context, 409 if wrong else 200)
+    return TemplateResponse("token_edit.html", lambda: context, 409 if message else 200)
 
 
 @needs_acls
 async def new(visit: PageRequest) -> Outcome:
-    """Show the form of a new token."""
+    """Show the form for creating a token."""
     return await _form(visit, None, ACLToken())
 
 
 @needs_acls
 async def edit(visit: PageRequest) -> Outcome:
-    """Show a token in its form."""
+    """Show the form for editing a token."""
     token = await _read(visit, visit.names[0])
     return await _form(visit, token, token)
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
-    """Make a token, or change one that is still what the form began with."""
+    """Create a token, or update one unless it changed after the form was loaded."""
     token = await _read(visit, visit.names[0]) if visit.names else None
     given = replace(
         token or ACLToken(local="local" in form),
@@ -243,8 +248,8 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         try:
             given = replace(given, expiration_ttl=parse_duration(ends))
         except DurationError:
-            wrong = f'"{ends}" is no length of time: write 30m or 8h'
-            return await _form(visit, token, given, wrong)
+            message = f'Invalid duration "{ends}": use a value such as 30m or 8h'
+            return await _form(visit, token, given, message)
     if token is not None and token.secret_id.startswith("<"):
         given = replace(given, secret_id="")
     write = visit.write(
@@ -258,50 +263,50 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     if done.refused:
         return await _form(visit, token, given, done.refused)
     made: ACLToken = done.value
-    shown = "" if token else "1"  # a new secret is what one came for
+    shown = "" if token else "1"  # reveal the secret of a new token
     return Redirect(visit.link("acls", "tokens", made.accessor_id, secret=shown))
 
 
 @needs_acls
 async def ask(visit: PageRequest) -> Outcome:
-    """Ask before a token goes."""
+    """Show the confirmation page for deleting a token."""
     try:
-        return (await _farewell(visit)).ask()
+        return (await _confirmation(visit)).ask()
     except AclNotFoundError:
         return Redirect(visit.link("acls", "tokens"))
 
 
-async def _farewell(visit: PageRequest) -> DeleteConfirmation:
+async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     token = await _read(visit, visit.names[0])
     return DeleteConfirmation(
         f"token “{called(token)}”",
         ("acls", "tokens", token.accessor_id),
         began(token),
-        ["Programs that use it have the rights of anybody from then on."],
+        ["Requests that use this token will be denied."],
     )
 
 
 async def delete(visit: PageRequest, form: Form) -> Outcome:
-    """Delete a token, if it is still the one that was shown."""
-    farewell = await _farewell(visit)
+    """Delete a token unless it changed after the confirmation was shown."""
+    confirmation = await _confirmation(visit)
 
     def write() -> Awaitable[Any]:
-        wanted = farewell.back[-1]
+        wanted = confirmation.back[-1]
         return visit.write(
             "ACL.TokenDelete", ACLTokenDeleteRequest, rule=WRITE, token_id=wanted
         )
 
-    return await farewell.delete(visit, form, write)
+    return await confirmation.delete(visit, form, write)
 
 
 async def to_tokens(visit: PageRequest) -> Outcome:
-    """Lead ``acls`` to the tokens."""
+    """Redirect ``acls`` to the token list."""
     return Redirect(visit.link("acls", "tokens"))
 
 
 PAGES = (
     Page("acls", to_tokens),
-    Page("acls/tokens", view, menu="Access", place=60),
+    Page("acls/tokens", view, menu="ACLs", place=60),
     Page("acls/tokens/create", new, act=save, live=False),
     Page("acls/tokens/{}", one_token, act=clone),
     Page("acls/tokens/{}/edit", edit, act=save, live=False),

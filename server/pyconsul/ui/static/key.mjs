@@ -1,8 +1,8 @@
-// Says so when somebody else changes the key that is being edited. The page that only
-// shows the key is held back by the server until it differs; a hidden tab does not ask.
+// Warns when another client changes the key that is being edited. It long-polls the
+// key's read-only page, and pauses while the tab is hidden.
 const text = document.querySelector("#text")
 const news = document.querySelector("#news")
-let asking
+let controller
 
 async function watch() {
   let index = ""
@@ -10,9 +10,9 @@ async function watch() {
     if (document.hidden) await new Promise(go => document.addEventListener("visibilitychange", go, {once: true}))
     const url = new URL(location.pathname, location)
     if (index) url.searchParams.set("index", index)
-    asking = new AbortController()
+    controller = new AbortController()
     try {
-      const reply = await fetch(url, {signal: asking.signal})
+      const reply = await fetch(url, {signal: controller.signal})
       if (reply.status === 204) continue
       if (reply.status !== 200 && reply.status !== 404) return
       const page = new DOMParser().parseFromString(await reply.text(), "text/html")
@@ -25,6 +25,6 @@ async function watch() {
   }
 }
 if (text && news) {
-  document.addEventListener("visibilitychange", () => document.hidden && asking?.abort())
+  document.addEventListener("visibilitychange", () => document.hidden && controller?.abort())
   watch()
 }

@@ -1,1 +1,1 @@
-"""`/v1/agent`: what an agent says of itself and takes for itself."""
+"""Handlers for ``/v1/agent`` and ``/v1/event``, which the local agent serves."""

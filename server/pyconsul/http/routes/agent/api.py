@@ -1,8 +1,8 @@
-"""What the agent-local routes need of the agent, and the routes together.
+"""The interface between the agent's HTTP handlers and the agent, with helpers.
 
-The agent (``agent/api/agent.py``) implements ``AgentApi``; handlers know no more
-of it. Changes answer by a future that is done after one attempt to tell the
-servers. Refusals are ``ConsulError``s.
+``agent/api/agent.py`` implements ``AgentApi``. Methods that change local state return a
+future that completes after one attempt to sync with the servers. Failures raise
+``ConsulError``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Unsubscribe = Callable[[], None]
 
 
 class AgentApi(Protocol):
-    """The agent behind the routes below ``/v1/agent`` and ``/v1/event``."""
+    """The agent operations that the ``/v1/agent`` and ``/v1/event`` handlers use."""
 
     @property
     def datacenter(self) -> str:
@@ -40,12 +40,12 @@ class AgentApi(Protocol):
         ...
 
     def rights(self, token: str) -> Authorizer | asyncio.Future[Authorizer]:
-        """Return what a token may do here; raises ``PermissionDeniedError``."""
+        """Resolve a token to its authorizer, or raise ``PermissionDeniedError``."""
         ...
 
     @property
     def acl_enabled(self) -> bool:
-        """Whether tokens mean anything here."""
+        """Whether ACLs are enabled on this agent."""
         ...
 
     def services(self) -> Mapping[str, NodeService]:
@@ -53,7 +53,7 @@ class AgentApi(Protocol):
         ...
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return the local checks of a service ("" for the node's own)."""
+        """Return a service's local checks, or the node checks for an empty ID."""
         ...
 
     def checks(self) -> Mapping[str, HealthCheck]:
@@ -61,29 +61,31 @@ class AgentApi(Protocol):
         ...
 
     def service(self, service_id: str) -> NodeService | None:
-        """Return one of the local services."""
+        """Return a local service by ID, or ``None``."""
         ...
 
     def configured(
         self, service: NodeService
     ) -> NodeService | asyncio.Future[NodeService]:
-        """Return a local service as it is to work, with what config entries say."""
+        """Return a local service merged with the defaults from config entries."""
         ...
 
     def configured_now(self, service: NodeService) -> NodeService:
-        """Return the same by what is known here already."""
+        """Return a local service merged with the config entries that are already
+        cached.
+        """
         ...
 
     def on_service_change(self, callback: Callable[[], None]) -> Unsubscribe:
-        """Call back at every change of what ``configured_now`` returns."""
+        """Subscribe to changes in the results of ``configured_now``."""
         ...
 
     def check(self, check_id: str) -> HealthCheck | None:
-        """Return one of the local checks."""
+        """Return a local check by ID, or ``None``."""
         ...
 
     def on_local_change(self, callback: Callable[[], None]) -> Unsubscribe:
-        """Call back at every change of services or checks."""
+        """Subscribe to changes of the local services and checks."""
         ...
 
     def register_service(
@@ -107,71 +109,79 @@ class AgentApi(Protocol):
     def update_ttl(
         self, check_id: str, status: str, output: str, token: str
     ) -> Done | None:
-        """Take a report to a TTL check; ``None``: nothing is left to be done."""
+        """Update a TTL check's status. Return ``None`` if there is nothing to wait
+        for.
+        """
         ...
 
     def service_maintenance(
         self, service_id: str, enable: bool, reason: str, token: str
     ) -> Done:
-        """Begin or end a service's maintenance."""
+        """Enable or disable maintenance mode for a service."""
         ...
 
     def node_maintenance(self, enable: bool, reason: str, token: str) -> Done:
-        """Begin or end the node's maintenance."""
+        """Enable or disable maintenance mode for the node."""
         ...
 
     def self_view(self, token: str) -> Mapping[str, Any]:
-        """Return the answer of ``agent/self``."""
+        """Return the response body of ``/v1/agent/self``."""
         ...
 
     def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
-        """Return the members of the WAN or of a network segment.
+        """Return the members of the WAN pool or of a LAN network segment.
 
-        ``_all``: of the whole datacenter, or what a client knows of it. No name is
-        the agent's own segment.
+        An empty ``segment`` is the agent's own. ``_all`` selects every member of the
+        datacenter that this agent knows.
         """
         ...
 
     def metrics_view(self) -> Mapping[str, Any]:
-        """Return the last complete interval."""
+        """Return the metrics of the last completed interval."""
         ...
 
     def metrics_stream(self) -> Callable[[StreamSink], None]:
-        """Return what streams every interval, as it ends."""
+        """Return a function that streams each interval's metrics as the interval
+        ends.
+        """
         ...
 
     def prometheus(self) -> str | None:
-        """Return the text exposition, ``None`` when it is not enabled."""
+        """Return the metrics in Prometheus text format, or ``None`` if it is
+        disabled.
+        """
         ...
 
     def host_view(self) -> Mapping[str, Any]:
-        """Return facts about the machine."""
+        """Return information about the host, for ``/v1/agent/host``."""
         ...
 
     async def leaf(
         self, service: str, datacenter: str, token: str, min_index: int, wait: int
     ) -> IssuedCert:
-        """Return the certificate of a service, a later one than ``min_index``.
+        """Return a service's leaf certificate, blocking until it is past ``min_index``.
 
-        After ``wait`` nanoseconds it is the same.
+        After ``wait`` nanoseconds, return the current certificate.
         """
         ...
 
     @property
     def has_mesh(self) -> bool:
-        """Whether the mesh is on, as far as this agent can know."""
+        """Whether the service mesh is enabled, as far as this agent knows."""
         ...
 
     async def authorize(self, target: str, uri: str, token: str) -> Decision:
-        """Decide whether the owner of a certificate may connect to a service."""
+        """Decide whether the client with certificate ``uri`` can connect to
+        ``target``.
+        """
         ...
 
     def version_view(self) -> Mapping[str, Any]:
-        """Return the answer of ``agent/version``."""
+        """Return the response body of ``/v1/agent/version``."""
         ...
 
     def monitor(self, level: str, as_json: bool) -> Callable[[StreamSink], None]:
-        """Return what streams the log from ``level`` on."""
+        """Return a function that streams log messages of at least ``level``."""
         ...
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
@@ -179,25 +189,25 @@ class AgentApi(Protocol):
         ...
 
     def join(self, address: str, wan: bool, token: str) -> Done:
-        """Join the pool of another agent."""
+        """Join the LAN or WAN gossip pool of the agent at ``address``."""
         ...
 
     def leave(self, token: str) -> Done:
-        """Leave the pool, then stop the process."""
+        """Leave the cluster gracefully, then stop the process."""
         ...
 
     def force_leave(self, node: str, prune: bool, wan: bool, token: str) -> Done:
-        """Have a failed member counted as left."""
+        """Force a failed member into the "left" state."""
         ...
 
     def reload(self, token: str) -> Done:
-        """Read the configuration again."""
+        """Reload the agent's configuration."""
         ...
 
     def fire_event(
         self, event: UserEvent, datacenter: str, token: str
     ) -> asyncio.Future[UserEvent]:
-        """Send a user event; gives it with its id."""
+        """Send a user event, and return a future of the event with its assigned ID."""
         ...
 
     def events(self, name: str) -> list[UserEvent]:
@@ -205,48 +215,48 @@ class AgentApi(Protocol):
         ...
 
     def on_event(self, callback: Callable[[], None]) -> Unsubscribe:
-        """Call back at every event received."""
+        """Subscribe to received user events."""
         ...
 
 
 Judged = Callable[[Request, Authorizer], Answer]
-"""A handler that is given the rights of the request's token, too."""
+"""A handler that also receives the authorizer of the request's token."""
 
 
 def with_authorizer(agent: AgentApi, handler: Judged) -> Handler:
-    """Return what finds out those rights first."""
+    """Wrap a handler so that it receives the authorizer of the request's token."""
 
-    def judge(request: Request) -> Answer:
-        who = agent.rights(token_of(request))
-        if isinstance(who, Authorizer):
-            return decide(request, who)
-        return then(who, lambda who: decide(request, who))
+    def resolve_token(request: Request) -> Answer:
+        authz = agent.rights(token_of(request))
+        if isinstance(authz, Authorizer):
+            return run_handler(request, authz)
+        return then(authz, lambda authz: run_handler(request, authz))
 
-    def decide(request: Request, who: Authorizer) -> Answer:
-        who.refused = None
+    def run_handler(request: Request, authz: Authorizer) -> Answer:
+        authz.refused = None
         try:
-            return handler(request, who)
+            return handler(request, authz)
         except PermissionDeniedError:
-            denial_log.tell(who, f"{request.method} {request.path}")
+            denial_log.tell(authz, f"{request.method} {request.path}")
             raise
 
-    return judge
+    return resolve_token
 
 
 def allow(allowed: bool, missing: str = "") -> None:
-    """Raise ``PermissionDeniedError`` unless ``allowed``, and say what is missing."""
+    """Raise ``PermissionDeniedError``, naming ``missing``, unless ``allowed``."""
     if not allowed:
         text = f"Permission denied: Missing {missing}" if missing else ""
         raise PermissionDeniedError(*([text] if text else []))
 
 
-def allow_service(who: Authorizer, name: str) -> None:
-    """Raise ``PermissionDeniedError`` unless a service may be changed."""
-    allow(who.service_write(name), f"service:write on {name}")
+def allow_service(authz: Authorizer, name: str) -> None:
+    """Raise ``PermissionDeniedError`` unless the token has ``service:write``."""
+    allow(authz.service_write(name), f"service:write on {name}")
 
 
 def empty_when(done: Done | None) -> Answer:
-    """Answer 200 without a body once ``done`` is; ``None`` is done."""
+    """Return an empty 200 response after ``done`` completes, or now for ``None``."""
     return Response(200) if done is None else then(done, lambda _: Response(200))
 
 
@@ -255,9 +265,10 @@ def wait_for(
     ready: Callable[[], bool],
     seconds: float,
 ) -> asyncio.Future[None]:
-    """Return a future that is done when ``ready()`` after a change, or in time.
+    """Return a future that completes when a change makes ``ready()`` true.
 
-    Nothing is left subscribed when it is cancelled (the client left).
+    It also completes after ``seconds``. Cancelling it, as a client disconnect does,
+    removes the subscription.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()

@@ -1,4 +1,4 @@
-"""``/v1/agent/connect/authorize``: may this client connect to this service?"""
+"""Handler for ``/v1/agent/connect/authorize``, which checks a mesh connection."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from pyconsul.http.routing import Answer, Request, Response, Routes
 from pyconsul.mesh.intentions import NotAServiceError, caller
 from pyconsul.types.errors import BadRequestError, ConnectDisabledError
 
-_QUESTION = Shape(
+_REQUEST = Shape(
     {"Target": STRING, "ClientCertURI": STRING, "ClientCertSerial": STRING},
     go_type="structs.ConnectAuthorizeRequest",
 )
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the route."""
+    """Add the ``agent/connect/authorize`` route."""
 
-    def authorize(request: Request, who: Authorizer) -> Answer:
+    def authorize(request: Request, authz: Authorizer) -> Answer:
         if not agent.has_mesh:
             raise ConnectDisabledError
         prefix = "Bad request: Request decode failed: "
-        asked = decode(request.body, _QUESTION, prefix)
-        target, uri = asked.get("Target", ""), asked.get("ClientCertURI", "")
+        fields = decode(request.body, _REQUEST, prefix)
+        target, uri = fields.get("Target", ""), fields.get("ClientCertURI", "")
         if not target:
             raise BadRequestError("Bad request: Target service must be specified")
         try:
             caller(uri)
         except NotAServiceError as error:
             raise BadRequestError(f"Bad request: {error}") from None
-        allow(who.service_write(target))
+        allow(authz.service_write(target))
 
-        async def answer() -> Response:
+        async def respond() -> Response:
             decision = await agent.authorize(target, uri, token_of(request))
             view = {"Authorized": decision.allowed, "Reason": decision.reason}
             return json_response(request, view)
 
-        return asyncio.get_running_loop().create_task(answer())
+        return asyncio.get_running_loop().create_task(respond())
 
     routes.add("agent/connect/authorize", POST=with_authorizer(agent, authorize))

@@ -1,4 +1,4 @@
-"""``/v1/agent/check*``: local checks and reports to them."""
+"""Handlers for ``/v1/agent/check*``: local health checks and TTL updates."""
 
 from __future__ import annotations
 
@@ -28,33 +28,35 @@ class _Checks:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def _may_change(self, who: Authorizer, check_id: str) -> None:
-        """Refuse who may not change a check's service, or else the node."""
+    def _require_write(self, authz: Authorizer, check_id: str) -> None:
+        """Require write permission on a check's service, or on the node for a node
+        check.
+        """
         check = self._agent.check(check_id)
         if check is not None and check.service_name:
-            allow_service(who, check.service_name)
+            allow_service(authz, check.service_name)
         elif check is not None:
             node = self._agent.node_name
-            allow(who.node_write(node), f"node:write on {node}")
+            allow(authz.node_write(node), f"node:write on {node}")
         elif self._agent.acl_enabled:
             raise ConsulError(f'Unknown check "{check_id}"')
 
-    def listed(self, request: Request, who: Authorizer) -> Answer:
-        """All local checks by id."""
+    def listed(self, request: Request, authz: Authorizer) -> Answer:
+        """List the local checks that the token can read, by ID."""
         check_edition(request)
-        seen = {
+        visible = {
             key: check
             for key, check in self._agent.checks().items()
             if (
-                who.service_read(check.service_name)
+                authz.service_read(check.service_name)
                 if check.service_name
-                else who.node_read(check.node)
+                else authz.node_read(check.node)
             )
         }
-        found = filtered(request, seen, "checks")
+        found = filtered(request, visible, "checks")
         return map_listing(found, check_view).answer(request)
 
-    def register(self, request: Request, who: Authorizer) -> Answer:
+    def register(self, request: Request, authz: Authorizer) -> Answer:
         """Add or replace a check."""
         check_edition(request)
         definition = build(decode(request.body, CHECK), CheckDefinition)
@@ -62,36 +64,38 @@ class _Checks:
             raise BadRequestError("Missing check name")
         if definition.status and definition.status not in CHECK_STATES:
             raise BadRequestError("Bad check status")
-        self._may_register(definition, who)
+        self._authorize_registration(definition, authz)
         return empty_when(self._agent.register_check(definition, token_of(request)))
 
-    def _may_register(self, definition: CheckDefinition, who: Authorizer) -> None:
+    def _authorize_registration(
+        self, definition: CheckDefinition, authz: Authorizer
+    ) -> None:
         service = self._agent.service(definition.service_id)
         if service is not None:
-            allow_service(who, service.service)
+            allow_service(authz, service.service)
         else:
             node = self._agent.node_name
-            allow(who.node_write(node), f"node:write on {node}")
+            allow(authz.node_write(node), f"node:write on {node}")
         known = definition.key or definition.name
         if self._agent.check(known) is not None:
-            self._may_change(who, known)
+            self._require_write(authz, known)
 
-    def deregister(self, request: Request, who: Authorizer) -> Answer:
+    def deregister(self, request: Request, authz: Authorizer) -> Answer:
         """Remove a check."""
         check_edition(request)
         if not request.argument:
             raise ConsulError("CheckID missing")
-        self._may_change(who, request.argument)
+        self._require_write(authz, request.argument)
         return empty_when(
             self._agent.deregister_check(request.argument, token_of(request))
         )
 
     def report(self, status: str) -> Judged:
-        """Return the handler of ``pass``, ``warn`` or ``fail``."""
+        """Return a handler that sets a TTL check to ``status`` (pass, warn or fail)."""
 
-        def handler(request: Request, who: Authorizer) -> Answer:
+        def handler(request: Request, authz: Authorizer) -> Answer:
             check_edition(request)
-            self._may_change(who, request.argument)
+            self._require_write(authz, request.argument)
             note = request.query.get("note")
             return empty_when(
                 self._agent.update_ttl(
@@ -101,28 +105,28 @@ class _Checks:
 
         return handler
 
-    def update(self, request: Request, who: Authorizer) -> Answer:
-        """Take status and output from the body."""
+    def update(self, request: Request, authz: Authorizer) -> Answer:
+        """Set a TTL check's status and output from the request body."""
         body = decode(request.body, CHECK_UPDATE)
         status = str(body.get("Status", ""))
         if status not in CHECK_STATES:
             raise BadRequestError(f"Invalid check status: '{status}'")
         output = str(body.get("Output", ""))
         check_edition(request)
-        self._may_change(who, request.argument)
+        self._require_write(authz, request.argument)
         return empty_when(
             self._agent.update_ttl(request.argument, status, output, token_of(request))
         )
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the routes of checks."""
+    """Add the agent's check routes."""
     handlers = _Checks(agent)
-    by_rights = partial(with_authorizer, agent)
-    routes.add("agent/checks", GET=by_rights(handlers.listed))
-    routes.add("agent/check/register", PUT=by_rights(handlers.register))
-    routes.add("agent/check/deregister/", PUT=by_rights(handlers.deregister))
-    routes.add("agent/check/pass/", PUT=by_rights(handlers.report("passing")))
-    routes.add("agent/check/warn/", PUT=by_rights(handlers.report("warning")))
-    routes.add("agent/check/fail/", PUT=by_rights(handlers.report("critical")))
-    routes.add("agent/check/update/", PUT=by_rights(handlers.update))
+    authorized = partial(with_authorizer, agent)
+    routes.add("agent/checks", GET=authorized(handlers.listed))
+    routes.add("agent/check/register", PUT=authorized(handlers.register))
+    routes.add("agent/check/deregister/", PUT=authorized(handlers.deregister))
+    routes.add("agent/check/pass/", PUT=authorized(handlers.report("passing")))
+    routes.add("agent/check/warn/", PUT=authorized(handlers.report("warning")))
+    routes.add("agent/check/fail/", PUT=authorized(handlers.report("critical")))
+    routes.add("agent/check/update/", PUT=authorized(handlers.update))

@@ -1,8 +1,8 @@
-"""The ``ContentHash`` of a service: Consul's value, which clients have written down.
+"""A service's ``ContentHash``, which must equal Consul's because clients store it.
 
-It is FNV-1 over the Go structure ``AgentService``, as the public Go library
-hashstructure combines parts: members of structures and maps in any order, items of
-lists in theirs. Found by computing a recorded value.
+It is FNV-1 over the Go struct ``AgentService``, combined as in the public Go library
+hashstructure: struct and map members are unordered, and list items are ordered. The
+algorithm was determined by reproducing a recorded value.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from pyconsul.types.records import NodeService
 
 _MASK = (1 << 64) - 1
 _OFFSET, _PRIME = 0xCBF29CE484222325, 0x100000001B3  # FNV-1, 64 bits
-_ABSENT = 0  # hashed as this number where Go has a nil pointer
+_ABSENT = 0  # the value hashed for a nil pointer in Go
 
 
 def content_hash(service: NodeService) -> str:
-    """Return sixteen hex digits that change when the definition does; O(its size)."""
+    """Return the hash of a service definition as 16 hex digits, in linear time."""
     weights = service.weights
     connect = service.connect or {}
     native = {"Native": True, "SidecarService": _ABSENT}
@@ -73,7 +73,7 @@ def _fnv(data: bytes) -> int:
     return value
 
 
-def _joined(first: int, second: int) -> int:
+def _combine(first: int, second: int) -> int:
     return _fnv(struct.pack("<QQ", first, second))
 
 
@@ -84,7 +84,7 @@ def _hash_struct(name: str, fields: Mapping[str, int]) -> int:
 def _hash_map(members: Mapping[str, int]) -> int:
     value = 0
     for name, member in members.items():
-        value ^= _joined(_hash(name), member)
+        value ^= _combine(_hash(name), member)
     return value
 
 
@@ -101,6 +101,6 @@ def _hash(value: Any) -> int:
     if isinstance(value, Sequence) and not isinstance(value, str):
         found = 0
         for item in cast("Sequence[Any]", value):
-            found = _joined(found, _hash(item))
+            found = _combine(found, _hash(item))
         return found
     return _fnv(str(value or "").encode())

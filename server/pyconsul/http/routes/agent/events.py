@@ -1,4 +1,4 @@
-"""``/v1/event/*``: fire user events, list those received."""
+"""Handlers for ``/v1/event/*``: firing user events and listing received events."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EMPTY_INDEX = 1
 
 
 def event_view(event: UserEvent) -> dict[str, Any]:
-    """Return an event; an empty payload is null."""
+    """Return a user event's API representation; an empty payload is null."""
     return {
         "ID": event.id,
         "Name": event.name,
@@ -35,7 +35,7 @@ def event_view(event: UserEvent) -> dict[str, Any]:
 
 
 def list_index(events: list[UserEvent]) -> int:
-    """Return the index of a list: the halves of the last one's UUID, XORed."""
+    """Return an event list's index: the XOR of the halves of the last event's UUID."""
     if not events:
         return EMPTY_INDEX
     digits = events[-1].id.replace("-", "")
@@ -47,7 +47,7 @@ class _Events:
         self._agent = agent
 
     def fire(self, request: Request) -> Answer:
-        """Send an event; its answer has no Lamport time yet."""
+        """Fire a user event. The response does not include its Lamport time."""
         if not request.argument:
             raise BadRequestError("Missing name")
         query = request.query
@@ -61,13 +61,13 @@ class _Events:
         fired = self._agent.fire_event(event, query.get("dc"), token_of(request))
         return then(fired, lambda sent: json_response(request, event_view(sent)))
 
-    def listed(self, request: Request, who: Authorizer) -> Answer:
-        """List events; waits only while the index is the one given."""
+    def listed(self, request: Request, authz: Authorizer) -> Answer:
+        """List received events, blocking while the list's index equals ``?index``."""
         options = wait_options(request)
         index: int = options.get("min_query_index", 0)
         name = request.query.get("name")
         if not index or list_index(self._agent.events(name)) != index:
-            return self._shown(request, name, who)
+            return self._list_response(request, name, authz)
         wait: int = options.get("max_query_time", 0)
         seconds = min(wait / SECOND, DEFAULT_WAIT_S) if wait else DEFAULT_WAIT_S
 
@@ -75,16 +75,18 @@ class _Events:
             return list_index(self._agent.events(name)) != index
 
         waiting = wait_for(self._agent.on_event, changed, seconds)
-        return then(waiting, lambda _: self._shown(request, name, who))
+        return then(waiting, lambda _: self._list_response(request, name, authz))
 
-    def _shown(self, request: Request, name: str, who: Authorizer) -> Response:
-        events = [one for one in self._agent.events(name) if who.event_read(one.name)]
+    def _list_response(
+        self, request: Request, name: str, authz: Authorizer
+    ) -> Response:
+        events = [one for one in self._agent.events(name) if authz.event_read(one.name)]
         line = b"X-Consul-Index: %d\r\n" % list_index(events)
         return json_response(request, [event_view(event) for event in events], line)
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the routes of events."""
+    """Add the user event routes."""
     handlers = _Events(agent)
     routes.add("event/fire/", body_limit=MAX_PAYLOAD, PUT=handlers.fire)
     routes.add("event/list", GET=with_authorizer(agent, handlers.listed))

@@ -1,4 +1,4 @@
-"""``?filter`` over the agent's maps of services and checks."""
+"""Support for ``?filter`` on the agent's local services and checks."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ T = TypeVar("T")
 
 
 def filtered(request: Request, found: Mapping[str, T], noun: str) -> Mapping[str, T]:
-    """Return what the expression selects; raises ``BadRequestError``."""
+    """Return the services or checks that match the request's ``?filter`` expression."""
     expression = request.query.get("filter")
     if not expression:
         return found
     if noun == "checks" and not found:
-        # Observed: Consul looks at the expression only where there are checks.
+        # Observed: Consul does not validate the expression if there are no checks.
         return found
     schema = NODE_SERVICE if noun == "services" else HEALTH_CHECK
     matches = compile_filter(expression, schema)

@@ -1,4 +1,4 @@
-"""``/v1/agent/*``: the agent about itself, and orders to it."""
+"""Handlers for ``/v1/agent/*``: agent status, metrics, logs and lifecycle."""
 
 from __future__ import annotations
 
@@ -28,25 +28,27 @@ class _Info:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def self_(self, request: Request, who: Authorizer) -> Answer:
-        """Configuration, member, coordinate, statistics."""
-        allow(who.agent_read(self._agent.node_name))
+    def self_(self, request: Request, authz: Authorizer) -> Answer:
+        """Return the agent's configuration, membership, coordinate and statistics."""
+        allow(authz.agent_read(self._agent.node_name))
         return json_response(request, self._agent.self_view(token_of(request)))
 
-    def members(self, request: Request, who: Authorizer) -> Answer:
-        """Members of a segment of the LAN, or with ``wan`` of the WAN pool."""
+    def members(self, request: Request, authz: Authorizer) -> Answer:
+        """List the members of a LAN segment, or of the WAN pool with ``?wan``."""
         wan = bool(request.query.get("wan"))
         segment = request.query.get("segment")
         if segment and wan and segment != "_all":
             raise BadRequestError("Cannot provide a segment with wan=true")
         members = self._agent.members(wan, token_of(request), segment)
-        seen = [one for one in members if who.node_read(one["Name"].partition(".")[0])]
-        # Without a WAN pool, as on clients, there is no list.
-        return json_response(request, seen if members else None)
+        visible = [
+            one for one in members if authz.node_read(one["Name"].partition(".")[0])
+        ]
+        # The result is null without a WAN pool, as on client agents.
+        return json_response(request, visible if members else None)
 
-    def metrics(self, request: Request, who: Authorizer) -> Answer:
-        """The last interval's metrics, as JSON or for Prometheus."""
-        allow(who.agent_read(self._agent.node_name))
+    def metrics(self, request: Request, authz: Authorizer) -> Answer:
+        """Return the agent's metrics as JSON or in Prometheus format."""
+        allow(authz.agent_read(self._agent.node_name))
         accept = request.header(b"accept")
         if (
             request.query.get("format") == "prometheus"
@@ -63,87 +65,87 @@ class _Info:
             return Response(200, text.encode(), EXPOSITION)
         return json_response(request, self._agent.metrics_view())
 
-    def metrics_stream(self, request: Request, who: Authorizer) -> Answer:
-        """Every interval's metrics, as it ends."""
-        allow(who.agent_read(self._agent.node_name))
+    def metrics_stream(self, request: Request, authz: Authorizer) -> Answer:
+        """Stream the metrics of each interval as it ends."""
+        allow(authz.agent_read(self._agent.node_name))
         return Response(200, stream=self._agent.metrics_stream())
 
-    def host(self, request: Request, who: Authorizer) -> Answer:
-        """Facts about the machine."""
-        allow(who.operator_read())
+    def host(self, request: Request, authz: Authorizer) -> Answer:
+        """Return information about the host."""
+        allow(authz.operator_read())
         return json_response(request, self._agent.host_view())
 
     def version(self, request: Request) -> Answer:
-        """Version of the program."""
+        """Return the agent's version."""
         return json_response(request, self._agent.version_view())
 
-    def monitor(self, request: Request, who: Authorizer) -> Answer:
-        """The log, as it is written."""
-        allow(who.agent_read(self._agent.node_name))
+    def monitor(self, request: Request, authz: Authorizer) -> Answer:
+        """Stream the agent's log."""
+        allow(authz.agent_read(self._agent.node_name))
         level = request.query.get("loglevel") or "info"
         if level.lower() not in LEVELS:
             raise BadRequestError(f"Bad request: Unknown log level: {level}")
         as_json = "logjson" in request.query
         return Response(200, stream=self._agent.monitor(level.upper(), as_json))
 
-    def maintenance(self, request: Request, who: Authorizer) -> Answer:
-        """Begin or end the node's maintenance."""
-        allow(who.node_write(self._agent.node_name))
+    def maintenance(self, request: Request, authz: Authorizer) -> Answer:
+        """Enable or disable maintenance mode for the node."""
+        allow(authz.node_write(self._agent.node_name))
         enable = bool_parameter(request, "enable")
         reason = request.query.get("reason")
         return empty_when(
             self._agent.node_maintenance(enable, reason, token_of(request))
         )
 
-    def token(self, request: Request, who: Authorizer) -> Answer:
+    def token(self, request: Request, authz: Authorizer) -> Answer:
         """Set one of the agent's own tokens."""
         if not self._agent.acl_enabled:
             raise AclDisabledError
-        allow(who.agent_write(self._agent.node_name))
+        allow(authz.agent_write(self._agent.node_name))
         secret = str(decode(request.body, TOKEN).get("Token", ""))
         self._agent.set_token(request.argument, secret, token_of(request))
         return Response(200)
 
-    def join(self, request: Request, who: Authorizer) -> Answer:
+    def join(self, request: Request, authz: Authorizer) -> Answer:
         """Join another agent."""
-        allow(who.agent_write(self._agent.node_name))
+        allow(authz.agent_write(self._agent.node_name))
         wan = bool(request.query.get("wan"))
         return empty_when(self._agent.join(request.argument, wan, token_of(request)))
 
-    def leave(self, request: Request, who: Authorizer) -> Answer:
-        """Leave, then stop."""
-        allow(who.agent_write(self._agent.node_name))
+    def leave(self, request: Request, authz: Authorizer) -> Answer:
+        """Leave the cluster gracefully and shut down."""
+        allow(authz.agent_write(self._agent.node_name))
         return empty_when(self._agent.leave(token_of(request)))
 
-    def force_leave(self, request: Request, who: Authorizer) -> Answer:
-        """Have a failed member counted as left."""
-        allow(who.operator_write())
+    def force_leave(self, request: Request, authz: Authorizer) -> Answer:
+        """Force a failed member into the "left" state."""
+        allow(authz.operator_write())
         prune = "prune" in request.query
         wan = bool(request.query.get("wan"))
         return empty_when(
             self._agent.force_leave(request.argument, prune, wan, token_of(request))
         )
 
-    def reload(self, request: Request, who: Authorizer) -> Answer:
-        """Read the configuration again."""
-        allow(who.agent_write(self._agent.node_name))
+    def reload(self, request: Request, authz: Authorizer) -> Answer:
+        """Reload the agent's configuration."""
+        allow(authz.agent_write(self._agent.node_name))
         return empty_when(self._agent.reload(token_of(request)))
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the routes of the agent itself."""
+    """Add the routes for agent status and control."""
     handlers = _Info(agent)
-    by_rights = partial(with_authorizer, agent)
-    routes.add("agent/self", GET=by_rights(handlers.self_))
-    routes.add("agent/members", GET=by_rights(handlers.members))
-    routes.add("agent/metrics", GET=by_rights(handlers.metrics))
-    routes.add("agent/metrics/stream", GET=by_rights(handlers.metrics_stream))
-    routes.add("agent/host", GET=by_rights(handlers.host))
+    authorized = partial(with_authorizer, agent)
+    routes.add("agent/self", GET=authorized(handlers.self_))
+    routes.add("agent/members", GET=authorized(handlers.members))
+    routes.add("agent/metrics", GET=authorized(handlers.metrics))
+    routes.add("agent/metrics/stream", GET=authorized(handlers.metrics_stream))
+    routes.add("agent/host", GET=authorized(handlers.host))
     routes.add("agent/version", GET=handlers.version)
-    routes.add("agent/monitor", GET=by_rights(handlers.monitor))
-    routes.add("agent/maintenance", PUT=by_rights(handlers.maintenance))
-    routes.add("agent/token/", PUT=by_rights(handlers.token))
-    routes.add("agent/join/", PUT=by_rights(handlers.join))
-    routes.add("agent/leave", PUT=by_rights(handlers.leave))
-    routes.add("agent/force-leave/", PUT=by_rights(handlers.force_leave))
-    routes.add("agent/reload", PUT=by_rights(handlers.reload))
+    routes.add("agent/monitor", GET=authorized(handlers.monitor))
+    routes.add("agent/maintenance", PUT=authorized(handlers.maintenance))
+    routes.add("agent/token/", PUT=authorized(handlers.token))
+    routes.add("agent/join/", PUT=authorized(handlers.join))
+    routes.add("agent/leave", PUT=authorized(handlers.leave))
+    routes.add("agent/force-leave/", PUT=authorized(handlers.force_leave))
+    routes.add("agent/reload", PUT=authorized(handlers.reload))

@@ -1,4 +1,4 @@
-"""``/v1/agent/connect/ca/leaf``: certificates of the services here."""
+"""Handler for ``/v1/agent/connect/ca/leaf``: leaf certificates for services."""
 
 from __future__ import annotations
 
@@ -27,17 +27,19 @@ def _view(issued: IssuedCert) -> dict[str, Any]:
     }
 
 
-class _Leaves:
+class _LeafHandlers:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
     def leaf(self, request: Request) -> Answer:
-        """The certificate of a service and its key; waits for the next with index."""
+        """Return a service's leaf certificate and key. ``?index`` waits for a new
+        one.
+        """
         options = read_options(request)
         if not request.argument:
             raise ConsulError("URI must be either service or agent")
 
-        async def answer() -> Response:
+        async def respond() -> Response:
             issued = await self._agent.leaf(
                 request.argument,
                 options.get("datacenter", ""),
@@ -48,9 +50,9 @@ class _Leaves:
             headers = b"X-Consul-Index: %d\r\n" % issued.modify_index
             return json_response(request, _view(issued), headers)
 
-        return asyncio.get_running_loop().create_task(answer())
+        return asyncio.get_running_loop().create_task(respond())
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the route of certificates."""
-    routes.add("agent/connect/ca/leaf/", GET=_Leaves(agent).leaf)
+    """Add the leaf certificate route."""
+    routes.add("agent/connect/ca/leaf/", GET=_LeafHandlers(agent).leaf)

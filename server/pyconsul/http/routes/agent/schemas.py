@@ -1,4 +1,4 @@
-"""Shapes of the agent's bodies: definitions of services and of checks."""
+"""Schemas of the agent's request bodies: service and check definitions."""
 
 from __future__ import annotations
 
@@ -75,15 +75,15 @@ _CHECK_ALIASES = {
 }
 
 CHECK = Shape({"ID": CHECK_ID, **_CHECK_FIELDS}, aliases=_CHECK_ALIASES)
-"""A check registered by itself; ``CheckID`` is unknown here."""
+"""A standalone check definition, which has ``ID`` instead of ``CheckID``."""
 SERVICE_CHECK = Shape(
     {"CheckID": CHECK_ID, **_CHECK_FIELDS}, aliases=_CHECK_ALIASES, opaque=True
 )
-"""A check within a service."""
+"""A check embedded in a service definition."""
 
 
 def _checks(value: Any, where: str) -> list[Any]:
-    """Accept checks; a null element is an empty check, which is refused later."""
+    """Validate the list of checks in a service definition."""
     items = Named(list_of(ANY), "structs.CheckTypes")(value, where)
     return [SERVICE_CHECK(item, where) for item in items]
 
@@ -112,7 +112,7 @@ _SERVICE_ALIASES = {
 }
 _INNERMOST = Shape({**_SERVICE_FIELDS}, aliases=_SERVICE_ALIASES)
 _SIDECAR_ALIASES = {"sidecar_service": "SidecarService"}
-# A nested sidecar is read in order to be refused by name.
+# A nested sidecar is decoded so that it can be rejected with a specific error.
 _NESTED = Shape(
     {"Native": BOOL, "SidecarService": _INNERMOST}, aliases=_SIDECAR_ALIASES
 )

@@ -1,4 +1,4 @@
-"""``/v1/agent/service*`` and ``/v1/agent/health/service/*``."""
+"""Handlers for ``/v1/agent/service*`` and ``/v1/agent/health/service/*``."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ _WORST = ("passing", "warning", "critical", "maintenance")
 def agent_service_view(
     service: NodeService, datacenter: str, content_hash: str = ""
 ) -> dict[str, Any]:
-    """Return a service as its own agent shows it."""
+    """Return a service as the agent endpoints represent it."""
     view: dict[str, Any] = {}
     if service.kind:
         view["Kind"] = service.kind
@@ -90,7 +90,7 @@ def agent_service_view(
 
 
 def agent_check_view(check: HealthCheck) -> dict[str, Any]:
-    """Return a check as the agent's health answers show it."""
+    """Return a check as the ``agent/health`` endpoints represent it."""
     return {
         "Node": check.node,
         "CheckID": check.check_id,
@@ -133,7 +133,7 @@ def aggregated(checks: Iterable[HealthCheck]) -> str:
 
 
 def wants_text(request: Request) -> bool:
-    """Say whether the client asked for the one word."""
+    """Return whether the client requested a plain-text status instead of JSON."""
     accept = request.header(b"accept")
     return accept.startswith("text/plain") or request.query.get("format") == "text"
 
@@ -142,29 +142,31 @@ class _Services:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def listed(self, request: Request, who: Authorizer) -> Answer:
-        """All local services by id."""
+    def listed(self, request: Request, authz: Authorizer) -> Answer:
+        """List the local services that the token can read, by ID."""
         check_edition(request)
         dc = self._agent.datacenter
-        seen = {
+        visible = {
             key: service
             for key, service in self._agent.services().items()
-            if who.service_read(service.service)
+            if authz.service_read(service.service)
         }
-        found = filtered(request, seen, "services")
+        found = filtered(request, visible, "services")
         listing = map_listing(found, lambda one: agent_service_view(one, dc))
         return listing.answer(request)
 
-    def read(self, request: Request, who: Authorizer) -> Answer:
-        """One service; with ``hash`` wait until it changes."""
-        seconds = _wait_of(request)
+    def read(self, request: Request, authz: Authorizer) -> Answer:
+        """Return a local service. With ``?hash``, block until its content hash
+        changes.
+        """
+        seconds = _wait_seconds(request)
         check_edition(request)
         name = request.argument
         wanted = request.query.get("hash")
         service = self._agent.service(name)
-        allow(service is None or who.service_read(service.service))
+        allow(service is None or authz.service_read(service.service))
         if service is None:
-            return self._shown(request)
+            return self._service_response(request)
 
         def changed() -> bool:
             now = self._agent.service(name)
@@ -174,13 +176,13 @@ class _Services:
 
         def answer(_: object) -> Answer:
             if not wanted or changed():
-                return self._shown(request)
+                return self._service_response(request)
             waiting = wait_for(self._agent.on_service_change, changed, seconds)
-            return then(waiting, lambda _: self._shown(request))
+            return then(waiting, lambda _: self._service_response(request))
 
         return then(self._agent.configured(service), answer)
 
-    def _shown(self, request: Request) -> Response:
+    def _service_response(self, request: Request) -> Response:
         service = self._agent.service(request.argument)
         if service is None:
             raise NotFoundError(f"unknown service ID: {request.argument}")
@@ -190,11 +192,11 @@ class _Services:
         header = f"X-Consul-Contenthash: {known}\r\n".encode()
         return json_response(request, view, header)
 
-    def register(self, request: Request, who: Authorizer) -> Answer:
+    def register(self, request: Request, authz: Authorizer) -> Answer:
         """Add or replace a service."""
         check_edition(request)
         definition = build(decode(request.body, SERVICE), ServiceDefinition)
-        self._may_register(definition, who)
+        self._authorize_registration(definition, authz)
         query = request.query
         name = "replace-existing-checks"
         replace = name in query and query.get(name) in ("", "true")
@@ -204,12 +206,18 @@ class _Services:
             )
         )
 
-    def _may_register(self, given: ServiceDefinition, who: Authorizer) -> None:
-        """Refuse who may not change a service, the one it replaces, or its proxy."""
+    def _authorize_registration(
+        self, given: ServiceDefinition, authz: Authorizer
+    ) -> None:
+        """Require write permission on all services that a registration affects.
+
+        These are the service itself, any service that it replaces, its proxy
+        destination and its sidecar.
+        """
         old = self._agent.service(given.id or given.name)
-        allow_service(who, given.name)
+        allow_service(authz, given.name)
         if old is not None:
-            allow(who.service_write(old.service), f"service:write on {given.name}")
+            allow(authz.service_write(old.service), f"service:write on {given.name}")
         names: list[str] = []
         if given.kind == "connect-proxy":
             names.append((given.proxy or {}).get("DestinationServiceName") or "")
@@ -217,32 +225,32 @@ class _Services:
         if sidecar is not None:
             names.append(sidecar.name or given.name + SIDECAR)
         for name in names:
-            allow_service(who, name)
+            allow_service(authz, name)
 
-    def _may_change(self, service_id: str, who: Authorizer) -> None:
+    def _require_write(self, service_id: str, authz: Authorizer) -> None:
         service = self._agent.service(service_id)
         if service is not None:
-            allow_service(who, service.service)
+            allow_service(authz, service.service)
         elif self._agent.acl_enabled:
             raise ConsulError(f'Unknown service "{service_id}"')
 
-    def deregister(self, request: Request, who: Authorizer) -> Answer:
+    def deregister(self, request: Request, authz: Authorizer) -> Answer:
         """Remove a service."""
         check_edition(request)
         if not request.argument:
             raise ConsulError("ServiceID missing")
-        self._may_change(request.argument, who)
+        self._require_write(request.argument, authz)
         return empty_when(
             self._agent.deregister_service(request.argument, token_of(request))
         )
 
-    def maintenance(self, request: Request, who: Authorizer) -> Answer:
-        """Begin or end a service's maintenance."""
+    def maintenance(self, request: Request, authz: Authorizer) -> Answer:
+        """Enable or disable maintenance mode for a service."""
         if not request.argument:
             raise BadRequestError("Missing service ID")
         enable = bool_parameter(request, "enable")
         check_edition(request)
-        self._may_change(request.argument, who)
+        self._require_write(request.argument, authz)
         reason = request.query.get("reason")
         return empty_when(
             self._agent.service_maintenance(
@@ -250,8 +258,8 @@ class _Services:
             )
         )
 
-    def health_by_id(self, request: Request, who: Authorizer) -> Answer:
-        """Health of one service."""
+    def health_by_id(self, request: Request, authz: Authorizer) -> Answer:
+        """Return the aggregated health of a local service instance."""
         name = request.argument
         if not name:
             raise ConsulError("Bad request: Missing serviceID")
@@ -260,7 +268,7 @@ class _Services:
         if service is None:
             reason = f"ServiceId {name} not found"
             if wants_text(request):
-                # Observed: the text of this one answer is JSON.
+                # Observed: Consul returns JSON here even if text was requested.
                 line = header_line("X-Consul-Reason", reason)
                 return json_response(request, reason, line, 404)
             empty = {
@@ -268,28 +276,30 @@ class _Services:
                 "Service": None,
                 "Checks": None,
             }
-            return _health_answer(request, 404, reason, empty)
-        allow(who.service_read(service.service))
+            return _health_response(request, 404, reason, empty)
+        allow(authz.service_read(service.service))
         view = self._health(service)
         status: str = view["AggregatedStatus"]
-        return _health_answer(request, _CODES[status], status, view)
+        return _health_response(request, _CODES[status], status, view)
 
-    def health_by_name(self, request: Request, who: Authorizer) -> Answer:
-        """Health of all services of a name; the worst decides."""
+    def health_by_name(self, request: Request, authz: Authorizer) -> Answer:
+        """Return the health of a service's local instances; the worst sets the
+        status.
+        """
         name = request.argument
         if not name:
             raise ConsulError("Bad request: Missing service Name")
         check_edition(request)
-        allow(who.service_read(name))
+        allow(authz.service_read(name))
         views = [
             self._health(service)
             for _, service in sorted(self._agent.services().items())
             if service.service == name
         ]
         if not views:
-            return _health_answer(request, 404, f"ServiceName {name} Not Found", [])
+            return _health_response(request, 404, f"ServiceName {name} Not Found", [])
         worst = max((view["AggregatedStatus"] for view in views), key=_WORST.index)
-        return _health_answer(request, _CODES[worst], worst, views)
+        return _health_response(request, _CODES[worst], worst, views)
 
     def _health(self, service: NodeService) -> dict[str, Any]:
         checks = self._agent.checks_of("") + self._agent.checks_of(service.id)
@@ -301,7 +311,7 @@ class _Services:
         }
 
 
-def _health_answer(
+def _health_response(
     request: Request, code: int, reason: str, view: Mapping[str, Any] | list[Any]
 ) -> Response:
     line = header_line("X-Consul-Reason", reason)
@@ -313,21 +323,21 @@ def _health_answer(
     return json_response(request, view, line, code)
 
 
-def _wait_of(request: Request) -> float:
-    """Return how long to wait, in seconds; a bad index is refused, too."""
+def _wait_seconds(request: Request) -> float:
+    """Return the blocking timeout in seconds, with jitter. Also validate ``?index``."""
     given: int = wait_options(request).get("max_query_time", 0)
     seconds = min(given / SECOND or DEFAULT_WAIT_S, MAX_WAIT_S)
     return seconds + random.random() * seconds / 16
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the routes of services."""
+    """Add the agent's service routes."""
     handlers = _Services(agent)
-    by_rights = partial(with_authorizer, agent)
-    routes.add("agent/services", GET=by_rights(handlers.listed))
-    routes.add("agent/service/", GET=by_rights(handlers.read))
-    routes.add("agent/service/register", PUT=by_rights(handlers.register))
-    routes.add("agent/service/deregister/", PUT=by_rights(handlers.deregister))
-    routes.add("agent/service/maintenance/", PUT=by_rights(handlers.maintenance))
-    routes.add("agent/health/service/id/", GET=by_rights(handlers.health_by_id))
-    routes.add("agent/health/service/name/", GET=by_rights(handlers.health_by_name))
+    authorized = partial(with_authorizer, agent)
+    routes.add("agent/services", GET=authorized(handlers.listed))
+    routes.add("agent/service/", GET=authorized(handlers.read))
+    routes.add("agent/service/register", PUT=authorized(handlers.register))
+    routes.add("agent/service/deregister/", PUT=authorized(handlers.deregister))
+    routes.add("agent/service/maintenance/", PUT=authorized(handlers.maintenance))
+    routes.add("agent/health/service/id/", GET=authorized(handlers.health_by_id))
+    routes.add("agent/health/service/name/", GET=authorized(handlers.health_by_name))

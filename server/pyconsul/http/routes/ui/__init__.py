@@ -1,1 +1,1 @@
-"""Data for web UIs, and the files of one that is not ours."""
+"""The data endpoints for web UIs, and file serving for a custom UI."""

@@ -1,4 +1,4 @@
-"""``/v1/internal/ui/``: what a web page needs of the catalog (part 4, 7)."""
+"""Handlers for ``/v1/internal/ui/``: catalog summaries for web UIs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _COUNTS = {
 
 
 def add_routes(routes: Routes) -> None:
-    """Add the routes of the UI's data."""
+    """Add the ``internal/ui`` routes."""
     routes.add("internal/ui/nodes", GET=nodes)
     routes.add("internal/ui/node/", GET=node)
     routes.add("internal/ui/services", GET=services)
@@ -40,11 +40,11 @@ def add_routes(routes: Routes) -> None:
 
 
 _Part = tuple[bytes, Any, bytes]
-"""What stands before and after a record: joined by commas they are JSON."""
+"""A prefix, a record and a suffix. Joined by commas, the encoded parts form JSON."""
 
 
 def _parts(info: NodeInfo) -> list[_Part]:
-    """Return a node in parts: it may have very many services."""
+    """Split a node into parts to encode incrementally, as it can have many services."""
     view = {
         "ID": info.id,
         "Node": info.node,
@@ -114,18 +114,19 @@ def services(request: Request) -> Answer:
 
 
 def summaries(rows: Iterable[Row]) -> list[dict[str, Any]]:
-    """Return ``summarise`` at once."""
+    """Summarize services like ``summarise``, but without yielding to the event loop."""
     return run_to_end(summarise(rows))
 
 
 def summarise(
     rows: Iterable[Row], gateways: Iterable[GatewayService] = ()
 ) -> SlicedWork[list[dict[str, Any]]]:
-    """Return ``ServiceSummary`` views of ``CheckServiceNode`` rows, by name.
+    """Summarize ``CheckServiceNode`` rows as ``ServiceSummary`` objects, sorted by
+    name.
 
-    A node's own checks count once per service, however many instances it has;
-    those of a sidecar count for its service, too, which nobody reaches without it.
-    ``gateways`` are the services behind them.
+    A node check counts once per service, regardless of the number of instances. A
+    sidecar's checks also count for its service, which is unreachable without it.
+    ``gateways`` links gateways to the services behind them.
     """
     found: dict[str, dict[str, Any]] = {}
     counted: set[tuple[str, str]] = set()
@@ -142,12 +143,14 @@ def summarise(
             behind = str(proxy.get("DestinationServiceName") or "")
             own = [check for check in instance.checks if check.service_id]
             proxies.setdefault(behind, []).extend(own)
-        _unite(summary, "Tags", service.tags or ())
+        _add_distinct(summary, "Tags", service.tags or ())
         sources = (
             (service.meta or {}).get(_SOURCE),
             (instance.node.meta or {}).get(_SOURCE),
         )
-        _unite(summary, "ExternalSources", [source for source in sources if source])
+        _add_distinct(
+            summary, "ExternalSources", [source for source in sources if source]
+        )
         summary["InstanceCount"] += 1
         key = (service.service, instance.node.node)
         new_node = key not in counted
@@ -209,24 +212,24 @@ def _count(summary: dict[str, Any], checks: Iterable[HealthCheck]) -> None:
             summary[count] += 1
 
 
-def _unite(summary: dict[str, Any], name: str, values: Sequence[str]) -> None:
-    """Add distinct values; they are a map until all are there."""
+def _add_distinct(summary: dict[str, Any], name: str, values: Sequence[str]) -> None:
+    """Add values to a summary field, which is a dict used as an ordered set."""
     if values:
         if summary[name] is None:
             summary[name] = {}
         summary[name].update(dict.fromkeys(values))
 
 
-def _listed(dump: ServiceDump) -> SlicedWork[JsonStream[dict[str, Any]]]:
+def _summary_stream(dump: ServiceDump) -> SlicedWork[JsonStream[dict[str, Any]]]:
     found = yield from summarise(dump.rows, dump.gateways)
     return list_listing(found, dict)
 
 
 def _services(request: Request, reply: Reply, headers: bytes) -> Answer:
-    """Answer with the summaries, which equal waiters share."""
+    """Return the service summaries, computed once for identical waiters."""
     encoded: tuple[object, LazyValue[JsonStream[Any]]] | None = reply.encoded
     if encoded is None or encoded[0] is not summarise:
-        encoded = (summarise, LazyValue(_listed(reply.value)))
+        encoded = (summarise, LazyValue(_summary_stream(reply.value)))
         reply.encoded = encoded
     listing = encoded[1].make()
     if isinstance(listing, JsonStream):
@@ -235,7 +238,7 @@ def _services(request: Request, reply: Reply, headers: bytes) -> Answer:
 
 
 def changes(request: Request) -> Answer:
-    """Return what changed lately, as the asked server remembers it."""
+    """Return the recent changes that the queried server has recorded."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "Internal.Changes", args, _changes)
 

@@ -1,7 +1,7 @@
-"""A folder of files below the UI's path, in place of the own pages (``ui_config.dir``).
+"""Serving of a custom UI from ``ui_config.dir``, in place of the built-in UI.
 
-What is no file is answered with ``index.html``: pages that make their own paths
-want it so. Links that lead out of the folder are not followed.
+A path that is not a file returns ``index.html``, as single-page applications expect.
+Symbolic links that lead out of the directory are not followed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pyconsul.http.routing import Answer, Request, Response, Routes, header_line
 from pyconsul_client.limits import Limit
 
 FILE_BYTES_MAX = Limit(32 << 20, "ui_file_bytes")
-"""A file of `ui_config.dir`; it is not served."""
+"""Size of a file in `ui_config.dir`; larger files are not served."""
 
 _INDEX = "index.html"
 _NO_SNIFFING = header_line("X-Content-Type-Options", "nosniff")
@@ -28,7 +28,7 @@ def add_routes(routes: Routes, path: str, folder: str) -> None:
 
 
 def serve(folder: str, request: Request) -> Answer:
-    """Return a file, read beside the loop."""
+    """Serve a file from the UI directory, reading it in a thread."""
     wanted = request.argument
     return asyncio.ensure_future(asyncio.to_thread(_read, folder, wanted))
 
