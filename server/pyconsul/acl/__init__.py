@@ -1,1 +1,1 @@
-"""Who may do what: the one authorizer every endpoint asks."""
+"""ACL rules, token resolution and the authorizer that all endpoints use."""

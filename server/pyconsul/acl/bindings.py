@@ -1,9 +1,9 @@
-"""Binding rules: what a login gives to whom.
+"""ACL binding rules, which map a login's identity to roles and identities.
 
-An auth method tells who has logged in as ``Facts``: groups of named texts and lists,
+An auth method describes the identity as ``Facts``: groups of named strings and lists,
 such as ``{"value": {"user": "web"}, "list": {"groups": ["dev"]}}``. A rule's selector
-is a filter expression about them, and its name may have texts of them in it:
-``${value.user}``.
+is a filter expression over these attributes, and its bind name can interpolate the
+strings: ``${value.user}``.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ Facts = Mapping[str, Mapping[str, "str | list[str]"]]
 
 SERVICE, NODE, ROLE = "service", "node", "role"
 KINDS = (SERVICE, ROLE, NODE)
-"""What a rule may give: the identity of a service or a node, or a role."""
+"""The bind types: a service identity, a role or a node identity."""
 
-_NAMES = {
+_VALID_NAMES = {
     SERVICE: re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?"),
     NODE: re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?"),
     ROLE: re.compile(r"[A-Za-z0-9_-]{1,256}"),
@@ -36,7 +36,7 @@ def _get(name: str, record: Mapping[str, Any]) -> Any:
     return record.get(name)
 
 
-def _itself(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -45,10 +45,10 @@ def _field(name: str, kind: Kind, **more: Any) -> Field:
 
 
 OF_CLAIMS: Schema = {
-    "value": _field("value", Kind.MAP, inner=Field(_itself, Kind.STRING)),
-    "list": _field("list", Kind.MAP, inner=Field(_itself, Kind.STRINGS)),
+    "value": _field("value", Kind.MAP, inner=Field(_identity, Kind.STRING)),
+    "list": _field("list", Kind.MAP, inner=Field(_identity, Kind.STRINGS)),
 }
-"""Selectors of claims, under the names that they are mapped to."""
+"""The selector fields for JWT claims, under their mapped names."""
 OF_ACCOUNTS: Schema = {
     "serviceaccount": _field(
         "serviceaccount",
@@ -56,13 +56,13 @@ OF_ACCOUNTS: Schema = {
         fields={one: _field(one, Kind.STRING) for one in ("namespace", "name", "uid")},
     )
 }
-"""Selectors of Kubernetes' service accounts."""
+"""The selector fields for Kubernetes service accounts."""
 _SCHEMAS = {"jwt": OF_CLAIMS, "kubernetes": OF_ACCOUNTS}
 
 
 @lru_cache(maxsize=1024)
 def selector(text: str, method_type: str) -> Callable[[Facts], bool]:
-    """Return what tells whom a rule is for; raises ``ConsulError``."""
+    """Compile a binding rule's selector into a predicate; raises ``ConsulError``."""
     if not text:
         return lambda facts: True
     try:
@@ -72,7 +72,7 @@ def selector(text: str, method_type: str) -> Callable[[Facts], bool]:
 
 
 def fill(text: str, facts: Facts) -> str:
-    """Return a name with the texts that it asks for; raises ``ConsulError``."""
+    """Interpolate the ``${...}`` variables in a bind name; raises ``ConsulError``."""
 
     def value(found: re.Match[str]) -> str:
         if found[0] == "$${":
@@ -93,8 +93,8 @@ def fill(text: str, facts: Facts) -> str:
 
 
 def bound_name(kind: str, text: str, facts: Facts) -> tuple[str, bool]:
-    """Return the name a rule gives, and whether there can be one of this kind."""
+    """Return the interpolated bind name and whether it is valid for this bind type."""
     name = fill(text, facts)
     if kind != ROLE:
         name = name.lower()
-    return name, _NAMES[kind].fullmatch(name) is not None
+    return name, _VALID_NAMES[kind].fullmatch(name) is not None

@@ -1,4 +1,4 @@
-"""The log hears which right a refused request lacked, and how to ask why."""
+"""Log the permission that a denied request lacked, with a hint for debugging."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from pyconsul.acl.authorizer import Authorizer
 
 _log = logging.getLogger("acl")
 AGAIN_S: Final = 60.0
-"""How long the same refusal is not told again: clients try in a loop."""
-_TOLD_MAX: Final = 1_000
+"""Seconds before the same denial is logged again, because clients retry in a loop."""
+_LOGGED_MAX: Final = 1_000
 
 
-def why(right: object) -> str:
-    """Return the end of a log line that says how to find out more about a right."""
-    command = f"pyconsul acl explain {shlex.quote(str(right))}"
-    return f"to see why, with its token: {command}"
+def why(permission: object) -> str:
+    """Return a log suffix with the command that explains a denied permission."""
+    command = f"pyconsul acl explain {shlex.quote(str(permission))}"
+    return f"for details, run with the same token: {command}"
 
 
 def tell(who: Authorizer, what: str, accessor: str = "") -> None:
-    """Log the right that ``who`` lacked for ``what``, unless that was said just now."""
+    """Log the authorizer's last denied permission, unless it was logged recently.
+
+    ``what`` describes the denied request.
+    """
     missing = who.refused
     if missing is None:
         return
@@ -30,7 +33,7 @@ def tell(who: Authorizer, what: str, accessor: str = "") -> None:
     key = accessor, missing
     if now - who.told.get(key, -AGAIN_S) < AGAIN_S:
         return
-    if len(who.told) >= _TOLD_MAX:
+    if len(who.told) >= _LOGGED_MAX:
         who.told.clear()
     who.told[key] = now
     _log.warning(

@@ -1,4 +1,6 @@
-"""Why a token may do something or not: which of its parts decided, what would help."""
+"""Explain ACL decisions: which policy or identity decided, and which rule would
+help.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ OWN_RULES: Final = "rules of its own"
 
 
 def parts(token: ACLToken, roles: Iterable[ACLRole]) -> Iterator[tuple[str, ACLToken]]:
-    """Yield what gives a token rights: a name, and a token with that alone."""
+    """Yield each source of a token's permissions, such as a policy or an identity.
+
+    Each item is a description and a token that has only that source.
+    """
     if token.type:
         yield OWN_RULES, ACLToken(type=token.type, rules=token.rules)
     holders = [("", token), *((f' of role "{role.name}"', role) for role in roles)]
@@ -31,11 +36,14 @@ def parts(token: ACLToken, roles: Iterable[ACLRole]) -> Iterator[tuple[str, ACLT
 
 
 def deciders(
-    decision: Decision, held: Iterable[tuple[str, TokenRules]], resource: str, name: str
+    decision: Decision,
+    sources: Iterable[tuple[str, TokenRules]],
+    resource: str,
+    name: str,
 ) -> list[str]:
-    """Return the names of the parts that have the rule which decided."""
+    """Return the descriptions of the sources that contain the deciding rule."""
     found: list[str] = []
-    for what, holder in held:
+    for what, holder in sources:
         own = holder.rights(opens=False).decide(resource, name)
         if own == decision and (own.rule or own.level is Level.WRITE):
             found.append(what)
@@ -43,7 +51,7 @@ def deciders(
 
 
 def written(rule: Rule) -> str:
-    """Return a rule as policies have it."""
+    """Format a rule in the HCL syntax of a policy."""
     level = rule.level.name.lower()
     if rule.resource in SINGLE:
         return f'{rule.resource} = "{level}"'
@@ -56,16 +64,16 @@ def written(rule: Rule) -> str:
 
 
 def remedy(who: Authorizer, resource: str, name: str, level: Level) -> tuple[str, bool]:
-    """Return the rule that would allow it, and whether it has to replace the old one.
+    """Return a rule that would grant the access, and whether it must replace a rule.
 
-    An exact rule goes before all prefixes, and a higher level before a lower one,
-    so that another policy can have it; but ``DENY`` stands until it is gone.
+    An exact rule overrides prefixes and a higher level overrides a lower one, so the
+    new rule can usually go in another policy. An exact ``deny`` rule must be replaced.
     """
     text = written(Rule(resource, name, level))
     if resource == INTENTION:
-        # A rule about a service has to say its level, too.
+        # A service rule must also state its policy level.
         policy = who.decide("service", name).level.name.lower()
         text = text.replace("{ ", f'{{ policy = "{policy}", ')
     rule = who.decide(resource, name).rule
-    stands = rule is not None and rule.level is Level.DENY and not rule.prefix
-    return text, stands and rule is not None and rule.resource == resource
+    is_exact_deny = rule is not None and rule.level is Level.DENY and not rule.prefix
+    return text, is_exact_deny and rule is not None and rule.resource == resource

@@ -1,4 +1,4 @@
-"""Auth methods of type ``jwt``: who a signed token says that its bearer is."""
+"""The ``jwt`` auth method: verify a signed token and extract its claims."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from pyconsul.types.errors import ConsulError
 if TYPE_CHECKING:
     from jwt.algorithms import AllowedPublicKeys
 
-# PyJWT, and with it the cryptography of keys, is loaded by the first login.
+# PyJWT and the cryptography package are imported lazily, at the first login.
 
 ALGORITHMS = frozenset(
     f"{family}{bits}" for family in ("RS", "ES", "PS") for bits in (256, 384, 512)
 ) | {"EdDSA"}
-"""Those of key pairs: with a shared secret whoever can verify can also sign."""
+"""Only asymmetric algorithms, because a shared secret also lets a verifier sign."""
 _NO_KEY = "no known key successfully validated the token signature"
 _LEEWAY_S = 150
-"""How long a token counts that does not say when it begins or ends."""
+"""Default validity in seconds of a token that lacks an ``nbf`` or ``exp`` claim."""
 _SKEW_S = 60
-"""How far clocks may differ."""
+"""Default tolerated clock skew in seconds."""
 
 
 class UnknownKeyError(ConsulError):
-    """A token is signed with a key that is not among those of its method."""
+    """None of the auth method's keys verifies the token's signature."""
 
 
 class JwtConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The ``Config`` of such a method; leeways are durations."""
+    """The ``Config`` of a ``jwt`` auth method; the leeway fields are durations."""
 
     public_keys: list[str] = msgspec.field(
         name="JWTValidationPubKeys", default_factory=list[str]
@@ -61,7 +61,7 @@ class JwtConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_config(given: Mapping[str, Any] | None) -> JwtConfig:
-    """Return the configuration of a method; raises ``ConsulError`` if it is wrong."""
+    """Parse and validate a ``jwt`` method's ``Config``; raises ``ConsulError``."""
     config = method_config.read(given, JwtConfig)
     sources = (config.public_keys, config.jwks_url, config.discovery_url)
     if sum(map(bool, sources)) != 1:
@@ -89,7 +89,7 @@ def read_config(given: Mapping[str, Any] | None) -> JwtConfig:
 
 
 def read_keys(texts: Iterable[str]) -> list[AllowedPublicKeys]:
-    """Return public keys in PEM, or those of certificates; raises ``ConsulError``."""
+    """Load public keys from PEM keys or certificates; raises ``ConsulError``."""
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
     from cryptography.x509 import load_pem_x509_certificate
 
@@ -117,13 +117,13 @@ def read_key_set(found: Mapping[str, Any]) -> list[AllowedPublicKeys]:
     try:
         keys = jwt.PyJWKSet.from_dict(dict(found)).keys
     except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as error:
-        raise ConsulError(f"no set of public keys: {error}") from None
-    # One of type "oct" is a shared secret.
+        raise ConsulError(f"invalid JSON Web Key Set: {error}") from None
+    # A key of type "oct" is a shared secret.
     return [key.key for key in keys if key.key_type != "oct"]
 
 
 def example(config: JwtConfig) -> Facts:
-    """Return what the method tells of somebody who has every claim."""
+    """Return placeholder identity attributes with every mapped claim present."""
     return {
         "value": dict.fromkeys(config.claims.values(), "x"),
         "list": {name: ["x"] for name in config.list_claims.values()},
@@ -133,30 +133,30 @@ def example(config: JwtConfig) -> Facts:
 def identify(
     token: str, keys: Sequence[AllowedPublicKeys], config: JwtConfig, now: float
 ) -> Facts:
-    """Return what a token says of its bearer; raises ``ConsulError``.
+    """Validate a JWT and return its mapped claims; raises ``ConsulError``.
 
-    ``now`` in seconds since 1970.
+    ``now`` is a Unix time in seconds.
     """
-    claims = _verified(token, keys, config.algorithms or ["RS256"])
+    claims = _verify_signature(token, keys, config.algorithms or ["RS256"])
     _check_claims(claims, config, now)
     return {
         "value": {
-            name: _text(found, key)
+            name: _claim_to_string(found, key)
             for key, name in config.claims.items()
             if (found := _claim(claims, key)) is not None
         },
         "list": {
-            name: _texts(found, key)
+            name: _claim_to_strings(found, key)
             for key, name in config.list_claims.items()
             if (found := _claim(claims, key)) is not None
         },
     }
 
 
-def _verified(
+def _verify_signature(
     token: str, keys: Sequence[AllowedPublicKeys], algorithms: Sequence[str]
 ) -> dict[str, Any]:
-    """Return the claims of a token that one of the keys has signed."""
+    """Verify a token's signature against the keys and return its claims."""
     import jwt
 
     if not token:
@@ -173,7 +173,7 @@ def _verified(
             try:
                 payload = signatures.decode(token, key, algorithms=algorithms)
             except (jwt.InvalidKeyError, jwt.InvalidSignatureError, TypeError):
-                continue  # another key, or one of another kind
+                continue  # The key does not match or has another type.
             claims = msgspec.json.decode(payload, type=dict[str, Any])
             return claims
     except (jwt.PyJWTError, msgspec.DecodeError) as error:
@@ -185,27 +185,29 @@ def _verified(
 
 
 def _check_claims(claims: Mapping[str, Any], config: JwtConfig, now: float) -> None:
-    """Raise ``ConsulError`` unless a token is for here and for now."""
+    """Raise ``ConsulError`` unless the issuer, audience and time claims are valid."""
     if config.issuer and claims.get("iss") != config.issuer:
         raise _invalid("invalid issuer (iss)")
-    audiences = set(map(str, _listed(claims.get("aud") or [])))
+    audiences = set(map(str, _as_list(claims.get("aud") or [])))
     if config.audiences and not audiences & set(config.audiences):
         raise _invalid("aud claim does not match any bound audience")
     if audiences and not config.audiences:
         raise _invalid("audience claim found in JWT but no audiences are bound")
-    issued, begins, ends = (_time(claims, name) for name in ("iat", "nbf", "exp"))
-    if not (issued or begins or ends):
+    issued, not_before, expires = (
+        _time(claims, name) for name in ("iat", "nbf", "exp")
+    )
+    if not (issued or not_before or expires):
         raise ConsulError(
             "no issue time, notbefore, or expiration time encoded in token"
         )
-    if not ends:
-        ends = max(issued, begins) + _leeway_s(config.expiration_leeway)
-    if not begins:
-        begins = issued or ends - _leeway_s(config.not_before_leeway)
+    if not expires:
+        expires = max(issued, not_before) + _leeway_s(config.expiration_leeway)
+    if not not_before:
+        not_before = issued or expires - _leeway_s(config.not_before_leeway)
     skew = _leeway_s(config.clock_skew_leeway, _SKEW_S)
-    if now - skew > ends:
+    if now - skew > expires:
         raise _invalid("token is expired (exp)")
-    if now + skew < begins:
+    if now + skew < not_before:
         raise _invalid("token not valid yet (nbf)")
     if now + skew < issued:
         raise _invalid("token issued in the future (iat)")
@@ -218,12 +220,12 @@ def _invalid(reason: str) -> ConsulError:
 def _time(claims: Mapping[str, Any], name: str) -> float:
     value = claims.get(name) or 0
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise _invalid(f"{name} is no number of seconds")
+        raise _invalid(f"{name} is not a number of seconds")
     return value
 
 
 def _leeway_s(given: str | int, default: int = _LEEWAY_S) -> float:
-    """Return a leeway in seconds: without one the default, below zero none."""
+    """Return a leeway in seconds: the default if unset, and zero if negative."""
     try:
         value = parse_duration(given) if isinstance(given, str) and given else given
     except DurationError as error:
@@ -248,11 +250,11 @@ def _claim(claims: Mapping[str, Any], key: str) -> Any:
     return found
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return cast("list[Any]", value) if isinstance(value, list) else [value]
 
 
-def _text(value: Any, key: str) -> str:
+def _claim_to_string(value: Any, key: str) -> str:
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
@@ -268,13 +270,13 @@ def _text(value: Any, key: str) -> str:
     )
 
 
-def _texts(value: Any, key: str) -> list[str]:
+def _claim_to_strings(value: Any, key: str) -> list[str]:
     if isinstance(value, dict):
         raise ConsulError(f'"{key}" list claim could not be converted to string list')
-    for one in _listed(value):
+    for one in _as_list(value):
         if one is None or isinstance(one, list | dict):
             shown = msgspec.json.encode(one).decode()
             raise ConsulError(
                 f'value {shown} in "{key}" list claim could not be parsed as string'
             )
-    return [_text(one, key) for one in _listed(value)]
+    return [_claim_to_string(one, key) for one in _as_list(value)]

@@ -1,4 +1,4 @@
-"""Rules of before Consul 1.4, where every name is a prefix, in today's form."""
+"""Translate legacy (pre-1.4) ACL rules, whose names are prefixes, to current syntax."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from pyconsul_client.formats import hcl
 
 
 def translate(text: str) -> str:
-    """Return the rules as HCL, without comments; raises ``ConsulError``."""
+    """Translate legacy rules to current HCL, without comments; raises
+    ``ConsulError``.
+    """
     try:
         found = hcl.loads(text, mixed=True)
     except hcl.HclError as error:
         raise ConsulError(f"Failed to parse rules: {error}") from None
     parse(text)
-    return "\n\n".join(_written(found))
+    return "\n\n".join(_format_rules(found))
 
 
-def _written(found: dict[str, Any]) -> Iterator[str]:
+def _format_rules(found: dict[str, Any]) -> Iterator[str]:
     for word, value in found.items():
         kind = word.lower().removesuffix("_prefix")
         if kind not in NAMED:

@@ -1,4 +1,4 @@
-"""The ``Config`` of an auth method as a record."""
+"""Decode the ``Config`` map of an auth method into a typed struct."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 def read(given: Mapping[str, Any] | None, kind: type[T]) -> T:
-    """Return a configuration; raises ``ConsulError`` if it is none of this kind.
+    """Decode a ``Config`` map as the struct type ``kind``; raises ``ConsulError``.
 
-    As Consul reads it: names come in any case, and one text is a list of one. Methods
-    that were made there may be written so.
+    Like Consul, this matches field names case-insensitively and accepts a string as a
+    one-element list. Auth methods created in Consul can rely on both.
     """
     fields = {one.encode_name.lower(): one for one in msgspec.structs.fields(kind)}
     known: dict[str, Any] = {}
@@ -25,8 +25,8 @@ def read(given: Mapping[str, Any] | None, kind: type[T]) -> T:
         if field is None:
             raise ConsulError(f"error decoding config: '' has invalid keys: {name}")
         if value:
-            is_one = field.type == list[str] and isinstance(value, str)
-            known[field.encode_name] = [value] if is_one else value
+            is_scalar = field.type == list[str] and isinstance(value, str)
+            known[field.encode_name] = [value] if is_scalar else value
     try:
         return msgspec.convert(known, kind)
     except msgspec.ValidationError as error:

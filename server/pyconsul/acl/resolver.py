@@ -1,4 +1,4 @@
-"""From a token to its rights."""
+"""The interface for resolving an ACL token to an authorizer."""
 
 from __future__ import annotations
 
@@ -9,34 +9,38 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 
 
 class Resolver(Protocol):
-    """Finds the rights of a token."""
+    """Resolves ACL tokens to authorizers."""
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """Return what to wait for until ``resolve`` knows a token, if it does not."""
+        """Return a future to await before ``resolve``, or ``None`` if there is no
+        need.
+        """
         ...
 
     def resolve(self, token: str) -> Authorizer:
-        """Return what a token, by its secret, may do; empty: the anonymous one.
+        """Return the authorizer for a secret ID; empty means the anonymous token.
 
-        Raises ``AclNotFoundError`` for one that is unknown or over.
+        Raises ``AclNotFoundError`` if the token is unknown or has expired.
         """
         ...
 
     def lasts(self, token: str) -> bool:
-        """Tell whether a token keeps its rights until something is written."""
+        """Return whether only a write to the state can change the token's
+        permissions.
+        """
         ...
 
 
 class OpenResolver:
-    """The resolver while ACLs are off: any token, everything."""
+    """The resolver for disabled ACLs, which allows everything for any token."""
 
     def prepare(self, token: str) -> None:
-        """There is nothing to wait for."""
+        """Return ``None``, because no lookup is needed."""
 
     def resolve(self, token: str) -> Authorizer:
         """Return ``ALLOW_ALL``; the token is accepted and ignored."""
         return ALLOW_ALL
 
     def lasts(self, token: str) -> bool:
-        """For ever."""
+        """Return true, because permissions never change while ACLs are disabled."""
         return True

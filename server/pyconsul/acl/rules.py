@@ -1,8 +1,7 @@
-"""Policies: the language of ACL rules, read once a policy.
+"""The parser for ACL policy rules, with results cached by rule text.
 
-Rules are HCL 1 or the same as JSON, and their words come in any case. Blocks and keys
-that are not known are ignored, as Consul ignores them: rules may be those of a later
-version.
+Rules are HCL 1 or the equivalent JSON, and keywords are case-insensitive. Unknown
+blocks and keys are ignored, as in Consul, because they may come from a later version.
 """
 
 from __future__ import annotations
@@ -18,28 +17,28 @@ from pyconsul_client.formats import hcl
 
 
 class Level(IntEnum):
-    """What a rule allows; each level but ``DENY`` includes those before it."""
+    """An access level; each level includes the lower ones, except ``DENY``."""
 
     DENY = 0
     READ = 1
     LIST = 2
-    """Read keys below a prefix together; only keys have it."""
+    """Permits listing the keys under a prefix; valid only in key rules."""
     WRITE = 3
 
 
 INTENTION: Final = "intention"
-"""The resource that the ``intentions`` of ``service`` rules are kept as."""
+"""The resource type that stores the ``intentions`` field of ``service`` rules."""
 NAMED: Final = ("agent", "event", "key", "node", "query", "service", "session")
-"""Resources whose rules name what they are about."""
+"""Resource types whose rules have a name or a prefix."""
 SINGLE: Final = ("acl", "keyring", "mesh", "operator", "peering")
-"""Resources of which there is one."""
+"""Resource types whose rules have no name."""
 
 _LEVELS: Final = {level.name.lower(): level for level in Level}
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One rule: ``name`` is exact, or a prefix of the names it is about."""
+    """One ACL rule, which matches ``name`` exactly or, with ``prefix``, as a prefix."""
 
     resource: str
     name: str
@@ -49,7 +48,7 @@ class Rule:
 
 @lru_cache(maxsize=4096)
 def parse(text: str) -> tuple[Rule, ...]:
-    """Return the rules of a policy; raises ``ConsulError`` as Consul words it."""
+    """Parse a policy's rules; raises ``ConsulError`` with Consul's error text."""
     try:
         found = hcl.loads(text, mixed=True)
     except hcl.HclError as error:
@@ -58,14 +57,14 @@ def parse(text: str) -> tuple[Rule, ...]:
 
 
 def parse_old(text: str) -> tuple[Rule, ...]:
-    """Return the rules of a token of before 1.4, where every name is a prefix."""
+    """Parse the rules of a legacy (pre-1.4) token, where every name is a prefix."""
     return tuple(
         replace(rule, prefix=rule.resource not in SINGLE) for rule in parse(text)
     )
 
 
 def unknown(text: str) -> list[str]:
-    """Return the names of blocks and keys that count for nothing here."""
+    """Return the top-level blocks and keys that the parser ignores as unknown."""
     known = {*SINGLE, *NAMED, *(f"{one}_prefix" for one in NAMED)}
     return [name for name in hcl.loads(text, mixed=True) if name.lower() not in known]
 
@@ -74,11 +73,11 @@ def _rules(found: Mapping[str, Any]) -> Iterator[Rule]:
     for resource in NAMED:
         for prefix in (False, True):
             kind = f"{resource}_prefix" if prefix else resource
-            for given in _all(found, kind):
+            for given in _values_of(found, kind):
                 for name, fields in blocks(kind, given):
-                    yield from _of_block(resource, name, prefix, fields)
+                    yield from _block_rules(resource, name, prefix, fields)
     for resource in SINGLE:
-        for given in _all(found, resource)[-1:]:
+        for given in _values_of(found, resource)[-1:]:
             if isinstance(given, bool | list):
                 raise ConsulError(
                     f"Failed to parse ACL rules: {resource}: expected "
@@ -91,41 +90,43 @@ def _rules(found: Mapping[str, Any]) -> Iterator[Rule]:
                 yield Rule(resource, "", level)
 
 
-def _all(found: Mapping[str, Any], wanted: str) -> list[Any]:
-    """Return what stands under a word, however it is written."""
+def _values_of(found: Mapping[str, Any], wanted: str) -> list[Any]:
+    """Return the values of all keys that match ``wanted`` case-insensitively."""
     return [value for word, value in found.items() if word.lower() == wanted]
 
 
 def blocks(kind: str, given: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield blocks of a kind by name with their fields; a name may come again."""
-    for block in _listed(given):
+    """Yield the name and fields of each block of a type; names can repeat."""
+    for block in _as_list(given):
         if not isinstance(block, dict):
             raise ConsulError(
                 f'Failed to parse ACL rules: {kind}: expected {kind} "NAME" '
                 '{ policy = "LEVEL" }'
             )
-        for name, held in cast("dict[str, Any]", block).items():
-            for fields in _listed(held):
-                # In `key { policy = "read" }` the name is missing. To Consul this is
-                # about the key `policy`, and it has policies with such rules.
+        for name, body in cast("dict[str, Any]", block).items():
+            for fields in _as_list(body):
+                # `key { policy = "read" }` lacks a name. Consul reads it as a rule for
+                # the key `policy`, and stored policies contain such rules.
                 is_block = isinstance(fields, dict)
                 yield name, cast("Any", fields) if is_block else {name: fields}
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     return cast("list[Any]", value) if isinstance(value, list) else [value]
 
 
-def _of_block(
+def _block_rules(
     resource: str, name: str, prefix: bool, fields: Mapping[str, Any]
 ) -> Iterator[Rule]:
     kind = f"{resource}_prefix" if prefix else resource
-    given = _text(kind, name, fields, "policy")
+    given = _string_field(kind, name, fields, "policy")
     level = _LEVELS.get(given.lower())
     if level is None or (level is Level.LIST and resource != "key"):
         raise ConsulError(f'Invalid {kind} policy: "{name}" has policy "{given}"')
     yield Rule(resource, name, level, prefix)
-    if resource == "service" and (given := _text(kind, name, fields, "intentions")):
+    if resource == "service" and (
+        given := _string_field(kind, name, fields, "intentions")
+    ):
         intentions = _LEVELS.get(given.lower())
         if intentions is None or intentions is Level.LIST:
             raise ConsulError(
@@ -134,11 +135,11 @@ def _of_block(
         yield Rule(INTENTION, name, intentions, prefix)
 
 
-def _text(kind: str, name: str, fields: Mapping[str, Any], wanted: str) -> str:
-    """Return the field of a block, empty if it has none."""
-    given = next(reversed(_all(fields, wanted)), None)
+def _string_field(kind: str, name: str, fields: Mapping[str, Any], wanted: str) -> str:
+    """Return a block's field as a string, or an empty string if it is absent."""
+    given = next(reversed(_values_of(fields, wanted)), None)
     if isinstance(given, bool | list | dict):
         raise ConsulError(
-            f'Failed to parse ACL rules: {kind} "{name}": {wanted} has to be text'
+            f'Failed to parse ACL rules: {kind} "{name}": {wanted} must be a string'
         )
     return "" if given is None else str(given)

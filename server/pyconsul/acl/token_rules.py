@@ -1,4 +1,4 @@
-"""What a token may do: the rules of its policies, roles and identities."""
+"""Merge the rules of a token's policies, roles and identities into an authorizer."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from pyconsul.types.acl import (
 )
 
 MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
-"""The policy that allows everything, always."""
+"""The ID of the built-in global-management policy, which allows everything."""
 _SHARED_MAX: Final = 1_000
-"""Different rights that are kept; past it all are merged anew."""
+"""Maximum number of shared authorizers. A full cache is cleared."""
 
 
 class TokenRules:
-    """A token with all that it refers to, as far as it counts in a datacenter."""
+    """The policies and identities that apply to a token in one datacenter."""
 
     def __init__(
         self,
@@ -32,9 +32,9 @@ class TokenRules:
         role: Callable[[str], ACLRole | None],
         datacenter: str,
     ) -> None:
-        """``policy`` and ``role`` find records by id; links to none do not count."""
-        self._old_rules = token.rules if token.type else None
-        self._may_do_all = token.type == "management"
+        """``policy`` and ``role`` look up records by ID; dangling links are ignored."""
+        self._legacy_rules = token.rules if token.type else None
+        self._is_management = token.type == "management"
         self._datacenter = datacenter
         self._policies: dict[str, ACLPolicy] = {}
         self._services: list[ACLServiceIdentity] = list(token.service_identities or ())
@@ -52,28 +52,28 @@ class TokenRules:
                 not found_policy.datacenters or datacenter in found_policy.datacenters
             ):
                 self._policies[link] = found_policy
-        self._may_do_all |= MANAGEMENT_ID in self._policies
+        self._is_management |= MANAGEMENT_ID in self._policies
 
     @property
     def key(self) -> tuple[object, ...]:
-        """The same for all tokens that may do the same, today and later."""
+        """A cache key that is equal for tokens with the same rules and identities."""
         rules = sorted(policy.rules for policy in self._policies.values())
         identities = sorted(map(repr, [*self._services, *self._nodes]))
-        return self._may_do_all, self._old_rules, *rules, "", *identities
+        return self._is_management, self._legacy_rules, *rules, "", *identities
 
     def rights(self, *, opens: bool) -> Authorizer:
-        """Return what it may do; raises ``ConsulError`` for rules that are none."""
-        if self._may_do_all:
+        """Build the token's authorizer; raises ``ConsulError`` for invalid rules."""
+        if self._is_management:
             return ALLOW_ALL
         return Authorizer(self._rules(), opens=opens)
 
     def shared_rights(
         self, known: dict[tuple[object, ...], Authorizer], *, opens: bool
     ) -> Authorizer:
-        """Return the ``Authorizer`` of all who may do the same; keeps it in ``known``.
+        """Return the authorizer shared by tokens with equal rules, cached in ``known``.
 
-        Merging a thousand rules takes milliseconds, and so does filling again what is
-        kept for an ``Authorizer``.
+        Merging a thousand rules takes milliseconds, and so does refilling the caches
+        that are keyed by an ``Authorizer``.
         """
         key = self.key
         rights = known.get(key)
@@ -84,8 +84,8 @@ class TokenRules:
         return rights
 
     def _rules(self) -> Iterator[Rule]:
-        if self._old_rules is not None:
-            yield from parse_old(self._old_rules)
+        if self._legacy_rules is not None:
+            yield from parse_old(self._legacy_rules)
             return
         for policy in self._policies.values():
             yield from parse(policy.rules)

@@ -1,7 +1,7 @@
 """Resolve ACL tokens by RPC and cache the result for ``acl.token_ttl``.
 
-Client agents ask the servers of their datacenter, servers those of the primary one.
-``down_policy`` is what counts while nobody answers.
+Client agents query the servers of their datacenter, and secondary servers query the
+primary datacenter. ``down_policy`` applies while no server responds.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from pyconsul.types.errors import (
 from pyconsul.types.messages import Caller, Reply
 
 ANONYMOUS: Final = "anonymous"
-_DOWN_S: Final = 1.0
-"""So long nobody is asked who did not answer, which may take as long again."""
+_RETRY_AFTER_S: Final = 1.0
+"""Seconds before the next attempt after a failed lookup, which may be slow again."""
 _TTL_MIN_S: Final = 0.05
-"""What was asked for a request has to count for that request."""
-_KEPT_MAX: Final = 10_000
-"""Tokens whose rights are kept; past it all are asked for anew."""
+"""Minimum TTL, so that a result is still valid for the request that fetched it."""
+_CACHE_MAX: Final = 10_000
+"""Maximum number of entries per cache. A full cache is cleared."""
 
 
 P = TypeVar("P", ACLPolicy, ACLRole)
@@ -46,7 +46,7 @@ P = TypeVar("P", ACLPolicy, ACLRole)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AclCacheSettings:
-    """Settings of ``acl`` for rights that are asked for; times in seconds."""
+    """The ``acl`` settings that control remote token resolution."""
 
     opens: bool = True
     down_policy: str = "extend-cache"
@@ -54,15 +54,18 @@ class AclCacheSettings:
 
 
 @dataclass(slots=True)
-class _Kept:
-    """What servers said of a token, and when; without rights: that it is none."""
+class _CacheEntry:
+    """A cached token lookup and its time; no authorizer means an unknown token."""
 
     rights: Authorizer | None
     at: float
 
 
 class CachingAclResolver:
-    """Rights of tokens, by secret; needs a running loop."""
+    """A ``Resolver`` that looks up tokens by RPC and caches them by secret ID.
+
+    It needs a running event loop.
+    """
 
     def __init__(
         self,
@@ -72,45 +75,48 @@ class CachingAclResolver:
         home: str = "",
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """``home`` is the datacenter that is asked; empty: the own."""
+        """``home`` is the datacenter to query; it defaults to the local one."""
         self.settings = settings
         self.known: Mapping[str, Authorizer] = {}
-        """Rights of tokens that no server has to judge."""
+        """Authorizers of tokens that resolve locally, without a server."""
         self._caller = caller
         self._datacenter = datacenter
-        self._home = home or datacenter
+        self._source_datacenter = home or datacenter
         self._clock = clock
         self._ttl_s = max(settings.token_ttl_s, _TTL_MIN_S)
-        self._kept: dict[str, _Kept] = {}
+        self._cache: dict[str, _CacheEntry] = {}
         self._latest: dict[str, Authorizer] = {}
-        self._asked: dict[str, Task[Authorizer]] = {}
-        self._rights: dict[tuple[object, ...], Authorizer] = {}
+        self._lookups: dict[str, Task[Authorizer]] = {}
+        self._authorizers: dict[tuple[object, ...], Authorizer] = {}
         self._policies: dict[str, tuple[float, ACLPolicy | None]] = {}
-        """Policies by id, with the time of asking; ``None``: there is none."""
+        """Policies by ID, with their fetch time; ``None`` marks a missing policy."""
         self._roles: dict[str, tuple[float, ACLRole | None]] = {}
 
     def rights(self, token: str) -> Authorizer | Future[Authorizer]:
-        """Return what a token may do; raises ``PermissionDeniedError``."""
+        """Return the token's authorizer, or a future of it if a lookup is needed.
+
+        Raises ``PermissionDeniedError`` if the token is cached as unknown.
+        """
         if (known := self.known.get(token)) is not None:
             return known
         token = token or ANONYMOUS
-        kept = self._kept.get(token)
-        if kept is not None:
-            fresh = self._clock() - kept.at < self._ttl_s
+        entry = self._cache.get(token)
+        if entry is not None:
+            fresh = self._clock() - entry.at < self._ttl_s
             if not fresh and self.settings.down_policy == "async-cache":
-                self._ask(token)
+                self._start_lookup(token)
                 fresh = True
             if fresh:
-                return _told(kept)
-        return asyncio.shield(self._ask(token))
+                return _authorizer_or_raise(entry)
+        return asyncio.shield(self._start_lookup(token))
 
     def ask_anew(self) -> None:
-        """Ask again for every token: there is somebody new to ask."""
-        for kept in self._kept.values():
-            kept.at = -math.inf
+        """Mark all cached tokens as expired, because another server is available."""
+        for entry in self._cache.values():
+            entry.at = -math.inf
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """See ``Resolver``."""
+        """Return the pending lookup of a token, or ``None`` if it is cached."""
         found = self.rights(token)
         if not isinstance(found, Authorizer):
             return found
@@ -118,31 +124,31 @@ class CachingAclResolver:
         return None
 
     def resolve(self, token: str) -> Authorizer:
-        """See ``Resolver``: what ``prepare`` has found."""
+        """Return the authorizer that ``prepare`` found for this token."""
         rights = self._latest.get(token or ANONYMOUS)
         if rights is None:
             raise AclNotFoundError
         return rights
 
     def lasts(self, token: str) -> bool:
-        """See ``Resolver``: nobody tells us of changes."""
+        """Return false, because servers do not notify this cache of ACL changes."""
         return False
 
-    def _ask(self, token: str) -> Task[Authorizer]:
-        task = self._asked.get(token)
+    def _start_lookup(self, token: str) -> Task[Authorizer]:
+        task = self._lookups.get(token)
         if task is None:
-            task = self._asked[token] = asyncio.ensure_future(self._find(token))
-            task.add_done_callback(lambda done: self._answered(token, done))
+            task = self._lookups[token] = asyncio.ensure_future(self._lookup(token))
+            task.add_done_callback(lambda done: self._on_lookup_done(token, done))
         return task
 
-    def _answered(self, token: str, done: Task[Authorizer]) -> None:
-        del self._asked[token]
+    def _on_lookup_done(self, token: str, done: Task[Authorizer]) -> None:
+        del self._lookups[token]
         if not done.cancelled() and not done.exception():
-            if len(self._latest) >= _KEPT_MAX:
+            if len(self._latest) >= _CACHE_MAX:
                 self._latest.clear()
             self._latest[token] = done.result()
 
-    async def _find(self, token: str) -> Authorizer:
+    async def _lookup(self, token: str) -> Authorizer:
         at = self._clock()
         try:
             rights, at = await self._resolve(token)
@@ -150,20 +156,20 @@ class CachingAclResolver:
             rights = None
         except ConsulError as error:
             if "ACL not found" not in str(error):
-                return self._down(token)
+                return self._apply_down_policy(token)
             rights = None
-        if len(self._kept) >= _KEPT_MAX:
-            self._kept.clear()
-        kept = self._kept[token] = _Kept(rights, at)
-        return _told(kept)
+        if len(self._cache) >= _CACHE_MAX:
+            self._cache.clear()
+        entry = self._cache[token] = _CacheEntry(rights, at)
+        return _authorizer_or_raise(entry)
 
     async def _resolve(self, secret: str) -> tuple[Authorizer, float]:
-        """Ask for a token, then for what it refers to, by its own right.
+        """Fetch a token, then its roles and policies, authenticating with that token.
 
-        Returns the time of the oldest part, too: all count for ``token_ttl`` alone.
+        Also return the fetch time of the oldest record, from which ``token_ttl`` runs.
         """
         args: dict[str, Any] = {
-            "datacenter": self._home,
+            "datacenter": self._source_datacenter,
             "token": secret,
             "allow_stale": True,
         }
@@ -172,7 +178,8 @@ class CachingAclResolver:
         answer: TokenAnswer = (await self._call("ACL.TokenRead", request)).value
         token = answer.token
         if token and token.local and answer.source_datacenter != self._datacenter:
-            raise AclNotFoundError  # it counts where it was made, and there alone
+            # A local token is valid only in the datacenter that created it.
+            raise AclNotFoundError
         if token is None and secret == ANONYMOUS:
             token = ACLToken()
         if token is None:
@@ -187,28 +194,28 @@ class CachingAclResolver:
             return (await self._call("ACL.PolicyResolve", asked)).value
 
         wanted = [link.id for link in token.roles or ()]
-        roles = await self._parts(self._roles, wanted, find_roles)
+        roles = await self._fetch_linked(self._roles, wanted, find_roles)
         links = [link.id for link in token.policies or ()]
         for _, role in roles.values():
             links += [link.id for link in (role and role.policies) or ()]
-        policies = await self._parts(self._policies, links, find_policies)
+        policies = await self._fetch_linked(self._policies, links, find_policies)
         holder = TokenRules(
             token,
             lambda policy: policies[policy][1],
             lambda role: roles[role][1],
             self._datacenter,
         )
-        rights = holder.shared_rights(self._rights, opens=self.settings.opens)
+        rights = holder.shared_rights(self._authorizers, opens=self.settings.opens)
         times = [at for at, _ in (*roles.values(), *policies.values())]
         return rights, min([at, *times])
 
-    async def _parts(
+    async def _fetch_linked(
         self,
         known: dict[str, tuple[float, P | None]],
         wanted: list[str],
         find: Callable[[list[str]], Awaitable[list[P]]],
     ) -> dict[str, tuple[float, P | None]]:
-        """Return policies or roles by id; what is not known is asked for."""
+        """Return policies or roles by ID, fetching the missing and expired records."""
         at = self._clock()
         since = at - self.settings.token_ttl_s
         parts = {one: known[one] for one in wanted if one in known}
@@ -217,7 +224,7 @@ class CachingAclResolver:
         if missing:
             found = {one.id: one for one in await find(missing)}
             fresh = {one: (at, found.get(one)) for one in missing}
-            if len(known) >= _KEPT_MAX:
+            if len(known) >= _CACHE_MAX:
                 known.clear()
             known |= fresh
             parts |= fresh
@@ -227,23 +234,23 @@ class CachingAclResolver:
         reply = self._caller.call(method, args)
         return reply if isinstance(reply, Reply) else await reply
 
-    def _down(self, token: str) -> Authorizer:
-        """Return what counts while no server answers."""
+    def _apply_down_policy(self, token: str) -> Authorizer:
+        """Return the authorizer that ``down_policy`` prescribes during an outage."""
         policy = self.settings.down_policy
         if policy == "deny":
             raise PermissionDeniedError
-        kept = self._kept.get(token)
+        entry = self._cache.get(token)
         if policy == "allow":
-            kept = _Kept(ALLOW_ALL, 0.0)
-        elif kept is None:
-            kept = _Kept(Authorizer((), opens=self.settings.opens), 0.0)
-        # It counts for a moment, then servers are asked again.
-        kept.at = self._clock() - self._ttl_s + _DOWN_S
-        self._kept[token] = kept
-        return _told(kept)
+            entry = _CacheEntry(ALLOW_ALL, 0.0)
+        elif entry is None:
+            entry = _CacheEntry(Authorizer((), opens=self.settings.opens), 0.0)
+        # Backdate the entry so that the lookup is retried after _RETRY_AFTER_S.
+        entry.at = self._clock() - self._ttl_s + _RETRY_AFTER_S
+        self._cache[token] = entry
+        return _authorizer_or_raise(entry)
 
 
-def _told(kept: _Kept) -> Authorizer:
-    if kept.rights is None:
+def _authorizer_or_raise(entry: _CacheEntry) -> Authorizer:
+    if entry.rights is None:
         raise AclNotFoundError
-    return kept.rights
+    return entry.rights

@@ -1,12 +1,12 @@
-"""The one blocking loop.
+"""Server-side blocking queries.
 
-A query that must wait joins the group of equal queries. A group holds the
-last reply, subscribes once to the cells it read, and is evaluated once when
-they fire, however many wait. A waiter costs a future, a timer and one small
-object; nothing runs until something the query read has changed.
+A query that must block joins a group of identical queries. The group holds the last
+reply, subscribes once to the watch cells that the query read, and is evaluated once
+when they fire, however many waiters it has. A waiter costs a future, a timer and one
+small object. Nothing runs until the data that the query read has changed.
 
-Reads that only the leader may answer have a ``Role``: once it is lost, who
-waits is handed over to the next leader with the time that is left.
+Reads that only the leader may serve have a ``Role``. When leadership is lost, their
+waiters are forwarded to the next leader with the remaining wait time.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ from pyconsul.types.messages import Cell, Reply
 DEFAULT_QUERY_TIME_S = 300.0
 MAX_QUERY_TIME_S = 600.0
 JITTER_FRACTION = 16
-"""Up to wait/16 is added, so that equal waiters do not return in one wave."""
+"""Up to wait/16 is added to a wait, so that waiters do not all time out together."""
 
 Evaluate = Callable[[], Reply]
 
 
 class Role(Protocol):
-    """Whether this server may answer a query, and who does otherwise."""
+    """Decides whether this server may serve a query, and forwards it otherwise."""
 
     def may_answer(self) -> bool:
-        """Tell whether an answer from this server's state is a true one now."""
+        """Return whether this server may serve the query from its own state now."""
         ...
 
     def ask_again(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Ask whoever may answer, waiting for at most ``left_s``."""
+        """Forward the query to the leader, blocking for at most ``left_s`` seconds."""
         ...
 
 
 class _Waiter:
-    """One blocked query: answered above ``min_index``, or at its deadline."""
+    """A query that blocks until the index exceeds ``min_index`` or it times out."""
 
     __slots__ = ("future", "group", "min_index", "slot")
 
@@ -54,7 +54,7 @@ class _Waiter:
         self.slot = 0
 
     def answer(self) -> None:
-        """Answer with the last evaluation; at a deadline none is made."""
+        """Complete the query with the group's last reply, without re-evaluating it."""
         if self.future.done():
             return
         group = self.group
@@ -64,12 +64,12 @@ class _Waiter:
             group.hand_over(self, group.role)
 
     def on_done(self, _: Future[Reply]) -> None:
-        """Leave nothing behind, whether answered or cancelled."""
+        """Remove the waiter from its group when it completes or is cancelled."""
         self.group.leave(self)
 
 
 class _Group:
-    """Equal queries waiting for the same thing."""
+    """Identical blocking queries that share one evaluation and one reply."""
 
     __slots__ = (
         "_owner",
@@ -101,7 +101,9 @@ class _Group:
         self._watch(reply.cells)
 
     def fire(self) -> None:
-        """Something read has changed: evaluate soon, once for all changes."""
+        """Schedule one re-evaluation, however many watched cells fire before it
+        runs.
+        """
         if not self._scheduled:
             self._scheduled = True
             self._owner.loop.call_soon(self._run)
@@ -120,7 +122,7 @@ class _Group:
         try:
             reply = self.evaluate()
         except ConsulError as error:
-            # Nobody may join any more: this group watches nothing now.
+            # The group no longer watches any cell, so new queries must not join it.
             self._watch(())
             self._owner.forget(self)
             for waiter in self.waiters:
@@ -140,20 +142,20 @@ class _Group:
             succeed(waiter.future, reply)
 
     def hand_over(self, waiter: _Waiter, role: Role) -> None:
-        """Have another server answer, in the time that is left."""
+        """Forward a waiter's query to another server with its remaining wait time."""
         left_s = waiter.slot * GRAIN_S - self._owner.loop.time()
         self.leave(waiter)
         if not waiter.future.done():
             link_futures(role.ask_again(waiter.min_index, left_s), waiter.future)
 
     def release(self) -> None:
-        """Answer everybody now: the whole state was replaced."""
+        """Re-evaluate the query and complete all waiters immediately."""
         self._run()
         for waiter in list(self.waiters):
             waiter.answer()
 
     def leave(self, waiter: _Waiter) -> None:
-        """Forget ``waiter``; the last one takes the subscriptions along."""
+        """Remove ``waiter``, and drop the group's subscriptions if it was the last."""
         self._owner.deadlines.remove(waiter, waiter.slot)
         self.waiters.pop(waiter, None)
         if not self.waiters:
@@ -162,7 +164,7 @@ class _Group:
 
 
 class BlockingQueries:
-    """All waiting queries of a server, grouped by what they ask."""
+    """All blocking queries of a server, with identical queries grouped together."""
 
     def __init__(
         self,
@@ -181,7 +183,7 @@ class BlockingQueries:
 
     @property
     def loop(self) -> AbstractEventLoop:
-        """The loop the waiters live in."""
+        """The event loop that owns the waiters' futures and timers."""
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
         return self._loop
@@ -191,7 +193,7 @@ class BlockingQueries:
 
     @property
     def waiters(self) -> int:
-        """How many queries wait; ``len()`` are the groups they form."""
+        """The number of blocked queries; ``len()`` is the number of groups."""
         return sum(len(group.waiters) for group in self._groups.values())
 
     def wait(
@@ -203,10 +205,11 @@ class BlockingQueries:
         max_query_time_ns: int,
         role: Role | None = None,
     ) -> Reply | Future[Reply]:
-        """Return ``reply`` when it is new enough, else a future of a later one.
+        """Return ``reply`` if its index exceeds ``min_index``, or a future of a later
+        one.
 
-        ``key`` is the query without its timing; ``reply`` its evaluation of
-        this moment, whose index is not greater than ``min_index`` if waiting.
+        ``key`` identifies the query without its timing options. ``reply`` is the
+        query's current result.
         """
         if reply.index > min_index:
             return reply
@@ -214,12 +217,12 @@ class BlockingQueries:
         if group is None:
             group = self._groups[key] = _Group(self, key, evaluate, reply, role)
         else:
-            # An index may grow without a cell firing (a missing key has its
-            # table's); a timeout must not answer with an older one.
+            # An index can grow without a cell firing (a missing key reports the table's
+            # index), and a timeout must not return the older index.
             group.reply = reply
         loop = self.loop
-        # Told at once: who asked meanwhile may share the answer, and no write can be
-        # acknowledged between the two.
+        # The callbacks run immediately. Requests that joined later can then share the
+        # reply, because no write can be acknowledged in between.
         future: Future[Reply] = EagerFuture(loop=loop)
         waiter = _Waiter(group, future, min_index)
         group.waiters[waiter] = None
@@ -231,18 +234,18 @@ class BlockingQueries:
         return future
 
     def forget(self, group: _Group) -> None:
-        """Drop an empty group."""
+        """Unregister a group so that new queries no longer join it."""
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 
     def hand_over_all(self) -> None:
-        """The role was lost: whoever needs it waits elsewhere from now on."""
+        """Forward all queries that need the leader, after leadership was lost."""
         for group in list(self._groups.values()):
             if group.role is not None:
                 for waiter in list(group.waiters):
                     group.hand_over(waiter, group.role)
 
     def release_all(self) -> None:
-        """Answer every waiter: a snapshot was restored, or the server stops."""
+        """Complete all blocked queries, after a snapshot restore or at shutdown."""
         for group in list(self._groups.values()):
             group.release()

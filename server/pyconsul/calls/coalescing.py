@@ -1,15 +1,16 @@
-"""Equal reads that go to another process share round trips.
+"""Coalesce identical reads to another process into shared round trips.
 
-A read that arrives while an equal one is under way waits for the *next* round
-trip, which answers all that came meanwhile. It begins after each of them did,
-so a read still sees every write that was acknowledged before it: sharing is
-linearizable. A consistent read keeps its promise in the same way. Without a
-leader nobody waits for longer than the hold time, whichever trip it is in.
+A read that arrives while an identical one is in flight waits for the *next* round trip,
+which serves all reads that arrived in the meantime. That round trip starts after each
+of them did, so a read still sees every write that was acknowledged before it:
+coalescing is linearizable, also for consistent reads. Without a leader, no read waits
+longer than the hold timeout, whichever round trip it belongs to.
 
-Blocking reads of equal key and index share one that is already waiting. When
-it answers, those who joined share one round trip for what is there then; one
-whose own time is up earlier asks without waiting, and those that may wait for
-longer ask once more. Stale reads take the answer itself.
+Blocking reads with the same key and index join an upstream read that is already
+blocked. When it returns, the joined reads share one more round trip for the current
+data; stale reads use the reply directly. A joined read that times out earlier sends a
+non-blocking read. If the upstream read times out first, it is sent again for the
+remaining reads.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ from pyconsul.types.errors import NoLeaderError
 from pyconsul.types.messages import QueryOptions, Reply
 
 Start = Callable[[str, Any], "Future[Reply]"]
-"""Begins a round trip; every failure is set on the future."""
+"""Starts a round trip and reports every failure through the returned future."""
 
 _SECOND = 1_000_000_000
 
 
-class _Trip:
-    """A round trip under way, and who waits for the next."""
+class _RoundTrip:
+    """An in-flight round trip, and the reads queued for the next one."""
 
     __slots__ = ("_args", "_key", "_method", "_owner", "next", "now")
 
@@ -48,23 +49,29 @@ class _Trip:
         self._args = args
         self.now: list[Future[Reply]] = []
         self.next: list[tuple[float, Future[Reply]]] = []
-        """When they came, and their futures."""
+        """The arrival time and future of each queued read."""
 
     def start(self) -> Future[Reply]:
-        """Ask; the first reader takes this very future."""
+        """Send the request and return its future, which the first reader uses
+        directly.
+        """
         upstream = self._owner.start(self._method, self._args)
         upstream.add_done_callback(self._on_done)
         return upstream
 
     def _on_done(self, done: Future[Reply]) -> None:
         readers = self.now
-        waiting = [(came, one) for came, one in self.next if not one.done()]
-        self.now = [one for _, one in waiting]
+        waiting = [
+            (arrived_at, read) for arrived_at, read in self.next if not read.done()
+        ]
+        self.now = [read for _, read in waiting]
         self.next = []
         if not done.cancelled() and isinstance(done.exception(), NoLeaderError):
             owner = self._owner
-            for came, one in waiting:
-                owner.loop.call_at(came + owner.hold_s, fail, one, NoLeaderError())
+            for arrived_at, read in waiting:
+                owner.loop.call_at(
+                    arrived_at + owner.hold_s, fail, read, NoLeaderError()
+                )
         if self.now:
             self.start()
         else:
@@ -72,36 +79,38 @@ class _Trip:
         copy_outcome(readers, done)
 
 
-class _Joined:
-    """A blocking read that joined another's."""
+class _JoinedRead:
+    """A blocking read that shares another read's upstream request."""
 
-    __slots__ = ("_group", "before", "deadline", "future", "slot")
+    __slots__ = ("_group", "deadline", "future", "joined_before_send", "slot")
 
     def __init__(self, group: _Group, future: Future[Reply], deadline: float) -> None:
         self._group = group
         self.future = future
         self.deadline = deadline
-        self.before = False
-        """It was there before the call under way was made."""
+        self.joined_before_send = False
+        """Whether the read joined before the current upstream request was sent."""
         self.slot = 0
 
     def answer(self) -> None:
-        """Time is up before the shared read answered: ask without waiting."""
+        """Send a non-blocking read, because this read timed out before the shared
+        one.
+        """
         self._group.leave(self)
         if not self.future.done():
-            link_futures(self._group.ask_now(), self.future)
+            link_futures(self._group.read_now(), self.future)
 
     def on_done(self, _: Future[Reply]) -> None:
-        """Leave nothing behind, whether answered or cancelled."""
+        """Remove the read from its group when it completes or is cancelled."""
         self._group.leave(self)
 
 
 class _Group:
-    """Equal blocking reads: one waits upstream for all."""
+    """Identical blocking reads that share one upstream request."""
 
     __slots__ = (
         "_args",
-        "_ends",
+        "_expires_at",
         "_for_joined",
         "_method",
         "_owner",
@@ -115,90 +124,92 @@ class _Group:
         self.key = key
         self._method = method
         self._args: QueryOptions = args
-        self._ends = 0.0
+        self._expires_at = 0.0
         self._for_joined = False
         self._upstream: Future[Reply] | None = None
-        self.joined: dict[_Joined, None] = {}
+        self.joined: dict[_JoinedRead, None] = {}
 
     def start(self, args: QueryOptions) -> Future[Reply]:
-        """Ask with the wait of ``args``; the first reader takes this future."""
-        self._ends = self._owner.loop.time() + self._owner.times.wait_s(
+        """Send the upstream request; the first reader uses its future directly."""
+        self._expires_at = self._owner.loop.time() + self._owner.times.wait_s(
             args.max_query_time
         )
         upstream = self._upstream = self._owner.start(self._method, args)
-        upstream.add_done_callback(self._on_answer)
+        upstream.add_done_callback(self._on_reply)
         return upstream
 
     def join(self, args: QueryOptions) -> Future[Reply]:
-        """Return a future of the shared answer, in time for ``args``."""
+        """Return a future of the shared reply that honours the wait time of
+        ``args``.
+        """
         owner = self._owner
         loop = owner.loop
         wait = owner.times.wait_s(args.max_query_time)
         wait += owner.random.random() * wait / JITTER_FRACTION
         future: Future[Reply] = loop.create_future()
-        one = _Joined(self, future, loop.time() + wait)
-        self.joined[one] = None
-        one.slot = owner.deadlines.add(loop, one, wait)
-        future.add_done_callback(one.on_done)
+        read = _JoinedRead(self, future, loop.time() + wait)
+        self.joined[read] = None
+        read.slot = owner.deadlines.add(loop, read, wait)
+        future.add_done_callback(read.on_done)
         return future
 
-    def ask_now(self) -> Future[Reply]:
-        """Return a future of the present answer."""
+    def read_now(self) -> Future[Reply]:
+        """Send the query as a non-blocking read and return the future of its reply."""
         now = msgspec.structs.replace(self._args, min_query_index=0, max_query_time=0)
         return self._owner.call(self._method, now)
 
-    def leave(self, one: _Joined) -> None:
-        """Forget a reader; the last one ends a read that was made for them."""
-        self._owner.deadlines.remove(one, one.slot)
-        self.joined.pop(one, None)
+    def leave(self, read: _JoinedRead) -> None:
+        """Remove a reader; cancel a request made for joined readers if none is left."""
+        self._owner.deadlines.remove(read, read.slot)
+        self.joined.pop(read, None)
         upstream = self._upstream
         if not self.joined and self._for_joined and upstream is not None:
             self._upstream = None
             self._owner.forget_group(self)
             upstream.cancel()
 
-    def _on_answer(self, done: Future[Reply]) -> None:
+    def _on_reply(self, done: Future[Reply]) -> None:
         if done is not self._upstream:
-            return  # nobody waits any more
+            return  # The request was abandoned.
         owner = self._owner
         self._upstream = None
         if not self.joined:
             owner.forget_group(self)
             return
         if done.cancelled() or self._only_timed_out(done):
-            # Whom it was made for has gone, or its time was shorter.
-            self._wait_on()
+            # The first reader cancelled or had a shorter wait time.
+            self._resend_for_joined()
             return
         owner.forget_group(self)
-        anyway = done.exception() is not None or self._args.allow_stale
+        share_with_all = done.exception() is not None or self._args.allow_stale
         late: list[Future[Reply]] = []
-        for one in list(self.joined):
-            if anyway or one.before:
-                copy_outcome((one.future,), done)
+        for read in list(self.joined):
+            if share_with_all or read.joined_before_send:
+                copy_outcome((read.future,), done)
             else:
-                late.append(one.future)
+                late.append(read.future)
         if late:
-            # On its way this answer may have been overtaken by a write that was
-            # acknowledged before the last of them joined.
-            self.ask_now().add_done_callback(partial(copy_outcome, late))
+            # A write may have been acknowledged while this reply was in transit and
+            # before the last reader joined, so read again.
+            self.read_now().add_done_callback(partial(copy_outcome, late))
 
     def _only_timed_out(self, done: Future[Reply]) -> bool:
-        if done.exception() is not None or self._owner.loop.time() < self._ends:
+        if done.exception() is not None or self._owner.loop.time() < self._expires_at:
             return False
         return done.result().index <= self._args.min_query_index
 
-    def _wait_on(self) -> None:
-        left = max(one.deadline for one in self.joined) - self._owner.loop.time()
-        # All have a timer of their own, so a little too long does no harm.
+    def _resend_for_joined(self) -> None:
+        left = max(read.deadline for read in self.joined) - self._owner.loop.time()
+        # Each reader has its own timer, so a slightly longer wait is harmless.
         wait = max(int(left * _SECOND), _SECOND // 10)
         self._for_joined = True
-        for one in self.joined:
-            one.before = True
+        for read in self.joined:
+            read.joined_before_send = True
         self.start(msgspec.structs.replace(self._args, max_query_time=wait))
 
 
 class ReadCoalescer:
-    """Reads under way by what they ask."""
+    """Lets identical in-flight reads share their round trips to another process."""
 
     def __init__(
         self,
@@ -212,42 +223,43 @@ class ReadCoalescer:
         self.hold_s = hold_s
         self.random = random
         self.deadlines = TimerWheel()
-        self._trips: dict[Any, _Trip] = {}
+        self._trips: dict[Any, _RoundTrip] = {}
         self._groups: dict[Any, _Group] = {}
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The loop the readers live in."""
+        """The running event loop."""
         return asyncio.get_running_loop()
 
     def __len__(self) -> int:
         return len(self._trips) + len(self._groups)
 
     def call(self, method: str, args: Any) -> Future[Reply]:
-        """Return a future of the answer; its ``Reply`` may be shared."""
+        """Start or join a read and return the future of its possibly shared reply."""
         if args.min_query_index:
             return self._wait(method, args)
         key = _key(method, args)
         trip = self._trips.get(key)
         if trip is None:
-            trip = self._trips[key] = _Trip(self, key, method, args)
+            trip = self._trips[key] = _RoundTrip(self, key, method, args)
             return trip.start()
         reader: Future[Reply] = self.loop.create_future()
         trip.next.append((self.loop.time(), reader))
         return reader
 
     def forget(self, key: Any) -> None:
-        """Drop a round trip that is over."""
+        """Unregister a round trip that has no more readers."""
         self._trips.pop(key, None)
 
     def forget_group(self, group: _Group) -> None:
-        """Drop a group that is over."""
+        """Unregister a group so that new blocking reads no longer join it."""
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 
     def _wait(self, method: str, args: QueryOptions) -> Future[Reply]:
         if args.require_consistent:
-            # Its answer must be confirmed after it came: it shares with nobody.
+            # Leadership must be confirmed after a consistent read arrives, so it cannot
+            # join an earlier request.
             return self.start(method, args)
         key = _key(method, msgspec.structs.replace(args, max_query_time=0))
         group = self._groups.get(key)
@@ -261,6 +273,6 @@ def _key(method: str, args: Any) -> Any:
     key = (method, args)
     try:
         hash(key)
-    except TypeError:  # lists and maps
+    except TypeError:  # The arguments contain lists or maps.
         return method, msgspec.msgpack.encode(args)
     return key

@@ -1,11 +1,10 @@
-"""Calls answered by another process, repeated until one answers or time is up.
+"""Forward RPC calls to another process and retry them until the hold timeout.
 
-A follower asks the leader and a client agent asks a server by the same rules. A
-call that nobody accepted is made again within the hold time, at once when
-somebody new is there to ask: a change of leaders is a pause. A write whose
-connection broke after it was sent is never repeated, since it may have happened.
-Reads are repeated, and a read that still waits for a server that no longer leads
-is asked anew.
+A follower forwards to the leader, and a client agent to a server, by the same rules. A
+call that no server accepted is retried within the hold timeout, immediately if a new
+target appears, so a leader election only delays it. A write whose connection broke
+after it was sent is never retried, because it may have been applied. Reads are retried,
+including reads that are still blocked on a former leader.
 """
 
 from __future__ import annotations
@@ -26,56 +25,58 @@ RPC_HOLD_TIMEOUT_S = 7.0
 """How long a request waits for a leader before it fails."""
 
 RPC_TIMEOUT_S = 60.0
-"""How long an answer to a call that does not block may take."""
+"""Seconds that a non-blocking call may take before it times out."""
 
 HOLD_FRACTION = 16
-"""Between attempts a call sleeps for up to hold/16."""
+"""A call sleeps for up to 1/16 of the hold timeout between attempts."""
 
 REPEATABLE = frozenset(("Session.Renew", "Coordinate.Update"))
-"""Not reads, but doing them twice is the same as once."""
+"""Writes that are idempotent and therefore safe to retry."""
 
 GRACE_S = 1.0
-"""How long a write may still be answered by a server that has been replaced."""
+"""Seconds to keep waiting for a write's reply after its server was replaced."""
 
 LEADERSHIP_LOST = "leadership lost while committing log"
-"""What a server says of a write whose outcome it does not know."""
+"""The error text for a write whose outcome the server does not know."""
 
-_BROKEN = ("EOF", "keepalive timeout", "i/o deadline reached")
-_UNACCEPTED = (
+_CONNECTION_ERRORS = ("EOF", "keepalive timeout", "i/o deadline reached")
+_NOT_APPLIED_ERRORS = (
     "No cluster leader",
     "Not ready to serve consistent reads",
     "please resubmit call for rechunking",
 )
-"""Errors that say that nothing was done."""
+"""Error texts that mean the server did not apply the request."""
 
 _SECOND = 1_000_000_000
 
 
-class _Broken(ConsulError):
-    """The attempt was given up below; the request may have been received."""
+class _AbortedError(ConsulError):
+    """The attempt was aborted, and the server may have received the request."""
 
     sent = True
 
 
 class Target(Protocol):
-    """Whom to ask."""
+    """Selects the server for each attempt of a forwarded call and sends the call."""
 
     def send(self, call: ForwardedCall) -> Reply | Future[Reply] | None:
-        """Ask once and set ``call.address``; ``None`` when nobody can be asked."""
+        """Send one attempt and set ``call.address``; return ``None`` without a
+        server.
+        """
         ...
 
     def lost(self, call: ForwardedCall) -> bool:
-        """``call.address`` cannot be reached; true if there is another to ask."""
+        """Mark ``call.address`` unreachable; return whether another server is known."""
         ...
 
 
 @dataclass(slots=True)
 class RpcTimeouts:
-    """How long an agent waits for others, in seconds.
+    """Timeouts for RPC calls to other agents, in seconds.
 
-    ``default_wait_s`` and ``max_wait_s`` are ``default_query_time`` and
-    ``max_query_time``; ``answer_s`` is ``limits.rpc_client_timeout``, which a
-    reload may change.
+    ``default_wait_s`` is ``default_query_time`` and ``max_wait_s`` is
+    ``max_query_time``. ``answer_s`` is ``limits.rpc_client_timeout``, which a reload
+    can change.
     """
 
     default_wait_s: float = 300.0
@@ -83,12 +84,12 @@ class RpcTimeouts:
     answer_s: float = RPC_TIMEOUT_S
 
     def wait_s(self, max_query_time: int) -> float:
-        """Return the seconds a blocking read waits, without jitter (from ns)."""
+        """Convert a requested wait in ns to the effective seconds, without jitter."""
         wait = max_query_time / _SECOND
         return min(wait, self.max_wait_s) if wait > 0 else self.default_wait_s
 
     def timeout_s(self, args: Any, hold_s: float) -> float:
-        """Return after how many seconds an answer is given up."""
+        """Return the seconds after which a call with these arguments times out."""
         if not getattr(args, "min_query_index", 0):
             return self.answer_s
         wait = self.wait_s(args.max_query_time)
@@ -96,16 +97,16 @@ class RpcTimeouts:
 
 
 class ForwardedCall:
-    """One call and where it stands."""
+    """One forwarded call and its retry state."""
 
     __slots__ = (
-        "_asked_at",
         "_attempt",
-        "_ends",
         "_error",
         "_hold_until",
         "_owner",
+        "_sent_at",
         "_timer",
+        "_wait_deadline",
         "address",
         "args",
         "future",
@@ -129,44 +130,44 @@ class ForwardedCall:
         self._attempt: Future[Reply] | None = None
         self._timer: TimerHandle | None = None
         self._error: BaseException | None = None
-        self._asked_at = now
-        self._ends = 0.0
+        self._sent_at = now
+        self._wait_deadline = 0.0
         self._hold_until = now + owner.hold_s
         if getattr(args, "min_query_index", 0):
-            # It may wait for long: its hold time starts when it is disturbed.
+            # A blocking query's hold timeout starts at its first failure.
             wait = owner.times.wait_s(args.max_query_time)
-            self._ends = now + wait + wait / HOLD_FRACTION
+            self._wait_deadline = now + wait + wait / HOLD_FRACTION
             self._hold_until = 0.0
         self.future.add_done_callback(self._on_settled)
 
     def go(self) -> None:
-        """Ask, or ask again."""
+        """Send the next attempt, unless the call has already completed."""
         if self.future.done():
             return
         if self.tries:
-            self._shorten()
+            self._reduce_wait()
         try:
-            answer = self._owner.target.send(self)
+            reply = self._owner.target.send(self)
         except Exception as error:
             self._failed(error)
             return
-        if answer is None:
+        if reply is None:
             self._park(NoLeaderError())
-        elif isinstance(answer, Reply):
-            self.future.set_result(answer)
+        elif isinstance(reply, Reply):
+            self.future.set_result(reply)
         else:
-            self.wait_for(answer)
+            self.wait_for(reply)
 
     def wait_for(self, attempt: Future[Reply]) -> None:
-        """Take the outcome of an attempt."""
+        """Track an in-flight attempt and handle its outcome when it completes."""
         self._attempt = attempt
         self._owner.in_flight[self] = None
         attempt.add_done_callback(self._on_attempt)
 
     def leave(self, error: ConsulError) -> None:
-        """Whom was asked will hardly answer: ask anew, or fail with ``error``.
+        """Abandon the current server, then retry the call or fail it with ``error``.
 
-        What must not be repeated gets a moment for an answer on its way.
+        A call that is unsafe to retry first waits ``GRACE_S`` for a reply in transit.
         """
         if not self.repeats:
             loop = self.future.get_loop()
@@ -184,15 +185,15 @@ class ForwardedCall:
             self.fail(error)
 
     def fail(self, error: BaseException) -> None:
-        """Give up."""
-        error = _shown(error)
-        asked: str = getattr(self.args, "datacenter", "")
-        if asked not in ("", self._owner.datacenter):
+        """Fail the call, converting ``error`` to the text that clients expect."""
+        error = _client_error(error)
+        target_dc: str = getattr(self.args, "datacenter", "")
+        if target_dc not in ("", self._owner.datacenter):
             error = _relayed(error)
         fail(self.future, error)
 
     def wake(self) -> None:
-        """Try again after a pause, or say why it is no use."""
+        """Retry a parked call, or fail it if its hold timeout has passed."""
         self._owner.parked.pop(self, None)
         if self._timer is not None:
             self._timer.cancel()
@@ -200,24 +201,24 @@ class ForwardedCall:
         if self._error is not None and self._now() >= self._hold_until:
             self.fail(self._error)
         else:
-            self._asked_at = self._now()
+            self._sent_at = self._now()
             self.go()
 
     def _now(self) -> float:
         return self.future.get_loop().time()
 
-    def _shorten(self) -> None:
-        """A blocking read that starts again waits only for what is left."""
-        if not self._ends:
+    def _reduce_wait(self) -> None:
+        """Reduce a retried blocking query's wait to the time that remains."""
+        if not self._wait_deadline:
             return
-        left = self._ends - self._now()
+        left = self._wait_deadline - self._now()
         self.args = msgspec.structs.replace(
             self.args,
             min_query_index=self.args.min_query_index if left > 0 else 0,
             max_query_time=max(int(left * _SECOND), 1),
         )
         if left <= 0:
-            self._ends = 0.0
+            self._wait_deadline = 0.0
 
     def _on_attempt(self, done: Future[Reply]) -> None:
         if done is not self._attempt:
@@ -230,7 +231,7 @@ class ForwardedCall:
             if not done.cancelled():
                 done.exception()
         elif done.cancelled():
-            self._failed(_Broken("EOF"))
+            self._failed(_AbortedError("EOF"))
         else:
             error = done.exception()
             if error is None:
@@ -239,15 +240,15 @@ class ForwardedCall:
                 self._failed(error)
 
     def _failed(self, error: BaseException) -> None:
-        # Connection failures say whether the request may have been received.
+        # Connection errors record whether the request may have been received.
         sent: bool | None = getattr(error, "sent", None)
-        if not self._may_repeat(error, sent):
+        if not self._can_retry(error, sent):
             self.fail(error)
             return
         now = self._now()
         hold_s = self._owner.hold_s
-        broke_late = sent is not None and now - self._asked_at > hold_s
-        if not self._hold_until or (self._ends and broke_late):
+        broke_late = sent is not None and now - self._sent_at > hold_s
+        if not self._hold_until or (self._wait_deadline and broke_late):
             self._hold_until = now + hold_s
         self.tries += 1
         if sent is not None and self._owner.target.lost(self):
@@ -257,7 +258,7 @@ class ForwardedCall:
         else:
             self._park(error)
 
-    def _may_repeat(self, error: BaseException, sent: bool | None) -> bool:
+    def _can_retry(self, error: BaseException, sent: bool | None) -> bool:
         if sent is not None:
             return self.repeats or not sent
         if isinstance(error, NoLeaderError):
@@ -265,12 +266,12 @@ class ForwardedCall:
         if not isinstance(error, ConsulError):
             return False
         text = str(error)
-        if any(known in text for known in _UNACCEPTED):
+        if any(known in text for known in _NOT_APPLIED_ERRORS):
             return True
         return self.repeats and LEADERSHIP_LOST in text
 
     def _park(self, error: BaseException) -> None:
-        """Sleep a little, or until somebody new is there to ask."""
+        """Delay the next attempt by a random pause, or until a new server appears."""
         now = self._now()
         owner = self._owner
         if not self._hold_until:
@@ -293,7 +294,7 @@ class ForwardedCall:
 
 
 class ForwardedCalls:
-    """All calls under way to other processes."""
+    """Tracks and retries all calls that this agent forwards to other processes."""
 
     def __init__(
         self,
@@ -304,15 +305,15 @@ class ForwardedCalls:
         datacenter: str = "",
     ) -> None:
         self.datacenter = datacenter
-        """The own: errors from others tell that they were passed on."""
+        """The local datacenter; errors from other datacenters are marked as relayed."""
         self.target = target
         self.times = times or RpcTimeouts()
         self.random = random
         self.hold_s = hold_s
         self.parked: dict[ForwardedCall, None] = {}
-        """Calls that nobody could take so far."""
+        """Calls that are waiting for their next attempt."""
         self.in_flight: dict[ForwardedCall, None] = {}
-        """Calls that somebody was asked."""
+        """Calls that were sent and are waiting for a reply."""
 
     def start(
         self,
@@ -322,9 +323,10 @@ class ForwardedCalls:
         repeats: bool = False,
         first: Future[Reply] | None = None,
     ) -> Future[Reply]:
-        """Return a future of the answer; ``repeats`` if asking twice is harmless.
+        """Forward a call and return the future of its reply.
 
-        ``first`` is an attempt that is under way already.
+        ``repeats`` marks the call as safe to retry. ``first`` is an attempt that is
+        already in flight.
         """
         call = ForwardedCall(self, method, args, repeats or method in REPEATABLE)
         if first is None:
@@ -334,54 +336,58 @@ class ForwardedCalls:
         return call.future
 
     def wake(self) -> None:
-        """Somebody new is there to ask: try all parked calls now."""
+        """Retry all parked calls immediately, because a new server is available."""
         parked, self.parked = list(self.parked), {}
         for call in parked:
             call.wake()
 
     def leave(self, address: str) -> None:
-        """Wait no more for ``address``, which has gone."""
+        """Abandon the calls in flight to ``address``, because that server has left."""
         for call in [one for one in self.in_flight if one.address == address]:
-            call.leave(_Broken("EOF"))
+            call.leave(_AbortedError("EOF"))
 
     def turn_from(self, address: str) -> None:
-        """Ask others what ``address`` has not answered, where that does no harm."""
+        """Resend the retryable calls in flight to ``address`` to other servers."""
         for call in [one for one in self.in_flight if one.address == address]:
             if call.repeats:
-                call.leave(_Broken("EOF"))
+                call.leave(_AbortedError("EOF"))
 
     def leave_all_but(self, address: str) -> None:
-        """Wait no more for others than ``address``, who leads now."""
+        """Abandon the calls in flight to any server but the new leader ``address``."""
         for call in [one for one in self.in_flight if one.address != address]:
             call.leave(ConsulError(LEADERSHIP_LOST))
 
     def stop(self) -> None:
-        """Fail what is parked, and give up what is under way.
+        """Fail all parked and in-flight calls.
 
-        A write under way may be done by now: "no leader" would have it repeated.
+        An in-flight write may have been applied, so it fails with ``EOF``. A "no
+        leader" error would make the caller retry it.
         """
         for call in list(self.parked):
             call.fail(NoLeaderError())
         for call in list(self.in_flight):
-            call.fail(NoLeaderError() if call.repeats else _Broken("EOF"))
+            call.fail(NoLeaderError() if call.repeats else _AbortedError("EOF"))
 
 
 def _relayed(error: BaseException) -> BaseException:
-    """Return an error of another datacenter with the words of who passed it on."""
+    """Return a copy of another datacenter's error with the relay prefix added."""
     if not isinstance(error, ConsulError) or getattr(error, "sent", None) is not None:
         return error
-    told = error.__class__.__new__(error.__class__)  # some take no text
-    told.args = (RELAYED * (error.relays + 1) + str(error),)
-    return told
+    # Some error constructors take no message.
+    relayed = error.__class__.__new__(error.__class__)
+    relayed.args = (RELAYED * (error.relays + 1) + str(error),)
+    return relayed
 
 
-def _shown(error: BaseException) -> BaseException:
-    """Return the error a client sees: connection failures say what broke."""
+def _client_error(error: BaseException) -> BaseException:
+    """Return the error as clients see it, with a prefix for connection failures."""
     sent: bool | None = getattr(error, "sent", None)
     text = str(error)
     if text.startswith("rpc error"):
         return error
-    if sent or text in _BROKEN:  # here, or where it was relayed
+    if (
+        sent or text in _CONNECTION_ERRORS
+    ):  # The connection broke here or on a relaying server.
         return ConsulError(RELAYED + text)
     if sent is None:
         return error

@@ -1,9 +1,8 @@
-"""``dns_config.use_cache``: replies of servers, kept and followed by a client agent.
+"""A client agent's cache of server replies, for ``dns_config.use_cache``.
 
-The first question for something fetches it; from then on a blocking query waits
-for its next change, so that what is kept is true but for the way here. What
-nobody asked for in ``IDLE_S`` is followed no longer. A server has the state
-itself and needs none of this.
+The first request fetches a reply. A background blocking query then refreshes it, so the
+entry lags only by the network delay. An entry that is unused for ``IDLE_S`` is dropped.
+Servers hold the state themselves and do not use this cache.
 """
 
 from __future__ import annotations
@@ -22,36 +21,37 @@ from pyconsul.types.messages import Caller, Reply
 from pyconsul_client.limits import Limit
 
 FOLLOWED = frozenset(("Health.ServiceNodes", "Catalog.NodeServices"))
-"""What is kept: nearly all that is asked."""
+"""The RPC methods that are cached; they cover nearly all DNS lookups."""
 
 FOLLOWED_MAX = Limit(1024, "dns_followed")
-"""Answers of `dns_config.use_cache` that are kept true; others are asked for each
-time."""
+"""Results that `dns_config.use_cache` caches and refreshes in the background; other
+lookups go to a server each time.
+"""
 
 IDLE_S = 600.0
 RETRY_MAX_S = 60.0
 
 
 class Version:
-    """A ``Cell``: fires once, when the reply it came with is no longer kept."""
+    """A watch ``Cell`` that fires once, when its cached reply becomes invalid."""
 
     def __init__(self) -> None:
         self._waiters: set[Any] = set()
         self._fired = False
 
     def subscribe(self, waiter: Any) -> None:
-        """Call ``waiter.fire()`` at the end, at once if that is past."""
+        """Call ``waiter.fire()`` on invalidation, or now if that already happened."""
         if self._fired:
             waiter.fire()
         else:
             self._waiters.add(waiter)
 
     def unsubscribe(self, waiter: Any) -> None:
-        """Forget ``waiter``."""
+        """Stop notifying ``waiter``."""
         self._waiters.discard(waiter)
 
     def fire(self) -> None:
-        """The reply has been replaced, or cannot be vouched for."""
+        """Notify all waiters that the reply was replaced or may be stale."""
         self._fired = True
         waiters, self._waiters = self._waiters, set()
         for waiter in waiters:
@@ -59,7 +59,7 @@ class Version:
 
 
 class CachedQuery:
-    """One kept reply and what keeps it true."""
+    """One cached reply and the background task that refreshes it."""
 
     def __init__(self, owner: QueryCache, method: str, args: Any, reply: Reply) -> None:
         self._owner = owner
@@ -68,12 +68,12 @@ class CachedQuery:
         self.reply = reply
         self.version = Version()
         self.stale_since: float | None = None
-        """When it was last known to be true; ``None``: it is now."""
+        """When the reply was last confirmed, or ``None`` while it is current."""
         self.used_at = owner.clock()
         self.task: Task[None] | None = None
 
-    async def follow(self) -> None:
-        """Wait for changes while somebody wants to know."""
+    async def refresh_loop(self) -> None:
+        """Refresh the reply with blocking queries until it is unused for ``IDLE_S``."""
         clock, pause = self._owner.clock, 0.0
         seen_at = clock()
         while clock() - self.used_at < IDLE_S:
@@ -90,18 +90,21 @@ class CachedQuery:
                 await asyncio.sleep(pause)
                 continue
             pause, seen_at = 0.0, clock()
-            self._take(fresh)
+            self._update(fresh)
             await asyncio.sleep(max(self._owner.pause_s - (clock() - began), 0.0))
 
-    def _take(self, fresh: Reply) -> None:
+    def _update(self, fresh: Reply) -> None:
         changed = fresh.index != self.reply.index or self.stale_since is not None
         self.reply, self.stale_since = fresh, None
         if changed:
             old, self.version = self.version, Version()
             old.fire()
 
-    def shown(self) -> Reply:
-        """Return the reply with its version; without one it is not to be kept."""
+    def current_reply(self) -> Reply:
+        """Return the reply with its version cell; a stale reply has no cell.
+
+        Callers must not cache a reply that has no cell.
+        """
         return Reply(
             self.reply.value,
             self.reply.index,
@@ -112,7 +115,10 @@ class CachedQuery:
 
 
 class QueryCache:
-    """The kept replies of one DNS server. ``rate``: fetches a second of each."""
+    """The cached replies of one DNS server.
+
+    ``rate`` limits the refreshes per second of each entry.
+    """
 
     def __init__(
         self, caller: Caller, clock: Callable[[], float], rate: float = math.inf
@@ -126,10 +132,10 @@ class QueryCache:
         return len(self._entries)
 
     async def get(self, method: str, args: Any, max_age_s: float) -> Reply:
-        """Return what is known, or what a server says; raises ``ConsulError``.
+        """Return the cached reply or fetch it from a server; raises ``ConsulError``.
 
-        With ``max_age_s`` a reply that could not be confirmed for longer is
-        asked for anew; 0 takes it however old it is.
+        A reply that has been unconfirmed for longer than ``max_age_s`` is fetched
+        again. With 0, a reply of any age is accepted.
         """
         key = (method, json.encode(args))
         entry = self._entries.get(key)
@@ -137,7 +143,7 @@ class QueryCache:
             now = entry.used_at = self.clock()
             until = entry.stale_since
             if until is None or not max_age_s or now - until <= max_age_s:
-                return entry.shown()
+                return entry.current_reply()
         found = self.caller.call(method, args)
         if not isinstance(found, Future):
             return found
@@ -145,17 +151,17 @@ class QueryCache:
         if key in self._entries or FOLLOWED_MAX.is_full(len(self._entries)):
             return Reply(reply.value, reply.index)
         entry = self._entries[key] = CachedQuery(self, method, args, reply)
-        entry.task = asyncio.get_running_loop().create_task(entry.follow())
-        entry.task.add_done_callback(lambda _: self._ended(key, entry))
-        return entry.shown()
+        entry.task = asyncio.get_running_loop().create_task(entry.refresh_loop())
+        entry.task.add_done_callback(lambda _: self._on_refresh_done(key, entry))
+        return entry.current_reply()
 
-    def _ended(self, key: tuple[str, bytes], entry: CachedQuery) -> None:
+    def _on_refresh_done(self, key: tuple[str, bytes], entry: CachedQuery) -> None:
         if self._entries.get(key) is entry:
             del self._entries[key]
         entry.version.fire()
 
     def close(self) -> None:
-        """Follow nothing any more."""
+        """Drop all entries and cancel their refresh tasks."""
         entries, self._entries = list(self._entries.values()), {}
         for entry in entries:
             if entry.task is not None:

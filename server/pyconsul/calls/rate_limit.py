@@ -1,9 +1,9 @@
-"""``limits.request_limits``: how many reads and writes a server takes a second.
+"""Rate limiting of a server's reads and writes (``limits.request_limits``).
 
-Two token buckets for the whole server, whoever asks. What only the leader can do
-is refused with another error than what other servers may still have time for.
-Requests that wait count once; methods about this server itself (``Status.Ping``)
-do not count. Time comes in.
+The server has two token buckets, shared by all clients. A write rejected by the leader
+gets a different error from a request that another server could serve. A blocking query
+counts once, and methods about this server itself (``Status.Ping``) are exempt. The
+caller passes in the time.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from pyconsul_client.limits import Limit
 
 log = logging.getLogger("server")
 BURST_S = 10.0
-"""So many seconds' worth of requests may come at once."""
-SAY_EVERY_S = 1.0
+"""The bucket capacity, in seconds' worth of requests."""
+LOG_INTERVAL_S = 1.0
 
 ELSEWHERE = "rate limit exceeded, try again later or against a different server"
 LATER = (
@@ -28,9 +28,10 @@ LATER = (
 
 @dataclass(frozen=True, slots=True)
 class RequestLimits:
-    """``mode`` is ``disabled``, ``permissive`` (logs) or ``enforcing``.
+    """The ``limits.request_limits`` settings.
 
-    Rates are requests a second; below zero there is no limit.
+    ``mode`` is ``disabled``, ``permissive`` (log only) or ``enforcing``. Rates are in
+    requests per second; a negative rate means no limit.
     """
 
     mode: str = "disabled"
@@ -40,27 +41,28 @@ class RequestLimits:
 
 NO_LIMITS = RequestLimits()
 RATE = Limit(-1, "requests")
-"""Reads or writes a second that a server takes (`limits.request_limits`); it is logged,
-and with `enforcing` the call is refused."""
+"""Reads or writes per second that a server accepts (`limits.request_limits`); excess
+calls are logged, and rejected in `enforcing` mode.
+"""
 
 
 class _Bucket:
-    """Tokens, filled at a rate; begins full."""
+    """A token bucket that starts full and refills at a constant rate."""
 
     def __init__(self, rate: float) -> None:
         self._rate = rate
-        self._most = max(rate * BURST_S, 1.0)
-        self._tokens = self._most
-        self._filled: float | None = None
-        self.refused = 0
-        self.said_at = -SAY_EVERY_S
+        self._capacity = max(rate * BURST_S, 1.0)
+        self._tokens = self._capacity
+        self._refilled_at: float | None = None
+        self.exceeded = 0
+        self.logged_at = -LOG_INTERVAL_S
 
     def take(self, now: float) -> bool:
-        """Take a token, if there is one."""
-        if self._filled is not None:
-            gained = (now - self._filled) * self._rate
-            self._tokens = min(self._most, self._tokens + gained)
-        self._filled = now
+        """Consume a token and return whether one was available."""
+        if self._refilled_at is not None:
+            gained = (now - self._refilled_at) * self._rate
+            self._tokens = min(self._capacity, self._tokens + gained)
+        self._refilled_at = now
         if self._tokens < 1.0:
             return False
         self._tokens -= 1.0
@@ -68,13 +70,13 @@ class _Bucket:
 
 
 class RequestLimiter:
-    """Counts requests; ``active`` is false while nothing is limited."""
+    """Applies the read and write rate limits; ``active`` is false if none is set."""
 
     def __init__(self, limits: RequestLimits = NO_LIMITS) -> None:
         self.configure(limits)
 
     def configure(self, limits: RequestLimits) -> None:
-        """Take other limits; buckets begin full."""
+        """Replace the limits and start with full buckets."""
         self._enforcing = limits.mode == "enforcing"
         on = limits.mode != "disabled"
         self._read = _Bucket(limits.read_rate) if on and limits.read_rate >= 0 else None
@@ -85,38 +87,40 @@ class RequestLimiter:
 
     @property
     def limits_reads(self) -> bool:
-        """Whether reads count: answers must not come from elsewhere then."""
+        """Whether reads are limited, in which case they must not bypass the limiter."""
         return self._read is not None
 
     def check(self, method: str, now: float, *, writes: bool, leads: bool) -> None:
-        """Count a request.
+        """Count a request against its rate limit.
 
-        Raises ``TooManyRequestsError``, or ``TryLaterError`` for a write at the
-        leader, when there are too many and the limits are enforced.
+        If an enforced limit is exceeded, raises ``TryLaterError`` for a write on the
+        leader and ``TooManyRequestsError`` otherwise.
         """
         bucket = self._write if writes else self._read
         if bucket is None or bucket.take(now):
             return
         RATE.reached()
-        self._say(bucket, method, now, "write" if writes else "read")
+        self._log_excess(bucket, method, now, "write" if writes else "read")
         if not self._enforcing:
             return
         if writes and leads:
             raise TryLaterError(LATER)
         raise TooManyRequestsError(ELSEWHERE)
 
-    def _say(self, bucket: _Bucket, method: str, now: float, kind: str) -> None:
-        """Log it, once a second at most: who floods us must not fill the disk."""
-        bucket.refused += 1
-        if now - bucket.said_at < SAY_EVERY_S:
+    def _log_excess(self, bucket: _Bucket, method: str, now: float, kind: str) -> None:
+        """Log the excess at most once a second, so that a flood cannot fill the
+        disk.
+        """
+        bucket.exceeded += 1
+        if now - bucket.logged_at < LOG_INTERVAL_S:
             return
-        bucket.said_at = now
+        bucket.logged_at = now
         log.warning(
             "RPC exceeded allowed rate limit: rpc=%s limit_type=global/%s "
             "limit_enforced=%s requests=%d",
             method,
             kind,
             "true" if self._enforcing else "false",
-            bucket.refused,
+            bucket.exceeded,
         )
-        bucket.refused = 0
+        bucket.exceeded = 0

@@ -1,16 +1,14 @@
-"""Default reads of a follower: answered here when it has what the leader has.
+"""Serve default-mode reads on a follower that is at the leader's applied index.
 
-One question to the leader (``Status.RaftStats``: does it lead, and which index
-has it applied?) serves all reads that came before it was asked. Whoever stands
-at that very index gives the leader's own answer of that moment, and only the
-question has to travel: the read index of Raft (Ongaro 2014, 6.4), with the
-leader's lease for a quorum. To stand further is as bad as to lag: the leader
-may learn of a commit last (its disk is slow), and would still give the older
-value to whoever reads next.
+One ``Status.RaftStats`` call asks whether the leader holds its lease and which index it
+has applied. It covers all reads that arrived before it was sent. A follower at exactly
+that index returns the same result as the leader would, so only the small call crosses
+the network. This is Raft's read index (Ongaro 2014, 6.4), with the leader lease in
+place of a quorum check. Being ahead is as unsafe as lagging: a leader with a slow disk
+can learn of a commit last, and would return the older value to the next reader.
 
-A server that stands elsewhere, a leader without a lease, or a question nobody
-answers: then each read goes to the leader itself, by ``otherwise``, which also
-waits and retries.
+If the indexes differ, the leader has no lease, or the call fails, each read is
+forwarded to the leader through ``otherwise``, which also waits and retries.
 """
 
 from __future__ import annotations
@@ -27,10 +25,10 @@ from pyconsul.types.operator import RaftStats
 
 STATS_METHOD = "Status.RaftStats"
 LEADS = "0"
-"""The last contact of a leader with a lease that has applied all it has."""
+"""The ``last_contact`` of a leader that holds its lease and has applied its log."""
 
 PATIENCE_S = 1.0
-"""How long the leader may take to say where it is."""
+"""Seconds to wait for the leader to report its applied index."""
 
 Answer = Callable[[str, Any], "Reply | Future[Reply]"]
 
@@ -38,10 +36,11 @@ _Read = tuple[str, Any, "Future[Reply]"]
 
 
 class ReadIndexBatcher:
-    """Reads that wait until this server is known to be equal enough.
+    """Batches follower reads behind one check of the leader's applied index.
 
-    ``ask`` sends one call to the leader, or gives ``None`` when none is known;
-    ``here`` answers from this server's state; ``applied`` is the index it has.
+    ``ask`` sends one call to the leader, or returns ``None`` if no leader is known.
+    ``here`` serves a read from local state, and ``otherwise`` forwards it. ``applied``
+    returns this server's applied index.
     """
 
     def __init__(
@@ -51,58 +50,58 @@ class ReadIndexBatcher:
         otherwise: Answer,
         applied: Callable[[], int],
     ) -> None:
-        self._ask = ask
-        self._here = here
-        self._otherwise = otherwise
+        self._call_leader = ask
+        self._serve_locally = here
+        self._forward = otherwise
         self._applied = applied
-        self._coming: list[_Read] = []
-        self._asked: Future[Reply] | None = None
+        self._queued: list[_Read] = []
+        self._in_flight: Future[Reply] | None = None
         self._timer: TimerHandle | None = None
 
     def call(self, method: str, args: Any) -> Future[Reply]:
-        """Return a future of the answer to a read that does not block."""
+        """Queue a non-blocking read and return the future of its reply."""
         future: Future[Reply] = asyncio.get_running_loop().create_future()
-        # A question under way was perhaps answered before this read began.
-        self._coming.append((method, args, future))
-        if self._asked is None:
-            self._ask_leader()
+        # The leader may have served the in-flight check before this read began.
+        self._queued.append((method, args, future))
+        if self._in_flight is None:
+            self._check_index()
         return future
 
     def give_up(self) -> None:
-        """Another leader is known, or none: the question is void."""
-        if self._asked is not None:
-            self._asked.cancel()
+        """Cancel the in-flight index check, because the leader has changed."""
+        if self._in_flight is not None:
+            self._in_flight.cancel()
 
-    def _ask_leader(self) -> None:
-        reads, self._coming = self._coming, []
-        asked = self._ask(STATS_METHOD, EmptyRequest())
-        if asked is None:
-            self._answer(reads, self._otherwise)
+    def _check_index(self) -> None:
+        reads, self._queued = self._queued, []
+        check = self._call_leader(STATS_METHOD, EmptyRequest())
+        if check is None:
+            self._serve(reads, self._forward)
             return
-        self._asked = asked
-        # One lost question must not hold up all reads.
-        self._timer = asked.get_loop().call_later(PATIENCE_S, asked.cancel)
-        asked.add_done_callback(partial(self._told, reads))
+        self._in_flight = check
+        # One lost check must not stall all reads.
+        self._timer = check.get_loop().call_later(PATIENCE_S, check.cancel)
+        check.add_done_callback(partial(self._on_index, reads))
 
-    def _told(self, reads: list[_Read], done: Future[Reply]) -> None:
-        self._asked = None
+    def _on_index(self, reads: list[_Read], done: Future[Reply]) -> None:
+        self._in_flight = None
         if self._timer is not None:
             self._timer.cancel()
-        if self._coming:
-            self._ask_leader()
+        if self._queued:
+            self._check_index()
         equal = False
         if not done.cancelled() and done.exception() is None:
             stats: RaftStats = done.result().value
             equal = stats.last_contact == LEADS and stats.last_index == self._applied()
-        self._answer(reads, self._here if equal else self._otherwise)
+        self._serve(reads, self._serve_locally if equal else self._forward)
 
     @staticmethod
-    def _answer(reads: list[_Read], how: Answer) -> None:
+    def _serve(reads: list[_Read], serve: Answer) -> None:
         for method, args, future in reads:
             if future.done():
-                continue  # nobody waits any more
+                continue  # The caller cancelled.
             try:
-                reply = how(method, args)
+                reply = serve(method, args)
             except Exception as error:
                 future.set_exception(error)
                 continue

@@ -27,19 +27,22 @@ from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import Plain
 
 Apply = Callable[[Tables, int, Plain], object]
-"""Applies the command of an index; raises ``CommandError`` when it may not be."""
+"""Applies a command at a Raft index; raises ``CommandError`` to reject it."""
 
 KEEP_GLOBAL_TOKENS = "KeepGlobalTokens"
-"""In the deletion of an auth method: its name may be that of one in the primary
-datacenter, whose tokens are copied here. Consul's servers do not know the field."""
+"""A flag of the auth method deletion command that preserves global tokens.
+
+The primary datacenter may have a method of the same name, whose tokens are replicated
+here. Consul's servers do not support the field.
+"""
 BOOTSTRAP = "acl-token-bootstrap"
-"""The index of the first management token."""
+"""The index table key that records when the ACL system was bootstrapped."""
 SERIAL = "connect-ca-builtin-serial"
-"""The last serial number of a certificate; it stands among the indexes."""
+"""The index table key that stores the last certificate serial number."""
 _MODIFIED = "ModifyIndex"
 
-# By type byte of the command that writes them, which is that of the records; the
-# next number deletes them. The fields are those of the two requests.
+# The record and ID fields of the batch commands, by the type byte of the write command,
+# which is also the record type. The next type byte is the delete command.
 _BATCHES = {
     17: ("Tokens", "TokenIDs"),
     19: ("Policies", "PolicyIDs"),
@@ -49,8 +52,8 @@ _BATCHES = {
 }
 
 
-def _held(tables: Tables, kind: Schema[Plain], record: Plain) -> Plain:
-    """Return the record that stands under the key of this one."""
+def _stored(tables: Tables, kind: Schema[Plain], record: Plain) -> Plain:
+    """Return the stored record with the same key as ``record``, or an empty dict."""
     return tables.declared[kind.number].find(kind.key(record)) or {}
 
 
@@ -59,19 +62,19 @@ def _write(
     index: int,
     kind: Schema[Plain],
     record: Plain,
-    held: Plain | None = None,
+    stored: Plain | None = None,
     modified: int = 0,
 ) -> None:
-    """Put a record that stays the wire's map, with its dates; ``held`` was before."""
-    created = (held or _held(tables, kind, record)).get("CreateIndex") or index
-    dated = record | {"CreateIndex": created, "ModifyIndex": modified or index}
-    tables.declared[kind.number].put(index, dict(sorted(dated.items())))
+    """Store a wire-format record with its Raft indexes; ``stored`` is its old version."""
+    created = (stored or _stored(tables, kind, record)).get("CreateIndex") or index
+    indexed = record | {"CreateIndex": created, "ModifyIndex": modified or index}
+    tables.declared[kind.number].put(index, dict(sorted(indexed.items())))
 
 
-def _is_stale(held: Plain, record: Plain) -> bool:
-    """Tell whether what is held is newer than what the writer knew, or gone."""
+def _is_stale(stored: Plain, record: Plain) -> bool:
+    """Return whether the stored record changed or was deleted since it was read."""
     known = record.get(_MODIFIED, 0)
-    return held.get(_MODIFIED, 0) > known or bool(known and not held)
+    return stored.get(_MODIFIED, 0) > known or bool(known and not stored)
 
 
 # -- ACLs
@@ -82,18 +85,18 @@ def _set_batch(number: int, field: str) -> Apply:
         table = tables.declared[number]
         kind = table.schema
         for record in maps(body.get(field)):
-            held = _held(tables, kind, record)
+            stored = _stored(tables, kind, record)
             secret = record.get("SecretID") if kind is TOKENS else None
-            checks = bool(body.get("CAS"))
-            if secret and not held:
-                # One of before 1.4 stands under its secret until it has an accessor.
+            is_cas = bool(body.get("CAS"))
+            if secret and not stored:
+                # A legacy token is keyed by its secret until it has an accessor ID.
                 old: Plain = table.find(secret) or {}
-                held, checks = old, checks and bool(not old or record.get(_MODIFIED))
-            if checks and _is_stale(held, record):
+                stored, is_cas = old, is_cas and bool(not old or record.get(_MODIFIED))
+            if is_cas and _is_stale(stored, record):
                 continue
             if secret and record.get("AccessorID"):
                 table.delete(index, secret)
-            _write(tables, index, kind, record, held)
+            _write(tables, index, kind, record, stored)
         return True
 
     return apply
@@ -105,16 +108,16 @@ def _delete_batch(number: int, field: str) -> Apply:
             tables.declared[number].delete(index, key)
             if number == AUTH_METHODS.number:
                 keep = bool(body.get(KEEP_GLOBAL_TOKENS))
-                _delete_of_method(tables, index, key, keep_global=keep)
+                _delete_method_records(tables, index, key, keep_global=keep)
         return True
 
     return apply
 
 
-def _delete_of_method(
+def _delete_method_records(
     tables: Tables, index: int, method: str, *, keep_global: bool
 ) -> None:
-    """Delete the tokens that came by an auth method, and its rules."""
+    """Delete an auth method's binding rules and the tokens that it issued."""
     for kind in (TOKENS, BINDING_RULES):
         table = tables.declared[kind.number]
         for record in table.where("AuthMethod", method):
@@ -123,7 +126,7 @@ def _delete_of_method(
 
 
 def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
-    """Write the first management token, or a further one after a reset."""
+    """Store the bootstrap token; a repeat requires the correct reset index."""
     last = tables.journal.indexes.get(BOOTSTRAP, 0)
     if last and body.get("ResetIndex") != last:
         raise CommandError(f"ACL bootstrap no longer allowed (reset index: {last})")
@@ -132,17 +135,17 @@ def _bootstrap(tables: Tables, index: int, body: Plain) -> object:
     return True
 
 
-def _old_acl(tables: Tables, index: int, body: Plain) -> object:
-    """Write a token in the form of before 1.4, which has rules of its own."""
+def _legacy_acl(tables: Tables, index: int, body: Plain) -> object:
+    """Apply a command for a legacy (pre-1.4) token, which embeds its rules."""
     acl, op = plain_map(body.get("ACL")), body.get("Op")
     secret, tokens = acl.get("ID") or "", tables.declared[TOKENS.number]
     found = tokens.where("SecretID", secret)
-    held: Plain = found[0] if found else {}
+    stored: Plain = found[0] if found else {}
     if op == "delete":
-        tokens.delete(index, TOKENS.key(held))
+        tokens.delete(index, TOKENS.key(stored))
     elif op in ("set", "force-set"):
         token = {
-            "AccessorID": held.get("AccessorID") or "",
+            "AccessorID": stored.get("AccessorID") or "",
             "Description": acl.get("Name") or "",
             "Rules": acl.get("Rules") or "",
             "SecretID": secret,
@@ -154,14 +157,14 @@ def _old_acl(tables: Tables, index: int, body: Plain) -> object:
     return secret
 
 
-# -- the mesh's authority
+# -- the Connect CA
 
 
-def _authority(tables: Tables, index: int, body: Plain) -> object:
+def _connect_ca(tables: Tables, index: int, body: Plain) -> object:
     op = body.get("Op")
     states = tables.declared[CA_PROVIDER_STATES.number]
     if op in ("set-roots", "set-config", "set-roots-config"):
-        return _set_authority(tables, index, body, str(op))
+        return _set_ca(tables, index, body, str(op))
     if op == "set-provider-state":
         state = plain_map(body.get("ProviderState"))
         _write(tables, index, CA_PROVIDER_STATES, state)
@@ -169,7 +172,7 @@ def _authority(tables: Tables, index: int, body: Plain) -> object:
         state = plain_map(body.get("ProviderState"))
         states.delete(index, CA_PROVIDER_STATES.key(state))
     elif op == "increment-provider-serial":
-        # Observed in Consul 1.7.3: the first follows the index of the provider's table.
+        # As observed in Consul 1.7.3, serials start after the provider table's index.
         indexes = tables.journal.indexes
         serial = 1 + (indexes.get(SERIAL) or indexes.get(CA_PROVIDER_STATES.name, 0))
         tables.journal.set_index(SERIAL, serial)
@@ -179,10 +182,11 @@ def _authority(tables: Tables, index: int, body: Plain) -> object:
     return True
 
 
-def _set_authority(tables: Tables, index: int, body: Plain, op: str) -> bool:
-    """Replace roots, configuration or both, unless they have changed meanwhile.
+def _set_ca(tables: Tables, index: int, body: Plain, op: str) -> bool:
+    """Check-and-set the CA roots, the CA configuration or both.
 
-    Roots are first, and stay when the configuration is refused (Consul 1.7.3).
+    As in Consul 1.7.3, the roots are written first and remain if the configuration's
+    index check fails.
     """
     if op != "set-config":
         if tables.journal.indexes.get(CA_ROOTS.name, 0) != body.get("Index", 0):
@@ -195,13 +199,13 @@ def _set_authority(tables: Tables, index: int, body: Plain, op: str) -> bool:
             _write(tables, index, CA_ROOTS, root)
     if op != "set-roots":
         config = plain_map(body.get("Config") or {})
-        held = _held(tables, CA_CONFIG, config)
+        stored = _stored(tables, CA_CONFIG, config)
         known = config.get("ModifyIndex")
-        if known and known != held.get("ModifyIndex", 0):
+        if known and known != stored.get("ModifyIndex", 0):
             return False
-        cluster = config.get("ClusterID") or held.get("ClusterID", "")
-        # Together with roots it counts as written one later (Consul 1.7.3): whoever
-        # changes it next names that number, and all servers must agree.
+        cluster = config.get("ClusterID") or stored.get("ClusterID", "")
+        # When written with the roots, Consul 1.7.3 stores index + 1. The next
+        # check-and-set uses that number, so all servers must agree on it.
         modified = index + (op == "set-roots-config")
         config |= {"ClusterID": cluster}
         _write(tables, index, CA_CONFIG, config, modified=modified)
@@ -209,7 +213,7 @@ def _set_authority(tables: Tables, index: int, body: Plain, op: str) -> bool:
 
 
 def _leaf(tables: Tables, index: int, body: Plain) -> object:
-    """Give a certificate its index; nothing is kept of it."""
+    """Return the Raft index for a new leaf certificate, which is not stored."""
     return index
 
 
@@ -251,13 +255,13 @@ def _batches() -> Iterable[tuple[int, Apply]]:
 
 
 COMMANDS: dict[int, Apply] = {
-    4: _old_acl,
+    4: _legacy_acl,
     11: _bootstrap,
     12: _intention,
-    13: _authority,
+    13: _connect_ca,
     21: _leaf,
     30: _federation_state,
     31: _metadata,
     **dict(_batches()),
 }
-"""What applies a command, by its type byte."""
+"""The handler of each command, by type byte."""

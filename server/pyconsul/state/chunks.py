@@ -1,10 +1,10 @@
-"""Commands that a leader cut into chunks, put together again.
+"""Reassemble Raft commands that a leader split into chunks.
 
-Leaders cut commands of more than 512 KiB, ours (``net/raft/pending.py``) as
-Consul's; each chunk is a log entry with ``Extensions``: protobuf of 1 operation,
-2 position, 3 how many there are. The command is applied with the last chunk. A
-new term ends what was unfinished: who proposed it has been told so. What is held
-is part of the state, and of snapshots (record 29).
+Both pyconsul (``net/raft/pending.py``) and Consul split commands larger than 512 KiB.
+Each chunk is a log entry whose ``Extensions`` is a protobuf message with the fields 1
+(operation), 2 (position) and 3 (chunk count). The command is applied with its last
+chunk. A new term discards incomplete commands, whose proposers have already received an
+error. Pending chunks are part of the state and of snapshots (record type 29).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where a chunk belongs: ``position`` of ``count`` in operation ``op``."""
+    """Identifies a chunk as number ``position`` of ``count`` in operation ``op``."""
 
     op: int
     position: int
@@ -30,7 +30,7 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class Chunks:
-    """The chunks of operations that are not whole yet, all of one term."""
+    """The chunks of incomplete commands, all from one Raft term."""
 
     __slots__ = ("_ops", "_term")
 
@@ -39,9 +39,9 @@ class Chunks:
         self._ops: dict[int, tuple[int, dict[int, bytes]]] = {}
 
     def add(self, term: int, data: bytes, extensions: bytes) -> bytes | None:
-        """Take a chunk; return the whole command if it was the last missing.
+        """Add a chunk and return the reassembled command if it is now complete.
 
-        Raises ``CommandError`` when the extensions cannot be meant.
+        Raises ``CommandError`` if the extensions are invalid.
         """
         place = read_place(extensions)
         if term != self._term:
@@ -49,7 +49,7 @@ class Chunks:
             self._term = term
         count, parts = self._ops.setdefault(place.op, (place.count, {}))
         if place.count != count:
-            raise CommandError("chunks disagree how many there are")
+            raise CommandError("the chunks of one command have different chunk counts")
         parts[place.position] = data
         if len(parts) < count:
             return None
@@ -57,7 +57,7 @@ class Chunks:
         return b"".join(parts[position] for position in range(count))
 
     def to_plain(self) -> Plain:
-        """Return the body of a snapshot's record."""
+        """Return the pending chunks as the body of a snapshot record."""
         return {
             "ChunkMap": {
                 op: [
@@ -77,7 +77,7 @@ class Chunks:
         }
 
     def load(self, body: Any) -> None:
-        """Take a snapshot's record; what cannot be read there is left out."""
+        """Restore pending chunks from a snapshot record, skipping malformed chunks."""
         found = cast(Plain, body).get("ChunkMap") if isinstance(body, dict) else None
         if not isinstance(found, dict):
             return
@@ -94,7 +94,7 @@ class Chunks:
         if any(type(number) is not int for number in (*numbers, term)):
             return
         place = Place(*numbers)
-        if not _is_possible(place):
+        if not _is_valid(place):
             return
         self._term = term
         _, parts = self._ops.setdefault(place.op, (place.count, {}))
@@ -102,7 +102,7 @@ class Chunks:
 
 
 def encode_place(place: Place) -> bytes:
-    """Return the ``Extensions`` of a chunk; protobuf leaves zeros out."""
+    """Encode a chunk's ``Extensions`` as protobuf, which omits zero fields."""
     fields = ((_OP, place.op), (_POSITION, place.position), (_COUNT, place.count))
     return b"".join(
         bytes((number << 3,)) + _encode_varint(value)
@@ -112,7 +112,7 @@ def encode_place(place: Place) -> bytes:
 
 
 def read_place(extensions: bytes) -> Place:
-    """Return what an entry's ``Extensions`` say; raises ``CommandError``."""
+    """Decode a chunk's ``Extensions``; raises ``CommandError`` if invalid."""
     numbers = {_OP: 0, _POSITION: 0, _COUNT: 0}
     at = 0
     while at < len(extensions):
@@ -128,14 +128,14 @@ def read_place(extensions: bytes) -> Place:
         elif kind in (_FIXED64, _FIXED32):
             at += 8 if kind == _FIXED64 else 4
         else:
-            raise CommandError("bad extensions of a log entry")
+            raise CommandError("invalid chunk extensions in a Raft log entry")
     place = Place(numbers[_OP], numbers[_POSITION], numbers[_COUNT])
-    if at != len(extensions) or not _is_possible(place):
-        raise CommandError("bad extensions of a log entry")
+    if at != len(extensions) or not _is_valid(place):
+        raise CommandError("invalid chunk extensions in a Raft log entry")
     return place
 
 
-def _is_possible(place: Place) -> bool:
+def _is_valid(place: Place) -> bool:
     return 0 <= place.position < place.count <= MAX_CHUNKS
 
 
@@ -157,4 +157,4 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
         if byte < 0x80:
             return value, at
         shift += 7
-    raise CommandError("bad extensions of a log entry")
+    raise CommandError("invalid chunk extensions in a Raft log entry")

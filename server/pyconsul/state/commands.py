@@ -1,7 +1,7 @@
-"""Replicated commands: a type byte, then the request in Go's msgpack.
+"""Encode and decode Raft commands: a type byte, then the request in Go's msgpack.
 
-The numbers and structures are Consul's. Whatever a command needs that is not
-deterministic (ids, times) is filled in before it is encoded.
+The type numbers and structs match Consul's. Non-deterministic values, such as IDs and
+times, are filled in before a command is encoded.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ RECORD_NAMES = {
 """Names of commands and of records in snapshots, by type byte."""
 
 IGNORE_UNKNOWN = 128
-"""Flag of the type byte: a server that does not know the type skips it."""
+"""A type byte flag that lets a server skip the command if the type is unknown."""
 
 
 _pack_kvs = kept_packer()
@@ -131,7 +131,7 @@ def encode_deregister(request: DeregisterRequest) -> bytes:
 
 def encode_kvs(request: KVSRequest) -> bytes:
     """Return the command of a KV operation."""
-    # Spelt out: this is the hot one. The keys are sorted, as Go has them.
+    # This hot path avoids the generic encoder. The keys are sorted, as in Go.
     return b"\x02" + _pack_kvs(
         {
             "Datacenter": request.datacenter,
@@ -143,14 +143,15 @@ def encode_kvs(request: KVSRequest) -> bytes:
 
 
 def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
-    """Return operation and entry of a KV command's body (no type byte).
+    """Decode a KV command's body (without the type byte) into its verb and entry.
 
-    Raises ``MsgpackError``. Spelt out like its encoder.
+    This is a fast path that avoids the generic decoder. Raises ``MsgpackError``.
     """
     try:
         found = _decode_kvs(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError):  # The latter until msgspec 0.22.
-        return _decode_odd_kvs(body)
+    # Older msgspec versions (until 0.22) raise UnicodeDecodeError.
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return _decode_kvs_slow(body)
     entry = found.dir_ent
     value = _raw_value(bytes(entry.value))
     if (
@@ -160,7 +161,7 @@ def decode_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
         or entry.create_index < 0
         or entry.modify_index < 0
     ):
-        return _decode_odd_kvs(body)
+        return _decode_kvs_slow(body)
     return found.op, DirEntry(
         lock_index=entry.lock_index,
         key=entry.key,
@@ -184,8 +185,8 @@ def _raw_value(packed: bytes) -> bytes | None:
     return b"" if first == 0xC0 else None
 
 
-def _decode_odd_kvs(body: bytes | memoryview) -> tuple[str, DirEntry]:
-    """Read what has no UTF-8 for its key, or lacks fields, or is wrong."""
+def _decode_kvs_slow(body: bytes | memoryview) -> tuple[str, DirEntry]:
+    """Decode a KV command with a non-UTF-8 key, missing fields or invalid values."""
     plain = unpack(body)
     if isinstance(plain, dict):
         fields = cast(Plain, plain)
@@ -222,7 +223,7 @@ def encode_txn(request: TxnRequest) -> bytes:
 
 
 def _operation(operation: TxnOp) -> Plain:
-    """Return an operation as a map; one of a key is spelt out, as many come."""
+    """Convert a transaction operation to a wire map, with a fast path for KV."""
     kv = operation.kv
     if kv is None:
         return to_plain(operation)
@@ -237,9 +238,9 @@ def _operation(operation: TxnOp) -> Plain:
 
 
 def decode_txn(body: bytes | memoryview) -> list[TxnOp]:
-    """Return the operations of a transaction's body (no type byte).
+    """Decode a transaction's body (without the type byte) into its operations.
 
-    Raises ``MsgpackError``. Spelt out like its encoder.
+    KV operations avoid the generic decoder for speed. Raises ``MsgpackError``.
     """
     plain = unpack(body)
     if isinstance(plain, dict):
@@ -266,7 +267,7 @@ def encode_autopilot(request: AutopilotSetConfigRequest) -> bytes:
 
 
 def encode_plain(number: int, body: Mapping[str, Any]) -> bytes:
-    """Return a command whose body is the wire's map."""
+    """Encode a command from its type byte and a map with wire field names."""
     return _command(number, pack(dict(sorted(body.items()))))
 
 
@@ -280,7 +281,7 @@ def encode_coordinates(batch: Iterable[Coordinate]) -> bytes:
 def decode_coordinates(plain: Any) -> list[Coordinate]:
     """Return the coordinates of an unpacked batch; raises ``MsgpackError``."""
     if not isinstance(plain, list):
-        raise MsgpackError("msgpack decode error: coordinates are no list")
+        raise MsgpackError("msgpack decode error: coordinates are not a list")
     return [from_plain(one, Coordinate) for one in cast("list[Any]", plain)]
 
 

@@ -1,7 +1,7 @@
-"""``state.bin``: every record of the state as Consul writes it.
+"""Write and read ``state.bin``, the state snapshot in Consul's format.
 
-A header, then records of a type byte and one msgpack value each, in Consul's
-order.
+The file has a header, followed by records in Consul's order. Each record is a type byte
+and one msgpack value.
 """
 
 from __future__ import annotations
@@ -29,21 +29,23 @@ from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 
 INDEX, CHUNKING = 16, 29
 _ORDER = (0, 6, 3, 17, 19, 23, 25, 27, 4, 2, 5, 7, 9, 12, 13, 14, 15, 22, 30, 31, 11)
-"""Consul's, by type byte; kinds that it has none for come after these."""
+"""Consul's order of record types; types that are not listed come last."""
 
-_SLICE = 1000  # records of a chunk
+_SLICE = 1000  # records per chunk
 _RECORD_LIMIT = 64 << 20
 _NodeParts = tuple[Node, list[NodeService], list[Row]]
 
 
-# Fields that are no records of their own are read as what they should be.
-_MISSHAPEN = (AttributeError, LookupError, TypeError, ValueError)
+# The errors that untyped nested fields cause when they have an unexpected shape.
+_MALFORMED_ERRORS = (AttributeError, LookupError, TypeError, ValueError)
 
 
 class Snapshot:
-    """A point-in-time view; making it copies tables, not records."""
+    """A point-in-time view of the state, which copies the tables but not the
+    records.
+    """
 
-    __slots__ = ("_chunks", "_indexes", "_parts", "_spelling")
+    __slots__ = ("_chunks", "_indexes", "_parts", "_service_names")
 
     def __init__(self, tables: Tables) -> None:
         catalog = tables.catalog
@@ -52,7 +54,7 @@ class Snapshot:
             for name, index in tables.journal.indexes.items()
             if not name.startswith(IN_MEMORY)
         }
-        self._spelling = {key: group.name for key, group in catalog.groups.items()}
+        self._service_names = {key: group.name for key, group in catalog.groups.items()}
         self._chunks = tables.chunks.to_plain()
         parts: dict[int, Callable[[], Iterator[bytes]]] = {
             REGISTER: _nodes(tables),
@@ -81,15 +83,15 @@ class Snapshot:
     def _records(self) -> Iterator[bytes]:
         for part in self._parts:
             yield from part()
-        for name, value in sorted(self._spelled_indexes()):
+        for name, value in sorted(self._indexes_with_original_case()):
             yield _record(INDEX, {"Key": name, "Value": value})
         yield _record(CHUNKING, self._chunks)
 
-    def _spelled_indexes(self) -> Iterator[tuple[str, int]]:
+    def _indexes_with_original_case(self) -> Iterator[tuple[str, int]]:
         for name, value in self._indexes.items():
             if name.startswith("service."):
                 service = name.removeprefix("service.")
-                yield f"service.{self._spelling.get(service, service)}", value
+                yield f"service.{self._service_names.get(service, service)}", value
             else:
                 yield name, value
 
@@ -174,31 +176,31 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
             raise MsgpackError("snapshot record without a type or a body")
         try:
             loader.load(number, body)
-        except _MISSHAPEN as error:
+        except _MALFORMED_ERRORS as error:
             raise MsgpackError(f"snapshot record of type {number}: {error}") from error
     loader.finish()
 
 
 class _Loader:
-    """Puts records into tables and rebuilds the indexes nobody wrote."""
+    """Restores snapshot records and derives the index entries that are missing."""
 
     def __init__(self, tables: Tables, last_index: int) -> None:
         self._tables = tables
         self._last = last_index
-        self._saw = tables.journal.saw
+        self._raise_index = tables.journal.saw
         self._written: dict[str, int] = {}
 
     def load(self, number: int, body: Any) -> None:
         if number == KVS:
             entry = entry_from_plain(body)
-            self._saw("kvs", entry.modify_index)
+            self._raise_index("kvs", entry.modify_index)
             self._tables.kv.load(entry)
         elif number == REGISTER:
             self._node(plain_map(body))
         elif number == TOMBSTONE:
-            stone = entry_from_plain(body)
-            self._saw("tombstones", stone.modify_index)
-            self._tables.kv.load_tombstone(stone.key, stone.modify_index)
+            tombstone = entry_from_plain(body)
+            self._raise_index("tombstones", tombstone.modify_index)
+            self._tables.kv.load_tombstone(tombstone.key, tombstone.modify_index)
         elif (table := self._tables.declared.get(number)) is not None:
             table.load(body, self._last)
         elif number == INDEX:
@@ -221,15 +223,17 @@ class _Loader:
         fields = {**plain, "Meta": plain.get("NodeMeta")}
         node = dated(from_plain(fields, Node), self._last)
         entry = catalog.load_node(node)
-        self._saw("nodes", node.modify_index)
+        self._raise_index("nodes", node.modify_index)
         if plain.get("Service") is not None:
             service = dated(from_plain(plain["Service"], NodeService), self._last)
             catalog.load_service(entry, service)
-            self._saw("services", service.modify_index)
-            self._saw(f"service_kind.{service.kind or 'typical'}", service.modify_index)
-            # The node's change counts for its services as well.
+            self._raise_index("services", service.modify_index)
+            self._raise_index(
+                f"service_kind.{service.kind or 'typical'}", service.modify_index
+            )
+            # A change to the node also raises the index of its services.
             index = max(service.modify_index, node.modify_index)
-            self._saw(f"service.{service.service.lower()}", index)
+            self._raise_index(f"service.{service.service.lower()}", index)
         checks = [plain.get("Check"), *(plain.get("Checks") or ())]
         for body in checks:
             if body is not None:
@@ -242,13 +246,15 @@ class _Loader:
         catalog = self._tables.catalog
         entry = catalog.load_node(node)
         catalog.load_check(entry, check)
-        self._saw("checks", check.modify_index)
+        self._raise_index("checks", check.modify_index)
         instances = list(entry.instances.values())
         if check.service_id:
             instance = entry.instance(check.service_id)
             instances = [] if instance is None else [instance]
         for instance in instances:
-            self._saw(f"service.{instance.svc.service.lower()}", check.modify_index)
+            self._raise_index(
+                f"service.{instance.svc.service.lower()}", check.modify_index
+            )
 
     def finish(self) -> None:
         tables = self._tables

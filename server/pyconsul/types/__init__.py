@@ -1,1 +1,1 @@
-"""Floor 0: records, request and reply messages, durations, errors."""
+"""The lowest layer: records, request and reply messages, durations and errors."""

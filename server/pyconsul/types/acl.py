@@ -1,6 +1,6 @@
-"""Access tokens as they cross the wire, and what their calls carry.
+"""ACL records, and the requests and replies of the ``ACL.*`` RPC methods.
 
-Wire names and fields are those of ``rpc-schema.json``.
+Wire names and fields follow ``rpc-schema.json``.
 """
 
 from __future__ import annotations
@@ -15,35 +15,38 @@ from pyconsul.types.records import Record
 
 
 class ACLTokenPolicyLink(Record, frozen=True, kw_only=True):
-    """A policy of a token."""
+    """A reference from a token or role to a policy."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
 
 
 class ACLTokenRoleLink(Record, frozen=True, kw_only=True):
-    """A role of a token."""
+    """A reference from a token to a role."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
 
 
 class ACLServiceIdentity(Record, frozen=True, kw_only=True):
-    """What a service's proxy may do; no datacenters mean all."""
+    """Grants the permissions that a service needs; no ``datacenters`` means all."""
 
     service_name: str = ""
     datacenters: list[str] | None = None
 
 
 class ACLNodeIdentity(Record, frozen=True, kw_only=True):
-    """What a node's agent may do."""
+    """Grants the permissions that a node's agent needs in one datacenter."""
 
     node_name: str = ""
     datacenter: str = ""
 
 
 class ACLToken(Record, frozen=True, kw_only=True):
-    """A token; ``expiration_ttl`` in nanoseconds, ``rules`` of before 1.4."""
+    """An ACL token.
+
+    ``expiration_ttl`` is in nanoseconds. Only legacy (pre-1.4) tokens have ``rules``.
+    """
 
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     secret_id: str = msgspec.field(name="SecretID", default="")
@@ -65,7 +68,7 @@ class ACLToken(Record, frozen=True, kw_only=True):
 
 
 class ACLPolicy(Record, frozen=True, kw_only=True):
-    """Rules under a name; no datacenters mean all."""
+    """A named set of ACL rules; without ``datacenters`` it applies everywhere."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -79,7 +82,7 @@ class ACLPolicy(Record, frozen=True, kw_only=True):
 
 
 class ACLRole(Record, frozen=True, kw_only=True):
-    """Policies and identities that tokens have together."""
+    """A named set of policies and identities that tokens can link to."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -93,7 +96,7 @@ class ACLRole(Record, frozen=True, kw_only=True):
 
 
 class ACLBindingRule(Record, frozen=True, kw_only=True):
-    """What a login by an auth method gives to those whom the selector is true for."""
+    """Grants a role or identity to the auth method logins that match its selector."""
 
     id: str = msgspec.field(name="ID", default="")
     description: str = ""
@@ -106,7 +109,7 @@ class ACLBindingRule(Record, frozen=True, kw_only=True):
 
 
 class ACLAuthMethod(Record, frozen=True, kw_only=True):
-    """Who vouches for logins; ``max_token_ttl`` in nanoseconds."""
+    """An auth method, which validates logins; ``max_token_ttl`` is in nanoseconds."""
 
     name: str = ""
     type: str = ""
@@ -120,20 +123,25 @@ class ACLAuthMethod(Record, frozen=True, kw_only=True):
 
 
 class ACLTokenGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.TokenRead``; ``token_id_type`` is ``secret`` or ``accessor``."""
+    """Request for ``ACL.TokenRead``; ``token_id_type`` is ``secret`` or
+    ``accessor``.
+    """
 
     token_id: str = msgspec.field(name="TokenID", default="")
     token_id_type: str = msgspec.field(name="TokenIDType", default="")
 
 
 class ACLTokenBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.TokenBatchRead``."""
+    """Request for ``ACL.TokenBatchRead``, which reads tokens by accessor ID."""
 
     accessor_ids: list[str] | None = msgspec.field(name="AccessorIDs", default=None)
 
 
 class TokenAnswer(Record, frozen=True, kw_only=True):
-    """``ACL.TokenRead``: ``ACLTokenResponse``; ``redacted`` has no secret."""
+    """Reply of ``ACL.TokenRead`` (``ACLTokenResponse`` on the wire).
+
+    ``redacted`` means that the secret ID is hidden.
+    """
 
     token: ACLToken | None = None
     redacted: bool = False
@@ -141,9 +149,9 @@ class TokenAnswer(Record, frozen=True, kw_only=True):
 
 
 class TokenBatchAnswer(Record, frozen=True, kw_only=True):
-    """``ACL.TokenBatchRead``: ``ACLTokenBatchResponse``.
+    """Reply of ``ACL.TokenBatchRead`` (``ACLTokenBatchResponse`` on the wire).
 
-    ``removed``: some of those asked for are not there.
+    ``removed`` means that some of the requested tokens are missing from the reply.
     """
 
     tokens: list[ACLToken] | None = None
@@ -152,20 +160,20 @@ class TokenBatchAnswer(Record, frozen=True, kw_only=True):
 
 
 class ACLTokenSetRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.TokenSet`` and ``ACL.TokenClone``."""
+    """Request for ``ACL.TokenSet`` and ``ACL.TokenClone``."""
 
     acl_token: ACLToken = msgspec.field(name="ACLToken", default=ACLToken())
     create: bool = False
 
 
 class ACLTokenDeleteRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.TokenDelete``; the id is the accessor."""
+    """Request for ``ACL.TokenDelete``; ``token_id`` is the accessor ID."""
 
     token_id: str = msgspec.field(name="TokenID", default="")
 
 
 class ACLTokenListRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.TokenList``; ids of a policy or a role, the name of an auth method."""
+    """Request for ``ACL.TokenList``, filtered by policy ID, role ID or auth method."""
 
     include_local: bool = False
     include_global: bool = False
@@ -175,7 +183,7 @@ class ACLTokenListRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class ACLTokenListStub(Record, frozen=True, kw_only=True):
-    """A token in a list; ``legacy`` is one of before 1.4."""
+    """A token as ``ACL.TokenList`` returns it; ``legacy`` marks a pre-1.4 token."""
 
     accessor_id: str = msgspec.field(name="AccessorID", default="")
     secret_id: str = msgspec.field(name="SecretID", default="")
@@ -195,7 +203,7 @@ class ACLTokenListStub(Record, frozen=True, kw_only=True):
 
 
 class ACLPolicyListStub(Record, frozen=True, kw_only=True):
-    """A policy in a list: without its rules."""
+    """A policy as ``ACL.PolicyList`` returns it, without its rules."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -207,63 +215,63 @@ class ACLPolicyListStub(Record, frozen=True, kw_only=True):
 
 
 class ACLPolicyGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.PolicyRead``: by id, or by name."""
+    """Request for ``ACL.PolicyRead``, which finds a policy by ID or by name."""
 
     policy_id: str = msgspec.field(name="PolicyID", default="")
     policy_name: str = ""
 
 
 class ACLPolicyBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.PolicyBatchRead`` and ``ACL.PolicyResolve``."""
+    """Request for ``ACL.PolicyBatchRead`` and ``ACL.PolicyResolve``."""
 
     policy_ids: list[str] | None = msgspec.field(name="PolicyIDs", default=None)
 
 
 class ACLPolicySetRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.PolicySet``: without an id it makes a new one."""
+    """Request for ``ACL.PolicySet``, which creates a policy if the ID is empty."""
 
     policy: ACLPolicy = ACLPolicy()
 
 
 class ACLPolicyDeleteRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.PolicyDelete``."""
+    """Request for ``ACL.PolicyDelete``."""
 
     policy_id: str = msgspec.field(name="PolicyID", default="")
 
 
 class ACLRoleGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.RoleRead``: by id, or by name."""
+    """Request for ``ACL.RoleRead``, which finds a role by ID or by name."""
 
     role_id: str = msgspec.field(name="RoleID", default="")
     role_name: str = ""
 
 
 class ACLRoleBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.RoleBatchRead`` and ``ACL.RoleResolve``."""
+    """Request for ``ACL.RoleBatchRead`` and ``ACL.RoleResolve``."""
 
     role_ids: list[str] | None = msgspec.field(name="RoleIDs", default=None)
 
 
 class ACLRoleListRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.RoleList``: all, or those with a policy."""
+    """Request for ``ACL.RoleList``, optionally filtered by a linked policy."""
 
     policy: str = ""
 
 
 class ACLRoleSetRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.RoleSet``: without an id it makes a new one."""
+    """Request for ``ACL.RoleSet``, which creates a role if the ID is empty."""
 
     role: ACLRole = ACLRole()
 
 
 class ACLRoleDeleteRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.RoleDelete``."""
+    """Request for ``ACL.RoleDelete``."""
 
     role_id: str = msgspec.field(name="RoleID", default="")
 
 
 class ACLAuthMethodListStub(Record, frozen=True, kw_only=True):
-    """An auth method in a list: without its configuration."""
+    """An auth method as ``ACL.AuthMethodList`` returns it, without its config."""
 
     name: str = ""
     type: str = ""
@@ -276,49 +284,49 @@ class ACLAuthMethodListStub(Record, frozen=True, kw_only=True):
 
 
 class ACLAuthMethodGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.AuthMethodRead``."""
+    """Request for ``ACL.AuthMethodRead``."""
 
     auth_method_name: str = ""
 
 
 class ACLAuthMethodSetRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.AuthMethodSet``: makes one, or changes the one of this name."""
+    """Request for ``ACL.AuthMethodSet``, which creates or updates a method by name."""
 
     auth_method: ACLAuthMethod = ACLAuthMethod()
 
 
 class ACLAuthMethodDeleteRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.AuthMethodDelete``."""
+    """Request for ``ACL.AuthMethodDelete``."""
 
     auth_method_name: str = ""
 
 
 class ACLBindingRuleGetRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.BindingRuleRead``."""
+    """Request for ``ACL.BindingRuleRead``."""
 
     binding_rule_id: str = msgspec.field(name="BindingRuleID", default="")
 
 
 class ACLBindingRuleListRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.BindingRuleList``: all, or those of an auth method."""
+    """Request for ``ACL.BindingRuleList``, optionally filtered by auth method."""
 
     auth_method: str = ""
 
 
 class ACLBindingRuleSetRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.BindingRuleSet``: without an id it makes a new one."""
+    """Request for ``ACL.BindingRuleSet``, which creates a rule if the ID is empty."""
 
     binding_rule: ACLBindingRule = ACLBindingRule()
 
 
 class ACLBindingRuleDeleteRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.BindingRuleDelete``."""
+    """Request for ``ACL.BindingRuleDelete``."""
 
     binding_rule_id: str = msgspec.field(name="BindingRuleID", default="")
 
 
 class ACLLoginParams(Record, frozen=True, kw_only=True):
-    """Who vouches for a login, and with what; ``meta`` is noted in the token."""
+    """A login's auth method and credential; ``meta`` is recorded in the new token."""
 
     auth_method: str = ""
     bearer_token: str = ""
@@ -326,17 +334,17 @@ class ACLLoginParams(Record, frozen=True, kw_only=True):
 
 
 class ACLLoginRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.Login``."""
+    """Request for ``ACL.Login``."""
 
     auth: ACLLoginParams | None = None
 
 
 class ACLLogoutRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.Logout``: of the token that it comes with."""
+    """Request for ``ACL.Logout``, which deletes the request's own token."""
 
 
 class ACL(Record, frozen=True, kw_only=True):
-    """A token in the form of before 1.4; ``id`` is its secret."""
+    """A legacy (pre-1.4) ACL token; ``id`` is its secret."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -347,20 +355,20 @@ class ACL(Record, frozen=True, kw_only=True):
 
 
 class ACLRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ACL.Apply``; ``op`` is ``set`` or ``delete``."""
+    """Request for the legacy ``ACL.Apply``; ``op`` is ``set`` or ``delete``."""
 
     op: str = ""
     acl: ACL = msgspec.field(name="ACL", default=ACL())
 
 
 class ACLSpecificRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.Get``: of a secret."""
+    """Request for the legacy ``ACL.Get``; ``acl`` is the token's secret."""
 
     acl: str = msgspec.field(name="ACL", default="")
 
 
 class ACLAuthorizationRequest(Record, frozen=True, kw_only=True):
-    """A question about rights: may the token do this?"""
+    """One permission to check: a resource type, a resource name and an access level."""
 
     resource: str = ""
     segment: str = ""
@@ -368,7 +376,7 @@ class ACLAuthorizationRequest(Record, frozen=True, kw_only=True):
 
 
 class ACLAuthorizationResponse(Record, frozen=True, kw_only=True):
-    """A question with its answer."""
+    """A checked permission, and whether the token has it."""
 
     resource: str = ""
     segment: str = ""
@@ -377,35 +385,36 @@ class ACLAuthorizationResponse(Record, frozen=True, kw_only=True):
 
 
 class ACLExplainRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.Explain``, which Consul does not have."""
+    """Request for ``ACL.Explain``, a pyconsul extension."""
 
     question: ACLAuthorizationRequest = ACLAuthorizationRequest()
 
 
 class ACLExplanation(Record, frozen=True, kw_only=True):
-    """Why a token may do something, or not."""
+    """The explanation of why a token has or lacks a permission."""
 
     allow: bool = False
     rule: str = ""
-    """What decided; empty: no rule is about it, the default does."""
+    """The deciding rule, or an empty string if the default policy decided."""
     decided_by: list[str] | None = None
-    """The parts of the token that have this rule."""
+    """The token's policies and identities that contain the deciding rule."""
     needs: str = ""
-    """The rule that would allow it."""
+    """A rule that would grant the permission."""
     replaces: bool = False
-    """Whether that has to take the place of what decided, and not stand beside it."""
+    """Whether ``needs`` must replace the deciding rule instead of being added."""
 
 
 class RemoteACLAuthorizationRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ACL.Authorize``."""
+    """Request for ``ACL.Authorize``, which checks several permissions of a token."""
 
     requests: list[ACLAuthorizationRequest] | None = None
 
 
 class ACLReplicationStatus(Record, frozen=True, kw_only=True):
-    """``ACL.ReplicationStatus``: how far the copies of the primary datacenter's are.
+    """Reply of ``ACL.ReplicationStatus``: the progress of ACL replication.
 
-    Indexes are the primary's; ``last_error_message`` is of Consul 1.11 and later.
+    The indexes are the primary datacenter's. Consul added ``last_error_message`` in
+    1.11.
     """
 
     enabled: bool = False

@@ -1,4 +1,4 @@
-"""Network areas: pairs of datacenters whose servers gossip with each other alone."""
+"""Network areas: pairs of datacenters whose servers share a separate gossip pool."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from pyconsul.types.records import Record
 
 
 class Area(Record, frozen=True, kw_only=True):
-    """What a datacenter stores of an area; the other one has a record of its own."""
+    """One datacenter's record of a network area; the peer stores its own record."""
 
     id: str = msgspec.field(name="ID", default="")
     peer_datacenter: str = ""
     retry_join: list[str] = msgspec.field(default_factory=list[str])
-    """Addresses that are tried until one was joined."""
+    """Addresses that are retried until one join succeeds."""
     use_tls: bool = msgspec.field(name="UseTLS", default=False)
     modify_index: int = 0
 
 
 class AreaRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Area.Apply``: ``create``, ``update`` or ``delete``; answers the id.
+    """Request for ``Area.Apply``, which returns the area's ID.
 
-    Only ``use_tls`` can be updated.
+    ``op`` is ``create``, ``update`` or ``delete``. Only ``use_tls`` can be updated.
     """
 
     op: str = ""
@@ -30,20 +30,20 @@ class AreaRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class AreaQuery(QueryOptions, frozen=True, kw_only=True):
-    """``Area.List``, of all areas or the one with ``id``; ``Area.Members``."""
+    """Request for ``Area.Members`` and ``Area.List``; no ``id`` lists all areas."""
 
     id: str = msgspec.field(name="ID", default="")
 
 
 class AreaJoinRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Area.Join``; answers a ``list[AreaJoin]``, one for each address."""
+    """Request for ``Area.Join``, which returns one ``AreaJoin`` per address."""
 
     id: str = msgspec.field(name="ID", default="")
     addresses: list[str] = msgspec.field(default_factory=list[str])
 
 
 class AreaJoin(Record, frozen=True, kw_only=True):
-    """What became of an address; ``error`` is empty when it was joined."""
+    """The result of joining one address; ``error`` is empty on success."""
 
     address: str = ""
     joined: bool = False
@@ -51,9 +51,9 @@ class AreaJoin(Record, frozen=True, kw_only=True):
 
 
 class AreaMember(Record, frozen=True, kw_only=True):
-    """A server in an area, as the answering server sees it.
+    """A server in a network area, as seen by the responding server.
 
-    ``rtt`` is in nanoseconds, 0 for itself, negative while it is not known.
+    ``rtt`` is in nanoseconds: 0 for the responding server, and negative if unknown.
     """
 
     id: str = msgspec.field(name="ID", default="")

@@ -1,4 +1,4 @@
-"""``AutoConfig.InitialConfiguration``: what a new agent shows, and what it is told."""
+"""The request and reply of ``AutoConfig.InitialConfiguration``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from pyconsul.types.records import Record
 
 
 class AutoConfigRequest(WriteOptions, frozen=True, kw_only=True):
-    """``csr`` may be empty: then no certificate is signed."""
+    """A new agent's configuration request; with no ``csr``, no certificate is
+    issued.
+    """
 
     node: str = ""
     segment: str = ""
@@ -21,7 +23,10 @@ class AutoConfigRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class AutoConfigResponse(Record, frozen=True, kw_only=True):
-    """``config`` has groups of settings, under the names of Consul's own message."""
+    """The settings and certificates for a new agent.
+
+    ``config`` groups the settings under the field names of Consul's message.
+    """
 
     config: dict[str, Any] | None = None
     ca_roots: CARoots | None = msgspec.field(name="CARoots", default=None)

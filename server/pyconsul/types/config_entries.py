@@ -1,8 +1,8 @@
-"""Config entries: their records and the fields of each kind.
+"""Config entry records and the field definitions of each kind.
 
-A kind's fields are a table (``KINDS``), read by everyone who handles entries:
-the wire (all fields, sorted), request bodies (any spelling) and JSON answers
-(this order, ``omit`` as Go's ``omitempty``).
+All code that handles config entries reads the ``KINDS`` table: the wire format (all
+fields, sorted), request bodies (any spelling) and JSON responses (table order, with
+``omit`` as Go's ``omitempty``).
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ Basic = Literal["str", "bool", "time", "any"] | Numbers
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A field: its wire name, what it holds, and how.
+    """The definition of a config entry field: its wire name, type and form.
 
-    ``of`` is a basic kind or the fields of a structure; answers show a ``duration``
-    as text, ``nanoseconds`` as the number. A ``time`` is what Go marshals.
-    ``form`` is ``value``,
-    ``pointer`` (may be nil), ``list`` or ``map`` (keys are text).
+    ``of`` is a basic type or the fields of a nested struct. Responses show a
+    ``duration`` as a string and ``nanoseconds`` as a number. A ``time`` is in Go's
+    marshalled format. ``form`` is ``value``, ``pointer`` (nullable), ``list`` or
+    ``map`` (with string keys).
     """
 
     name: str
@@ -37,7 +37,7 @@ class Field:
 
     @property
     def zero(self) -> Any:
-        """What Go has there when nothing was given."""
+        """The Go zero value of this field."""
         if self.form != "value":
             return None
         if isinstance(self.of, tuple):
@@ -60,15 +60,15 @@ _ZERO: dict[str, Any] = {
 
 
 def entry_key(kind: str, name: str) -> tuple[str, str]:
-    """Return what an entry is found by: as with services, case does not matter."""
+    """Return a config entry's lookup key; names are case-insensitive."""
     return kind, name.lower()
 
 
 def complete(fields: tuple[Field, ...], given: Plain) -> Plain:
-    """Return a structure with every field, sorted as on the wire.
+    """Return a struct with all missing fields set to zero, sorted as on the wire.
 
-    What is not in ``fields`` is kept: a newer server may have written it.
-    Values of a wrong type count as not given, so readers may rely on types.
+    Unknown fields are kept, because a newer server may have written them. Values of the
+    wrong type are treated as missing, so readers can rely on the types.
     """
     result = dict(given)
     for field in fields:
@@ -90,50 +90,52 @@ def _completed(field: Field, value: Any) -> Any:
         ]
     if not isinstance(value, dict):
         return field.zero
-    held = cast(Plain, value)
+    mapping = cast(Plain, value)
     if field.form == "map":
         return {
             key: complete(field.of, cast(Plain, item))
-            for key, item in held.items()
+            for key, item in mapping.items()
             if isinstance(item, dict)
         }
-    return complete(field.of, held)
+    return complete(field.of, mapping)
 
 
 def _completed_basic(field: Field, of: Basic, value: Any) -> Any:
     if field.form == "list":
         if not isinstance(value, list):
             return None
-        return [item for item in cast("list[Any]", value) if _fits(of, item)]
+        return [item for item in cast("list[Any]", value) if _has_type(of, item)]
     if field.form == "map":
         if not isinstance(value, dict):
             return None
-        held = cast("dict[Any, Any]", value)
-        return {k: v for k, v in held.items() if isinstance(k, str) and _fits(of, v)}
-    return value if _fits(of, value) else field.zero
+        mapping = cast("dict[Any, Any]", value)
+        return {
+            k: v for k, v in mapping.items() if isinstance(k, str) and _has_type(of, v)
+        }
+    return value if _has_type(of, value) else field.zero
 
 
-def _fits(of: Basic, value: Any) -> bool:
+def _has_type(of: Basic, value: Any) -> bool:
     if of == "any":
         return True
     if of == "float":
         return type(value) in (int, float)
     if of in ("uint32", "uint64") and type(value) is int and value < 0:
-        return False  # earlier versions have written such
+        return False  # Earlier versions stored negative values here.
     return type(value) is type(_ZERO[of])
 
 
-def _text(*names: str) -> tuple[Field, ...]:
+def _string_fields(*names: str) -> tuple[Field, ...]:
     return tuple(Field(name, "str") for name in names)
 
 
-def _texts(name: str, *, omit: bool = True) -> Field:
+def _string_list_field(name: str, *, omit: bool = True) -> Field:
     return Field(name, "str", "list", omit)
 
 
 _META = Field("Meta", "str", "map")
 _HEAD = (Field("Kind", "str", omit=False), Field("Name", "str", omit=False))
-_MESH_GATEWAY = Field("MeshGateway", _text("Mode"), omit=False)
+_MESH_GATEWAY = Field("MeshGateway", _string_fields("Mode"), omit=False)
 _TRANSPARENT = Field(
     "TransparentProxy",
     (Field("OutboundListenerPort", "int"), Field("DialedDirectly", "bool")),
@@ -158,7 +160,7 @@ _EXPOSE = Field(
     omit=False,
 )
 _UPSTREAM = (
-    *_text("Name", "EnvoyListenerJSON", "EnvoyClusterJSON", "Protocol"),
+    *_string_fields("Name", "EnvoyListenerJSON", "EnvoyClusterJSON", "Protocol"),
     Field("ConnectTimeoutMs", "int"),
     Field(
         "Limits",
@@ -206,27 +208,27 @@ _PROXY_DEFAULTS = (
 _HEADER = (
     Field("Name", "str", omit=False),
     Field("Present", "bool"),
-    *_text("Exact", "Prefix", "Suffix", "Regex"),
+    *_string_fields("Exact", "Prefix", "Suffix", "Regex"),
     Field("Invert", "bool"),
 )
 _ROUTE_MATCH = (
-    *_text("PathExact", "PathPrefix", "PathRegex"),
+    *_string_fields("PathExact", "PathPrefix", "PathRegex"),
     Field("Header", _HEADER, "list"),
     Field(
         "QueryParam",
         (
             Field("Name", "str", omit=False),
             Field("Present", "bool"),
-            *_text("Exact", "Regex"),
+            *_string_fields("Exact", "Regex"),
         ),
         "list",
     ),
-    _texts("Methods"),
+    _string_list_field("Methods"),
 )
 _INTENTION_MATCH = (
-    *_text("PathExact", "PathPrefix", "PathRegex"),
+    *_string_fields("PathExact", "PathPrefix", "PathRegex"),
     Field("Header", _HEADER, "list"),
-    _texts("Methods"),
+    _string_list_field("Methods"),
 )
 ROUTE = (
     Field("Match", (Field("HTTP", _ROUTE_MATCH, "pointer"),), "pointer"),
@@ -234,7 +236,7 @@ ROUTE = (
         "Destination",
         (
             Field("RequestTimeout", "duration"),
-            *_text("Service", "ServiceSubset", "Namespace", "PrefixRewrite"),
+            *_string_fields("Service", "ServiceSubset", "Namespace", "PrefixRewrite"),
             Field("NumRetries", "uint32"),
             Field("RetryOnConnectFailure", "bool"),
             Field("RetryOnStatusCodes", "uint32", "list"),
@@ -249,7 +251,7 @@ _SERVICE_SPLITTER = (
         "Splits",
         (
             Field("Weight", "float", omit=False),
-            *_text("Service", "ServiceSubset", "Namespace"),
+            *_string_fields("Service", "ServiceSubset", "Namespace"),
         ),
         "list",
         omit=False,
@@ -267,7 +269,7 @@ BALANCER = (
     Field(
         "HashPolicies",
         (
-            *_text("Field", "FieldValue"),
+            *_string_fields("Field", "FieldValue"),
             Field(
                 "CookieConfig",
                 (
@@ -291,12 +293,15 @@ _SERVICE_RESOLVER = (
     Field("Subsets", SUBSET, "map"),
     Field(
         "Redirect",
-        _text("Service", "ServiceSubset", "Namespace", "Datacenter"),
+        _string_fields("Service", "ServiceSubset", "Namespace", "Datacenter"),
         "pointer",
     ),
     Field(
         "Failover",
-        (*_text("Service", "ServiceSubset", "Namespace"), _texts("Datacenters")),
+        (
+            *_string_fields("Service", "ServiceSubset", "Namespace"),
+            _string_list_field("Datacenters"),
+        ),
         "map",
     ),
     Field("LoadBalancer", BALANCER, "pointer"),
@@ -314,7 +319,7 @@ _INGRESS_GATEWAY = (
                 "Services",
                 (
                     Field("Name", "str", omit=False),
-                    _texts("Hosts", omit=False),
+                    _string_list_field("Hosts", omit=False),
                     _META,
                 ),
                 "list",
@@ -332,7 +337,7 @@ _TERMINATING_GATEWAY = (
         "Services",
         (
             Field("Name", "str", omit=False),
-            *_text("CAFile", "CertFile", "KeyFile", "SNI"),
+            *_string_fields("CAFile", "CertFile", "KeyFile", "SNI"),
         ),
         "list",
         omit=False,
@@ -364,7 +369,7 @@ _SERVICE_INTENTIONS = (
                 "list",
             ),
             Field("Precedence", "int"),
-            *_text("LegacyID", "Type", "Description"),
+            *_string_fields("LegacyID", "Type", "Description"),
             Field("LegacyMeta", "str", "map"),
             Field("LegacyCreateTime", "time", "pointer"),
             Field("LegacyUpdateTime", "time", "pointer"),
@@ -386,14 +391,14 @@ KINDS: dict[str, tuple[Field, ...]] = {
     "service-intentions": _SERVICE_INTENTIONS,
     "mesh": _MESH,
 }
-"""The kinds there are, with their fields."""
+"""The field definitions of each supported config entry kind."""
 
 FIXED_NAMES = {"proxy-defaults": "global", "mesh": "mesh"}
-"""Kinds of which there is one entry, under this name."""
+"""The kinds that have a single entry, mapped to that entry's required name."""
 
 
 class ConfigEntry(Record, frozen=True, kw_only=True):
-    """A config entry; ``fields`` are the kind's, complete, without indexes."""
+    """A config entry; ``fields`` holds all fields of its kind except Raft indexes."""
 
     kind: str = ""
     name: str = ""
@@ -403,7 +408,7 @@ class ConfigEntry(Record, frozen=True, kw_only=True):
 
 
 class GatewayService(Record, frozen=True, kw_only=True):
-    """A service behind a gateway, as the gateway's config entry says."""
+    """A link from a gateway to a service, derived from the gateway's config entry."""
 
     gateway: str = ""
     service: str = ""
@@ -421,10 +426,10 @@ class GatewayService(Record, frozen=True, kw_only=True):
 
 
 class ConfigEntryRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ConfigEntry.Apply`` and ``.Delete``.
+    """Request for ``ConfigEntry.Apply`` and ``ConfigEntry.Delete``.
 
-    ``op`` is ``upsert``, ``upsert-cas`` (the entry's ``modify_index`` is the
-    one expected, 0 for "not there") or ``delete``.
+    ``op`` is ``upsert``, ``upsert-cas`` or ``delete``. For ``upsert-cas``, the entry's
+    ``modify_index`` is the expected index, and 0 means that it must not exist.
     """
 
     op: str = "upsert"
@@ -432,7 +437,10 @@ class ConfigEntryRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class ConfigEntryQuery(QueryOptions, frozen=True, kw_only=True):
-    """``ConfigEntry.Get`` and ``.List`` (no name; no kind means every kind)."""
+    """Request for ``ConfigEntry.Get`` and ``ConfigEntry.List``.
+
+    A list request has no name, and an empty kind lists all kinds.
+    """
 
     kind: str = ""
     name: str = ""

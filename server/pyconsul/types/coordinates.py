@@ -1,4 +1,4 @@
-"""Network coordinates and what their calls carry."""
+"""Network coordinates, their RPC requests, and round-trip time estimation."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ START_ERROR = 1.5
 HEIGHT_MIN = 10e-6
 
 WAN = "wan"
-"""Stands where network areas have their id."""
+"""The area ID that denotes the WAN gossip pool."""
 
 
 class Coord(Record, frozen=True, kw_only=True):
-    """A Vivaldi coordinate with height; everything in seconds."""
+    """A Vivaldi network coordinate with height; distances are in seconds."""
 
     vec: list[float] = msgspec.field(default_factory=list[float])
     error: float = 0.0
@@ -36,19 +36,19 @@ class Coordinate(Record, frozen=True, kw_only=True):
 
 
 class DatacenterMap(Record, frozen=True, kw_only=True):
-    """Where the servers of a datacenter are, as measured in one pool.
+    """The coordinates of a datacenter's servers in one gossip pool.
 
-    Those of two pools say nothing about each other.
+    Coordinates from different pools are not comparable.
     """
 
     datacenter: str = ""
     area_id: str = msgspec.field(name="AreaID", default=WAN)
-    """Of the network area, or ``wan``."""
+    """The ID of the network area, or ``wan``."""
     coordinates: list[Coordinate] = msgspec.field(default_factory=list[Coordinate])
 
 
 class CoordinateUpdateRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Coordinate.Update``."""
+    """Request for ``Coordinate.Update``."""
 
     node: str = ""
     segment: str = ""
@@ -56,14 +56,17 @@ class CoordinateUpdateRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class RoundTripsRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Coordinate.RoundTrips``: those from one server to another (``NODE.DC``)."""
+    """Request for ``Coordinate.RoundTrips``: the RTT between two servers.
+
+    Servers are named ``NODE.DC``.
+    """
 
     node: str = ""
     peer: str = ""
 
 
 class MeasuredTrips(Record, frozen=True, kw_only=True):
-    """What a server's pings of another took, in seconds."""
+    """Statistics of the ping times from one server to another, in seconds."""
 
     samples: int = 0
     median: float = 0.0
@@ -71,12 +74,12 @@ class MeasuredTrips(Record, frozen=True, kw_only=True):
 
 
 def origin() -> Coord:
-    """Return where every node starts."""
+    """Return the initial coordinate of a new node."""
     return Coord(vec=[0.0] * DIMENSIONS, error=START_ERROR, height=HEIGHT_MIN)
 
 
 def round_trip(one: Coord, other: Coord) -> float:
-    """Return the estimated round trip in seconds."""
+    """Return the estimated round-trip time between two coordinates, in seconds."""
     raw = math.dist(one.vec, other.vec) + one.height + other.height
     adjusted = raw + one.adjustment + other.adjustment
     return adjusted if adjusted > 0 else raw
@@ -85,10 +88,11 @@ def round_trip(one: Coord, other: Coord) -> float:
 def distance(
     one: Mapping[str, Coordinate], other: Mapping[str, Coordinate], preferred: str = ""
 ) -> float:
-    """Return the round trip of two nodes in seconds, of their coordinates by segment.
+    """Return the estimated RTT in seconds between two nodes' per-segment coordinates.
 
-    Coordinates of different segments say nothing about each other: without a common
-    one it is infinite. Of several it is ``preferred``, the default one, the first.
+    Coordinates of different segments are not comparable, so the result is infinite
+    without a common segment. Among common segments, ``preferred`` is used first, then
+    the default segment, then the first by name.
     """
     segment = min(
         one.keys() & other.keys(),

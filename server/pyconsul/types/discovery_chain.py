@@ -1,7 +1,7 @@
-"""Discovery chains as they cross the wire: where requests to a service go.
+"""Wire records of discovery chains, which describe how a service is routed.
 
-Wire names and fields are those of ``rpc-schema.json``; durations are
-nanoseconds. Nodes name each other and their targets by id.
+Wire names and fields follow ``rpc-schema.json``, and durations are in nanoseconds.
+Graph nodes refer to each other and to their targets by ID.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pyconsul.types.records import Record
 
 
 class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
-    """``DiscoveryChain.Get``; overrides that are zero override nothing."""
+    """Request for ``DiscoveryChain.Get``; zero-valued overrides are ignored."""
 
     name: str = ""
     evaluate_in_datacenter: str = ""
@@ -28,7 +28,7 @@ class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class ServiceRouteHTTPMatchHeader(Record, frozen=True, kw_only=True):
-    """How a header of a request must be."""
+    """A route's match condition on one HTTP request header."""
 
     name: str = ""
     present: bool = False
@@ -40,7 +40,7 @@ class ServiceRouteHTTPMatchHeader(Record, frozen=True, kw_only=True):
 
 
 class ServiceRouteHTTPMatchQueryParam(Record, frozen=True, kw_only=True):
-    """How a parameter of a request must be."""
+    """A route's match condition on one query parameter."""
 
     name: str = ""
     present: bool = False
@@ -49,7 +49,7 @@ class ServiceRouteHTTPMatchQueryParam(Record, frozen=True, kw_only=True):
 
 
 class ServiceRouteHTTPMatch(Record, frozen=True, kw_only=True):
-    """Requests, by path, headers, parameters and methods."""
+    """Matches HTTP requests by path, headers, query parameters and method."""
 
     path_exact: str = ""
     path_prefix: str = ""
@@ -60,13 +60,13 @@ class ServiceRouteHTTPMatch(Record, frozen=True, kw_only=True):
 
 
 class ServiceRouteMatch(Record, frozen=True, kw_only=True):
-    """Which requests a route is for."""
+    """The criteria that select the requests for a route."""
 
     http: ServiceRouteHTTPMatch | None = msgspec.field(name="HTTP", default=None)
 
 
 class ServiceRouteDestination(Record, frozen=True, kw_only=True):
-    """Where a route leads, and how requests are changed and retried."""
+    """A route's destination service, with its rewrite, timeout and retry settings."""
 
     service: str = ""
     service_subset: str = ""
@@ -79,14 +79,14 @@ class ServiceRouteDestination(Record, frozen=True, kw_only=True):
 
 
 class ServiceRoute(Record, frozen=True, kw_only=True):
-    """A route of a router."""
+    """One route of a ``service-router`` config entry."""
 
     match: ServiceRouteMatch | None = None
     destination: ServiceRouteDestination | None = None
 
 
 class DiscoveryRoute(Record, frozen=True, kw_only=True):
-    """A route with the node it leads to."""
+    """A compiled route, with the ID of the next graph node."""
 
     definition: ServiceRoute | None = None
     next_node: str = ""
@@ -96,20 +96,20 @@ class DiscoveryRoute(Record, frozen=True, kw_only=True):
 
 
 class RingHashConfig(Record, frozen=True, kw_only=True):
-    """Sizes of the ring of ``ring_hash``."""
+    """The ring size limits of the ``ring_hash`` load balancing policy."""
 
     minimum_ring_size: int = 0
     maximum_ring_size: int = 0
 
 
 class LeastRequestConfig(Record, frozen=True, kw_only=True):
-    """How many instances ``least_request`` chooses from."""
+    """The number of candidate instances that the ``least_request`` policy compares."""
 
     choice_count: int = 0
 
 
 class CookieConfig(Record, frozen=True, kw_only=True):
-    """The cookie that a hash is made of."""
+    """The settings of the cookie that a hash policy uses."""
 
     session: bool = False
     ttl: int = msgspec.field(name="TTL", default=0)
@@ -117,7 +117,7 @@ class CookieConfig(Record, frozen=True, kw_only=True):
 
 
 class HashPolicy(Record, frozen=True, kw_only=True):
-    """What of a request is hashed."""
+    """Selects the request attribute that hash-based load balancing uses."""
 
     field: str = ""
     field_value: str = ""
@@ -127,7 +127,7 @@ class HashPolicy(Record, frozen=True, kw_only=True):
 
 
 class LoadBalancer(Record, frozen=True, kw_only=True):
-    """How an instance is chosen."""
+    """The load balancing policy for choosing a service instance."""
 
     policy: str = ""
     ring_hash_config: RingHashConfig | None = None
@@ -139,20 +139,20 @@ class LoadBalancer(Record, frozen=True, kw_only=True):
 
 
 class DiscoverySplit(Record, frozen=True, kw_only=True):
-    """A share of the requests, in percent, and the node it goes to."""
+    """One traffic split: a weight in percent and the ID of the next graph node."""
 
     weight: float = 0.0
     next_node: str = ""
 
 
 class DiscoveryFailover(Record, frozen=True, kw_only=True):
-    """Targets to try in turn when the first one has no instance."""
+    """The targets to try, in order, when the primary target has no instance."""
 
     targets: list[str] | None = None
 
 
 class DiscoveryResolver(Record, frozen=True, kw_only=True):
-    """``default``: no config entry says otherwise."""
+    """A resolver in a chain; ``default`` means that no config entry defines it."""
 
     default: bool = False
     connect_timeout: int = 0
@@ -172,14 +172,14 @@ class DiscoveryGraphNode(Record, frozen=True, kw_only=True):
 
 
 class ServiceResolverSubset(Record, frozen=True, kw_only=True):
-    """Which instances are meant."""
+    """The filter that selects a subset of a service's instances."""
 
     filter: str = ""
     only_passing: bool = False
 
 
 class DiscoveryTarget(Record, frozen=True, kw_only=True):
-    """Instances at the end of the chain."""
+    """A set of service instances to which a discovery chain resolves."""
 
     id: str = msgspec.field(name="ID", default="")
     service: str = ""
@@ -195,7 +195,7 @@ class DiscoveryTarget(Record, frozen=True, kw_only=True):
 
 
 class CompiledDiscoveryChain(Record, frozen=True, kw_only=True):
-    """All that requests to a service may lead to; nodes and targets by id."""
+    """The compiled routing graph of a service, with its nodes and targets by ID."""
 
     service_name: str = ""
     namespace: str = ""
@@ -208,9 +208,10 @@ class CompiledDiscoveryChain(Record, frozen=True, kw_only=True):
 
 
 class DiscoveryChain(Record, frozen=True, kw_only=True):
-    """``DiscoveryChain.Get``: ``DiscoveryChainResponse``.
+    """Reply of ``DiscoveryChain.Get`` (``DiscoveryChainResponse`` on the wire).
 
-    ``entries`` are ours alone: the config entries that decided, as ``KIND/NAME``.
+    ``entries`` is a pyconsul extension that lists the config entries used, as
+    ``KIND/NAME``.
     """
 
     chain: CompiledDiscoveryChain | None = None

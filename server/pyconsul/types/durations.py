@@ -1,4 +1,4 @@
-"""Go durations in requests and records: a wrong one is the caller's fault."""
+"""Parse Go durations in requests, reporting invalid values as bad requests."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from pyconsul_client.formats.durations import SECOND as SECOND
 from pyconsul_client.formats.durations import format_duration as format_duration
 
 DNS_TTL_S_MAX = (1 << 31) - 1
-"""A record's time to live has 31 bits (RFC 2181 section 8)."""
+"""The largest DNS TTL in seconds, which has 31 bits (RFC 2181 section 8)."""
 
 
 class DurationError(BadRequestError):
-    """The text is no Go duration."""
+    """A string is not a valid Go duration."""
 
 
 def parse_duration(text: str) -> int:
-    """Return nanoseconds of a Go duration; raises ``DurationError``."""
+    """Parse a Go duration into nanoseconds; raises ``DurationError``."""
     try:
         return durations.parse_duration(text)
     except ValueError as error:

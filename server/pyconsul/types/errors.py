@@ -1,8 +1,8 @@
-"""Every error a caller can meet, once, with the text clients match on.
+"""All errors that a caller can receive, with the texts that clients match on.
 
-Domain errors know nothing of HTTP, DNS or exit codes; each face maps them in
-one table (``http/errors.py``, ``cli/errors.py``), nearest
-ancestor first. ``str(error)`` is the text a client sees.
+The errors are independent of HTTP, DNS and exit codes. Each interface maps them in one
+table (``http/errors.py``, ``cli/errors.py``), by the nearest base class. ``str(error)``
+is the text that a client sees.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import os
 
 
 def os_reason(error: OSError, verb: str = "open") -> str:
-    """Return Go's words for a system error: ``open FILE: permission denied``."""
+    """Format an OS error as Go does, such as ``open FILE: permission denied``."""
     if (error.errno or 0) > 0:
-        # Some libraries have words of their own in ``strerror``.
+        # Some libraries put their own message in ``strerror``.
         reason = os.strerror(error.errno or 0).lower()
     else:
         reason = (error.strerror or str(error)).lower()
@@ -21,52 +21,52 @@ def os_reason(error: OSError, verb: str = "open") -> str:
 
 
 NO_METHOD = "rpc: can't find method "
-"""How servers begin to say that they are older, or newer, than a call."""
+"""The error prefix with which a server rejects an RPC method that it lacks."""
 RELAYED = "rpc error making call: "
-"""What Consul's agents put before an error that another agent gave them."""
+"""The prefix that a Consul agent adds to an error received from another agent."""
 
 
 class ConsulError(Exception):
-    """An expected operating error; also the plain "500 and a text" kind."""
+    """The base class of expected errors; by default HTTP reports it as status 500."""
 
     relays = 0
-    """How many agents passed it on, each with ``RELAYED`` before the text."""
+    """The number of agents that relayed the error; each adds a ``RELAYED`` prefix."""
 
 
 class BadRequestError(ConsulError):
-    """The request is malformed: a parameter, the body, a missing argument."""
+    """The request has an invalid parameter or body, or lacks an argument."""
 
 
 class PermissionDeniedError(ConsulError):
-    """The token may not do this."""
+    """The ACL token lacks a required permission."""
 
     def __init__(self, text: str = "Permission denied") -> None:
         super().__init__(text)
 
 
 class AclNotFoundError(PermissionDeniedError):
-    """No such token, policy or the like; a token that is over counts as none."""
+    """A token, policy or other ACL object does not exist, or a token has expired."""
 
     def __init__(self, text: str = "ACL not found") -> None:
         super().__init__(text)
 
 
 class AclDisabledError(ConsulError):
-    """An ACL endpoint was called while ACLs are off."""
+    """An ACL endpoint was called while ACLs are disabled."""
 
     def __init__(self) -> None:
         super().__init__("ACL support disabled")
 
 
 class ConnectDisabledError(ConsulError):
-    """An endpoint of the mesh was called while Connect is off."""
+    """A service mesh endpoint was called while Connect is disabled."""
 
     def __init__(self) -> None:
         super().__init__("Connect must be enabled in order to use this endpoint")
 
 
 class NotFoundError(ConsulError):
-    """The named object does not exist, where Consul answers 404."""
+    """The requested object does not exist, in a case where Consul returns 404."""
 
 
 class ConflictError(ConsulError):
@@ -82,48 +82,48 @@ class TooManyRequestsError(ConsulError):
 
 
 class TryLaterError(ConsulError):
-    """The leader is asked for more than it may do; no other server can help."""
+    """The leader's rate limit is exceeded, and no other server can take the call."""
 
 
 class NoLeaderError(ConsulError):
-    """No server leads; the write was not accepted."""
+    """The cluster has no leader, so the request was not accepted."""
 
     def __init__(self) -> None:
         super().__init__("No cluster leader")
 
 
 class NoServersError(ConsulError):
-    """A client agent knows no server."""
+    """A client agent has no known server to send the request to."""
 
     def __init__(self) -> None:
         super().__init__("No known Consul servers")
 
 
 class NoPathToDatacenterError(ConsulError):
-    """The request names a datacenter nobody here has heard of."""
+    """The request is for an unknown datacenter."""
 
     def __init__(self) -> None:
         super().__init__("No path to datacenter")
 
 
 class CommandError(ConsulError):
-    """A replicated command was applied and refused (same on every server)."""
+    """The state machine rejected a Raft command, identically on every server."""
 
 
 class UnknownCommandError(ConsulError):
-    """The log has a command that this version does not know; the text names it.
+    """The Raft log contains a command that this version does not support.
 
-    To go on without it would lose what it says.
+    The message identifies the command. Skipping the command would lose its data.
     """
 
 
 class ConfigError(ConsulError):
-    """A flag or a configuration file is wrong; the text names the field."""
+    """A flag or configuration file is invalid; the message identifies the field."""
 
 
 class StartError(ConsulError):
-    """The agent could not start; the text names the step and the reason."""
+    """The agent could not start; the message gives the failed step and the reason."""
 
 
 class CorruptLogError(StartError):
-    """The Raft log is damaged before its tail."""
+    """The Raft log is corrupt at a position before its tail."""

@@ -1,12 +1,12 @@
-"""Go's msgpack dialect: the one module that knows it.
+"""Encode and decode records in the msgpack dialect of Consul's Go servers.
 
-Consul writes the old specification of msgpack: text and bytes are both "raw"
-(no ``bin``, no ``str8``), structures are maps with sorted keys, nil stands for
-nil slices, maps and pointers. Text need not be UTF-8; bytes that are not are
-kept through ``surrogateescape``, so that any raw survives a round trip.
+Consul uses the old msgpack specification: strings and bytes are both "raw" (no ``bin``,
+no ``str8``), structs are maps with sorted keys, and nil represents nil slices, maps and
+pointers. Strings need not be UTF-8. Invalid bytes are preserved with
+``surrogateescape``, so any raw value survives a round trip.
 
-A structure's fields come from the records themselves (wire names, defaults);
-``_EXTRA`` adds what Go writes and our records leave out.
+A struct's wire names and defaults come from its record class. ``_EXTRA`` adds the
+fields that Go writes and the records omit.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ _Convert = Callable[[Any], Any]
 ZERO_PROXY: Plain = complete_block(PROXY, {})
 ZERO_CONNECT: Plain = complete_block(CONNECT, {})
 
-# What Go writes and our records do not hold.
+# Fields that Go writes and the records omit.
 _EXTRA: dict[type, Plain] = {
     RegisterRequest: {"CreateIndex": 0, "ModifyIndex": 0},
     Session: {"Checks": None},
 }
-# Structures that Go holds by value, and we as a map or ``None``.
+# Structs that Go stores by value and the records store as a dict or ``None``.
 _BLOCKS: dict[tuple[type, str], tuple[tuple[Field, ...], Plain]] = {
     (NodeService, "Proxy"): (PROXY, ZERO_PROXY),
     (NodeService, "Connect"): (CONNECT, ZERO_CONNECT),
@@ -77,11 +77,11 @@ _UNSIGNED = frozenset(
         "SerialNumber",
     )
 )
-"""Fields that Go holds unsigned; all other integers are signed."""
+"""The fields that are unsigned in Go; all other integers are signed."""
 
 
 class MsgpackError(BadRequestError):
-    """The bytes are not msgpack, or not of the wanted structure."""
+    """The data is not valid msgpack or does not have the expected structure."""
 
 
 _PREFIX = "msgpack decode error: "
@@ -101,7 +101,10 @@ def pack(value: Any, *, single_floats: bool = False) -> bytes:
 
 
 def kept_packer() -> Callable[[Any], bytes]:
-    """Return a ``pack`` of half the price, for one thread and small values."""
+    """Return a ``pack`` function that reuses one packer and is twice as fast.
+
+    It is not thread-safe and is meant for small values.
+    """
     packer = msgpack.Packer(use_bin_type=False, unicode_errors="surrogateescape")
     return cast(Callable[[Any], bytes], packer.pack)
 
@@ -120,10 +123,9 @@ _unpackb: Callable[..., Any] = msgpack.unpackb
 
 
 def unpack_stream(chunks: Iterable[bytes], limit: int) -> Iterator[Any]:
-    """Yield the values of concatenated msgpack; ``limit`` bounds one value.
+    """Yield the values of a msgpack stream; ``limit`` is one value's maximum size.
 
-    Raises ``MsgpackError`` for malformed input, and for input that ends inside
-    a value.
+    Raises ``MsgpackError`` for malformed or truncated input.
     """
     unpacker = msgpack.Unpacker(
         raw=False,
@@ -134,7 +136,7 @@ def unpack_stream(chunks: Iterable[bytes], limit: int) -> Iterator[Any]:
     fed = 0
     try:
         for chunk in chunks:
-            # Small feeds: the limit is on a value, not on the caller's slices.
+            # Feed small pieces, so that the limit applies to values, not to chunks.
             for start in range(0, len(chunk), 1 << 16):
                 piece = chunk[start : start + (1 << 16)]
                 fed += len(piece)
@@ -147,7 +149,7 @@ def unpack_stream(chunks: Iterable[bytes], limit: int) -> Iterator[Any]:
 
 
 def raw_bytes(text: str | bytes | None) -> bytes:
-    """Return a raw's bytes as they stood on the wire."""
+    """Return the original wire bytes of a decoded raw value."""
     if text is None:
         return b""
     if isinstance(text, bytes):
@@ -159,7 +161,7 @@ _NOT_UTF8 = re.compile("[\udc80-\udcff]")
 
 
 def replace_invalid_utf8(text: str) -> str:
-    """Return text as Go shows it: with U+FFFD for each byte that is no UTF-8."""
+    """Replace each invalid UTF-8 byte with U+FFFD, as Go's output does."""
     return text if text.isascii() else _NOT_UTF8.sub("\ufffd", text)
 
 
@@ -169,12 +171,12 @@ def encode(value: msgspec.Struct) -> bytes:
 
 
 def decode(data: bytes | memoryview, kind: type[T]) -> T:
-    """Decode a structure; unknown keys are ignored, missing ones are zero."""
+    """Decode a struct, ignoring unknown keys and using defaults for missing keys."""
     return from_plain(unpack(data), kind)
 
 
 def to_plain(value: msgspec.Struct) -> Plain:
-    """Return the map Go writes: wire names, sorted."""
+    """Convert a struct to the dict that Go would encode, with sorted wire names."""
     kind = value.__class__
     write = _writers.get(kind)
     if write is None:
@@ -193,10 +195,10 @@ _readers: dict[type, _Convert] = {}
 
 
 def _make_writer(kind: type) -> Callable[[Any], Plain]:
-    """Return what makes a structure's map.
+    """Build the function that converts a struct of this type to its wire dict.
 
-    All fields are copied at once; then only those are looked at that Go may write
-    in another way than they are held here.
+    The function copies all fields in one step, then converts only the fields whose Go
+    representation can differ.
     """
     hints = get_type_hints(kind)
     names: dict[str, str] = {}
@@ -205,12 +207,12 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
     for field in msgspec.structs.fields(kind):
         wire = field.encode_name
         if wire == "PassingOnly":
-            continue  # ours, not on the wire
+            continue  # This field is internal and is not sent.
         names[wire] = field.name
         never_none = field.default_factory is not msgspec.NODEFAULT
         if (kind, wire) in _BLOCKS:
             blocks.append((wire, *_BLOCKS[kind, wire]))
-        elif (convert := _writes(hints[field.name])) is not None:
+        elif (convert := _writer_for(hints[field.name])) is not None:
             others.append((wire, convert, never_none))
     template = dict(sorted((_EXTRA.get(kind, {}) | dict.fromkeys(names)).items()))
     held = _getter(attrgetter, tuple(names.values()))
@@ -233,15 +235,15 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
 def _getter(
     kind: Callable[..., Callable[[Any], Any]], names: tuple[str, ...]
 ) -> Callable[[Any], tuple[Any, ...]]:
-    """Return what gets several items or attributes at once, as a tuple."""
+    """Return an ``itemgetter`` or ``attrgetter`` that always returns a tuple."""
     if len(names) > 1:
         return kind(*names)
     each = [kind(name) for name in names]
     return lambda value: tuple([get(value) for get in each])
 
 
-def _writes(hint: Any) -> _Convert | None:
-    """Return what Go makes of a field's value; ``None``: what it is."""
+def _writer_for(hint: Any) -> _Convert | None:
+    """Return the wire converter for a field type, or ``None`` if it needs none."""
     if get_origin(hint) in (Union, types.UnionType):
         hint = next(a for a in get_args(hint) if a is not type(None))
     if hint in _SCALARS:
@@ -251,7 +253,7 @@ def _writes(hint: Any) -> _Convert | None:
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return to_plain
     if all(part in _SCALARS for part in get_args(hint) or (Any,)):
-        return get_origin(hint)  # a copy
+        return get_origin(hint)  # A shallow copy is enough.
     return _plain
 
 
@@ -267,7 +269,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _plain(item) for key, item in cast(Plain, value).items()}
     if value == b"":
-        return None  # Go holds no bytes as a nil slice
+        return None  # Go encodes empty bytes as a nil slice.
     return value
 
 
@@ -279,7 +281,7 @@ def _reader(kind: type) -> _Convert:
 
 
 def _make_reader(kind: type) -> _Convert:
-    """Return what builds a structure; text and numbers are taken without a call."""
+    """Build the function that decodes a struct, with a fast path for scalars."""
     hints = get_type_hints(kind)
     fields: list[tuple[str, str, Any, _Convert]] = []
     for field in msgspec.structs.fields(kind):
@@ -291,13 +293,13 @@ def _make_reader(kind: type) -> _Convert:
             convert = _unsigned
         else:
             convert = _converter(hint)
-        fields.append((wire, field.name, _class_of(hint), convert))
+        fields.append((wire, field.name, _scalar_type(hint), convert))
     wires = tuple(wire for wire, *_ in fields)
     take = _getter(itemgetter, wires)
 
     def read(plain: Any) -> Any:
         if not isinstance(plain, dict):
-            raise MsgpackError(f"msgpack decode error: {kind.__name__} is no map")
+            raise MsgpackError(f"msgpack decode error: {kind.__name__} is not a map")
         try:
             found = take(plain)
         except KeyError:
@@ -314,7 +316,7 @@ def _make_reader(kind: type) -> _Convert:
             try:
                 values[name] = convert(value)
             except MsgpackError as error:
-                raise _within(kind, wire, error) from None
+                raise _with_field_name(kind, wire, error) from None
         return kind(**values)
 
     if kind is HealthCheckDefinition:
@@ -328,9 +330,9 @@ def _make_reader(kind: type) -> _Convert:
 
 
 def _with_node_checks(plain: Any) -> Any:
-    """Add the old form's ``Checks`` of a session to its ``NodeChecks``.
+    """Merge a session's legacy ``Checks`` field into its ``NodeChecks``.
 
-    Agents of Consul 1.7 send both, and mean all of them (observed).
+    Consul 1.7 agents were observed to send both fields and mean their union.
     """
     if not isinstance(plain, dict):
         return plain
@@ -344,15 +346,15 @@ def _with_node_checks(plain: Any) -> Any:
     return session | {"NodeChecks": old}
 
 
-def _class_of(hint: Any) -> type | None:
-    """Return the class of values that a field takes as they come."""
+def _scalar_type(hint: Any) -> type | None:
+    """Return a field's scalar type, whose values need no conversion, or ``None``."""
     if get_origin(hint) in (Union, types.UnionType):
         hint = next(a for a in get_args(hint) if a is not type(None))
     return hint if hint in _SCALARS else None
 
 
-def _within(kind: type, wire: str, error: MsgpackError) -> MsgpackError:
-    """Return the error with the field's name in front, innermost last."""
+def _with_field_name(kind: type, wire: str, error: MsgpackError) -> MsgpackError:
+    """Return the error prefixed with the struct and field in which it occurred."""
     what = str(error).removeprefix(_PREFIX)
     return MsgpackError(f"{_PREFIX}{kind.__name__}.{wire}: {what}")
 
@@ -419,7 +421,7 @@ def _time(value: Any) -> Time:
 
 
 def _free_form(value: Any) -> Plain:
-    """Return a map of anything that JSON can show, in its order."""
+    """Validate that a map holds only JSON-compatible values; return it unchanged."""
     try:
         checked(_expect(dict, value), "map")
     except BlockError as error:
@@ -427,7 +429,7 @@ def _free_form(value: Any) -> Plain:
     return value
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -438,7 +440,7 @@ _BASIC: dict[Any, _Convert] = {
     bool: _boolean,
     bytes: _bytes,
     Time: _time,
-    Any: _same,
+    Any: _identity,
 }
 
 
@@ -452,7 +454,7 @@ def _converter(hint: Any) -> _Convert:
         return _converter(next(a for a in arguments if a is not type(None)))
     if origin is list:
         item = _converter(arguments[0])
-        known = str if arguments[0] is str else None  # taken without a call
+        known = str if arguments[0] is str else None  # Strings need no conversion call.
         return lambda value: [
             v if v.__class__ is known else item(v)
             for v in _expect(list, value)

@@ -1,7 +1,7 @@
-"""Times as Go marshals them: fields of the kind ``Time``.
+"""Encode and decode times in Go's binary format.
 
-A ``Time`` is nanoseconds since 1970; 0 is Go's zero time, of the year 1. The
-zone does not count: what is read in one is written in UTC.
+A ``Time`` is nanoseconds since the Unix epoch, and 0 represents Go's zero time (year
+1). The time zone is ignored when decoding, and times are always encoded in UTC.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from typing import NewType
 Time = NewType("Time", int)
 """Nanoseconds since 1970, 0 for Go's zero time."""
 
-_FORM = struct.Struct(">BqiH")
+_LAYOUT = struct.Struct(">BqiH")
 _YEAR_1 = 62_135_596_800
 _SECOND = 1_000_000_000
 _UTC = 0xFFFF
 
 
 def write_time(nanoseconds: int) -> bytes:
-    """Return a time as the 15 bytes that Go makes of it."""
+    """Encode a time in Go's 15-byte binary format."""
     if not nanoseconds:
-        return _FORM.pack(1, 0, 0, _UTC)
+        return _LAYOUT.pack(1, 0, 0, _UTC)
     seconds, rest = divmod(nanoseconds, _SECOND)
-    return _FORM.pack(1, seconds + _YEAR_1, rest, _UTC)
+    return _LAYOUT.pack(1, seconds + _YEAR_1, rest, _UTC)
 
 
 def read_time(raw: bytes) -> Time:
-    """Read what Go marshalled; raises ``ValueError`` for anything else."""
+    """Decode a time from Go's binary format; raises ``ValueError`` if malformed."""
     if not (len(raw) == 15 and raw[0] == 1) and not (len(raw) == 16 and raw[0] == 2):
         raise ValueError("time is malformed")
-    _, seconds, rest, _ = _FORM.unpack_from(raw)
+    _, seconds, rest, _ = _LAYOUT.unpack_from(raw)
     if not seconds and not rest:
         return Time(0)
     return Time((seconds - _YEAR_1) * _SECOND + rest)

@@ -1,7 +1,7 @@
-"""Intentions: which service may reach which, and what their calls carry.
+"""Intentions, which allow or deny traffic between services, and their RPC messages.
 
-Wire names and fields are those of ``rpc-schema.json``. Intentions are kept as
-``service-intentions`` config entries, one for each destination.
+Wire names and fields follow ``rpc-schema.json``. Intentions are stored as
+``service-intentions`` config entries, one per destination.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NAMESPACE = "default"
 
 
 class IntentionHTTPHeaderPermission(Record, frozen=True, kw_only=True):
-    """How a header of a request must be."""
+    """An L7 intention's match condition on one HTTP request header."""
 
     name: str = ""
     present: bool = False
@@ -31,7 +31,7 @@ class IntentionHTTPHeaderPermission(Record, frozen=True, kw_only=True):
 
 
 class IntentionHTTPPermission(Record, frozen=True, kw_only=True):
-    """Requests, by path, headers and methods."""
+    """Matches HTTP requests by path, headers and method."""
 
     path_exact: str = ""
     path_prefix: str = ""
@@ -41,17 +41,17 @@ class IntentionHTTPPermission(Record, frozen=True, kw_only=True):
 
 
 class IntentionPermission(Record, frozen=True, kw_only=True):
-    """``action`` (``allow`` or ``deny``) for some requests."""
+    """An L7 permission that allows or denies the matching HTTP requests."""
 
     action: str = ""
     http: IntentionHTTPPermission | None = msgspec.field(name="HTTP", default=None)
 
 
 class Intention(Record, frozen=True, kw_only=True):
-    """Whether ``source_name`` may reach ``destination_name``.
+    """A rule that allows or denies traffic from a source service to a destination.
 
-    ``permissions`` stand instead of an ``action``. ``id``, ``meta`` and the
-    times are of intentions made before 1.9.
+    An intention has either ``permissions`` or an ``action``. Only legacy (pre-1.9)
+    intentions have ``id``, ``meta`` and the timestamps.
     """
 
     id: str = msgspec.field(name="ID", default="")
@@ -73,27 +73,28 @@ class Intention(Record, frozen=True, kw_only=True):
 
 
 def precedence(source: str, destination: str) -> int:
-    """Return how precise an intention is; of those that fit, the highest decides.
+    """Return an intention's precedence; the highest matching intention applies.
 
-    The destination counts more: who guards a service knows best who may reach it.
+    An exact destination outranks an exact source, because the destination's owner
+    decides on access.
     """
     exact = 9 if destination != WILDCARD else 6
     return exact - 1 if source == WILDCARD else exact
 
 
 def precedence_key(intention: Intention) -> tuple[int, str, str]:
-    """Return what lists of intentions are sorted by: the first that fits decides."""
+    """Return the sort key that orders intentions by descending precedence."""
     return -intention.precedence, intention.source_name, intention.destination_name
 
 
 def intention_hash(intention: Intention) -> bytes:
-    """Return what tells one state of an intention with an id from another."""
-    said = (
+    """Return the content hash that detects changes to a legacy intention."""
+    content = (
         *(intention.id, intention.description, intention.source_type),
         *(intention.source_name, intention.destination_name, intention.action),
         *sorted((intention.meta or {}).items()),
     )
-    return hashlib.blake2b(msgspec.json.encode(said), digest_size=32).digest()
+    return hashlib.blake2b(msgspec.json.encode(content), digest_size=32).digest()
 
 
 class SourceIntention(Record, frozen=True, kw_only=True):
@@ -112,15 +113,16 @@ class SourceIntention(Record, frozen=True, kw_only=True):
 
 
 class NamedService(Record, frozen=True, kw_only=True):
-    """One end of an intention."""
+    """The source or destination service of an intention."""
 
     name: str = ""
 
 
 class IntentionMutation(Record, frozen=True, kw_only=True):
-    """A change of one source in the config entry of its destination.
+    """A change to one source in its destination's config entry.
 
-    It is found by ``id``, or by both names. Without a ``value`` it goes.
+    The source is identified by ``id`` or by both names. It is deleted if ``value`` is
+    ``None``.
     """
 
     id: str = msgspec.field(name="ID", default="")
@@ -130,11 +132,11 @@ class IntentionMutation(Record, frozen=True, kw_only=True):
 
 
 class IntentionRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Intention.Apply``; the log's command has the same fields.
+    """Request for ``Intention.Apply``, and also the body of its Raft command.
 
-    ``op`` is ``create``, ``update`` or ``delete`` of an intention by its id, or
-    ``upsert`` or ``delete`` by its names. Callers give an ``intention``; commands
-    have a ``mutation``, or the intention as it was kept before 1.9.
+    ``op`` is ``create``, ``update`` or ``delete`` by ID, or ``upsert`` or ``delete`` by
+    name. Callers set ``intention``. A Raft command has a ``mutation``, or an
+    ``intention`` in the legacy (pre-1.9) format.
     """
 
     op: str = ""
@@ -143,10 +145,10 @@ class IntentionRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class Intentions(Record, frozen=True, kw_only=True):
-    """``Intention.List``: ``IndexedIntentions``.
+    """Reply of ``Intention.List`` (``IndexedIntentions`` on the wire).
 
-    ``data_origin`` is ``config``, or ``legacy`` where they are still kept as
-    they were before 1.9.
+    ``data_origin`` is ``config``, or ``legacy`` if the intentions are still stored in
+    the pre-1.9 format.
     """
 
     intentions: list[Intention] = msgspec.field(default_factory=list[Intention])
@@ -154,27 +156,27 @@ class Intentions(Record, frozen=True, kw_only=True):
 
 
 class IntentionListRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Intention.List``; ``legacy`` wants only those with ids."""
+    """Request for ``Intention.List``; ``legacy`` selects only intentions with IDs."""
 
     legacy: bool = False
 
 
 class IntentionMatchEntry(Record, frozen=True, kw_only=True):
-    """A service to find intentions of."""
+    """A service whose matching intentions are requested."""
 
     namespace: str = ""
     name: str = ""
 
 
 class IntentionQueryMatch(Record, frozen=True, kw_only=True):
-    """``type`` is ``source`` or ``destination``."""
+    """Selects intentions by service; ``type`` is ``source`` or ``destination``."""
 
     type: str = ""
     entries: list[IntentionMatchEntry] | None = None
 
 
 class IntentionQueryCheck(Record, frozen=True, kw_only=True):
-    """May this source reach this destination?"""
+    """A query for whether a source service may connect to a destination service."""
 
     source_ns: str = msgspec.field(name="SourceNS", default="")
     source_name: str = ""
@@ -184,7 +186,7 @@ class IntentionQueryCheck(Record, frozen=True, kw_only=True):
 
 
 class IntentionQueryExact(Record, frozen=True, kw_only=True):
-    """The one intention between these two names."""
+    """Identifies one intention by its exact source and destination names."""
 
     source_ns: str = msgspec.field(name="SourceNS", default="")
     source_name: str = ""
@@ -193,7 +195,7 @@ class IntentionQueryExact(Record, frozen=True, kw_only=True):
 
 
 class IntentionQueryRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Intention.Match``, ``.Check`` and ``.Get``: one of the members is set."""
+    """Request for ``Intention.Match``, ``.Check`` and ``.Get``; one field is set."""
 
     intention_id: str = msgspec.field(name="IntentionID", default="")
     match: IntentionQueryMatch | None = None

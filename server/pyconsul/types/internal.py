@@ -1,4 +1,4 @@
-"""Records of the calls behind the UI (``Internal.*``)."""
+"""Records for the ``Internal.*`` RPC methods that the web UI uses."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pyconsul.types.records import HealthCheck, NodeService, Record
 
 
 class NodeInfo(Record, frozen=True, kw_only=True):
-    """A node with everything on it, as ``internal/ui/nodes`` lists it."""
+    """A node with its services and checks, as ``internal/ui/nodes`` lists it."""
 
     id: str = msgspec.field(name="ID", default="")
     node: str = ""
@@ -25,9 +25,9 @@ class NodeInfo(Record, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class ServiceDump:
-    """``Internal.ServiceDump``: rows of ``CheckServiceNode`` by service name.
+    """Reply of ``Internal.ServiceDump``: ``CheckServiceNode`` rows by service name.
 
-    ``gateways`` are the services behind every gateway.
+    ``gateways`` holds the service links of all gateways.
     """
 
     rows: list[Row]
@@ -35,12 +35,12 @@ class ServiceDump:
 
 
 class Change(Record, frozen=True, kw_only=True):
-    """Something that changed; ``at`` in nanoseconds since 1970.
+    """One entry of the change history; ``at`` is a Unix time in nanoseconds.
 
     ``kind`` is ``check``, ``service``, ``node``, ``key``, ``lock`` or ``leader``.
-    ``state`` is a check's new one, else what happened: ``registered``, ``removed``,
-    ``written``, ``deleted``, ``taken``, ``released``, ``elected``. ``after`` is how
-    long the state before lasted, 0 if nobody knows.
+    ``state`` is a check's new status or, for other kinds, the event: ``registered``,
+    ``removed``, ``written``, ``deleted``, ``taken``, ``released`` or ``elected``.
+    ``after`` is the duration of the previous state, or 0 if unknown.
     """
 
     at: int = 0
@@ -53,10 +53,10 @@ class Change(Record, frozen=True, kw_only=True):
 
 
 class Changes(Record, frozen=True, kw_only=True):
-    """``Internal.Changes``: what one server remembers, the latest first.
+    """Reply of ``Internal.Changes``: one server's change history, newest first.
 
-    ``since`` is when a check's state last changed, by ``NODE/CHECK``; what is not in
-    there has not changed since ``started``.
+    ``since`` maps ``NODE/CHECK`` to the time of the check's last status change. A check
+    that is not listed has not changed since ``started``.
     """
 
     started: int = 0
@@ -76,7 +76,7 @@ class RaftServer(Record, frozen=True, kw_only=True):
 
 
 class RaftConfiguration(Record, frozen=True, kw_only=True):
-    """The Raft configuration; Consul gives no index for it."""
+    """The Raft peer set; Consul leaves ``index`` unset."""
 
     servers: list[RaftServer] = msgspec.field(default_factory=list[RaftServer])
     index: int = 0

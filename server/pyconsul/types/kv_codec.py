@@ -1,6 +1,7 @@
-"""Key-value entries as plain msgpack maps, and back: in RPC, log and snapshots.
+"""Convert KV entries to and from msgpack maps for RPC, the Raft log and snapshots.
 
-By hand, since a prefix may have a hundred thousand of them.
+The conversion avoids the generic codec for speed, because a prefix can hold 100,000
+entries.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from pyconsul.types.records import DirEntry
 
 
 def entry_to_plain(entry: DirEntry) -> Plain:
-    """Return ``DirEntry``; no bytes are nil."""
+    """Convert a KV entry to its wire map; an empty value becomes nil."""
     return {
         "CreateIndex": entry.create_index,
         "Flags": entry.flags,
@@ -48,4 +49,5 @@ def entry_from_plain(plain: Any) -> DirEntry:
                 create_index=created,
                 modify_index=modified,
             )
-    return from_plain(plain, DirEntry)  # says what is wrong, or bears nil
+    # The generic decoder handles nil fields and reports errors.
+    return from_plain(plain, DirEntry)

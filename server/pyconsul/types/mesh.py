@@ -1,7 +1,7 @@
-"""Records of the mesh's calls: certificates, federation, central settings.
+"""RPC records for the service mesh: certificates, federation and central config.
 
-Wire names and fields are those of ``rpc-schema.json``; what a reply's
-``QueryMeta`` says is in the ``Reply``. Times are nanoseconds (``gotime.py``).
+Wire names and fields follow ``rpc-schema.json``. A reply's ``QueryMeta`` fields are in
+``Reply`` instead. Times are in nanoseconds (``gotime.py``).
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class CARoot(Record, frozen=True, kw_only=True):
 
 
 class CARoots(Record, frozen=True, kw_only=True):
-    """``ConnectCA.Roots``: ``IndexedCARoots``."""
+    """Reply of ``ConnectCA.Roots`` (``IndexedCARoots`` on the wire)."""
 
     active_root_id: str = msgspec.field(name="ActiveRootID", default="")
     trust_domain: str = ""
@@ -55,7 +55,7 @@ class CARoots(Record, frozen=True, kw_only=True):
 
 
 class CAConfiguration(Record, frozen=True, kw_only=True):
-    """``ConnectCA.ConfigurationGet``; ``config`` is the provider's own."""
+    """The CA configuration; ``config`` holds the provider-specific settings."""
 
     cluster_id: str = msgspec.field(name="ClusterID", default="")
     provider: str = ""
@@ -67,7 +67,7 @@ class CAConfiguration(Record, frozen=True, kw_only=True):
 
 
 class CAProviderState(Record, frozen=True, kw_only=True):
-    """What the built-in provider signs with; ``private_key`` is never answered."""
+    """The built-in CA provider's signing state; the API never returns its key."""
 
     id: str = msgspec.field(name="ID", default="")
     private_key: str = ""
@@ -78,15 +78,15 @@ class CAProviderState(Record, frozen=True, kw_only=True):
 
 
 class CASignRequest(WriteOptions, frozen=True, kw_only=True):
-    """``ConnectCA.Sign``, ``AutoEncrypt.Sign``; ``csr`` is PEM."""
+    """Request for ``ConnectCA.Sign`` and ``AutoEncrypt.Sign``; ``csr`` is PEM."""
 
     csr: str = msgspec.field(name="CSR", default="")
 
 
 class IssuedCert(Record, frozen=True, kw_only=True):
-    """``ConnectCA.Sign``: a certificate, with those up to a root after it.
+    """A leaf certificate for a service or an agent, followed by its intermediates.
 
-    The private key is known to who asked alone. It is for a service or an agent.
+    ``ConnectCA.Sign`` returns it without the private key, which only the requester has.
     """
 
     serial_number: str = ""
@@ -103,9 +103,9 @@ class IssuedCert(Record, frozen=True, kw_only=True):
 
 
 class SignedResponse(Record, frozen=True, kw_only=True):
-    """``AutoEncrypt.Sign``: what an agent needs to speak TLS.
+    """Reply of ``AutoEncrypt.Sign``: the certificate and CA roots for an agent's TLS.
 
-    ``manual_ca_roots`` are the authorities of the servers' own certificates.
+    ``manual_ca_roots`` are the CAs that issued the servers' own certificates.
     """
 
     issued_cert: IssuedCert = IssuedCert()
@@ -118,9 +118,9 @@ class SignedResponse(Record, frozen=True, kw_only=True):
 
 
 class CARequest(WriteOptions, frozen=True, kw_only=True):
-    """``ConnectCA.ConfigurationSet``; the log's command has the same fields.
+    """Request for ``ConnectCA.ConfigurationSet``, and the body of CA Raft commands.
 
-    ``index`` is that of the roots which ``roots`` replace.
+    ``index`` is the expected index of the current roots, which ``roots`` replace.
     """
 
     op: str = ""
@@ -134,7 +134,7 @@ class CARequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class FederationState(Record, frozen=True, kw_only=True):
-    """What a datacenter tells the others: its mesh gateways."""
+    """The mesh gateways that a datacenter advertises to other datacenters."""
 
     datacenter: str = ""
     mesh_gateways: list[CheckServiceNode] = msgspec.field(
@@ -147,14 +147,14 @@ class FederationState(Record, frozen=True, kw_only=True):
 
 
 class FederationStateRequest(WriteOptions, frozen=True, kw_only=True):
-    """``FederationState.Apply``; ``op`` is ``upsert`` or ``delete``."""
+    """Request for ``FederationState.Apply``; ``op`` is ``upsert`` or ``delete``."""
 
     op: str = ""
     state: FederationState = FederationState()
 
 
 class FederationStateQuery(QueryOptions, frozen=True, kw_only=True):
-    """``FederationState.Get``."""
+    """Request for ``FederationState.Get``."""
 
     target_datacenter: str = ""
 
@@ -163,7 +163,10 @@ class FederationStateQuery(QueryOptions, frozen=True, kw_only=True):
 
 
 class ServiceInfo(Record, frozen=True, kw_only=True):
-    """An instance behind a gateway; without one, only what links it is set."""
+    """A service instance behind a gateway.
+
+    For a linked service without instances, only ``gateway_service`` is set.
+    """
 
     node: Node | None = None
     service: NodeService | None = None
@@ -171,32 +174,32 @@ class ServiceInfo(Record, frozen=True, kw_only=True):
     gateway_service: GatewayService | None = None
 
 
-# -- settings of proxies, from config entries
+# -- proxy settings from config entries
 
 
 class ConfigEntryListAllRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ConfigEntry.ListAll``; no kinds mean every kind."""
+    """Request for ``ConfigEntry.ListAll``; empty ``kinds`` lists all kinds."""
 
     kinds: list[str] | None = None
 
 
 class MeshGatewayConfig(Record, frozen=True, kw_only=True):
-    """``mode`` is ``none``, ``local``, ``remote`` or empty."""
+    """The mesh gateway mode: ``none``, ``local``, ``remote`` or empty."""
 
     mode: str = ""
 
 
 class ServiceID(Record, frozen=True, kw_only=True):
-    """A service by its id, which for upstreams is the name."""
+    """A service ID, which for an upstream is the service name."""
 
     id: str = msgspec.field(name="ID", default="")
 
 
 class ServiceConfigRequest(QueryOptions, frozen=True, kw_only=True):
-    """``ConfigEntry.ResolveServiceConfig``.
+    """Request for ``ConfigEntry.ResolveServiceConfig``.
 
-    ``mesh_gateway`` and ``mode`` are the proxy's own; upstreams are named in
-    ``upstream_ids``, or by agents from before 1.9 in ``upstreams``.
+    ``mesh_gateway`` and ``mode`` are the proxy's own settings. Upstreams are listed in
+    ``upstream_ids``, or in ``upstreams`` by pre-1.9 agents.
     """
 
     name: str = ""
@@ -209,7 +212,7 @@ class ServiceConfigRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class ExposePath(Record, frozen=True, kw_only=True):
-    """A path that the proxy lets through without a certificate."""
+    """An HTTP path that the proxy exposes without mTLS."""
 
     listener_port: int = 0
     path: str = ""
@@ -219,14 +222,14 @@ class ExposePath(Record, frozen=True, kw_only=True):
 
 
 class ExposeConfig(Record, frozen=True, kw_only=True):
-    """What the proxy lets through without a certificate."""
+    """The paths and health checks that the proxy exposes without mTLS."""
 
     checks: bool = False
     paths: list[ExposePath] | None = None
 
 
 class TransparentProxyConfig(Record, frozen=True, kw_only=True):
-    """Settings of the transparent mode."""
+    """The settings of a proxy in transparent mode."""
 
     outbound_listener_port: int = 0
     dialed_directly: bool = False
@@ -240,9 +243,9 @@ class OpaqueUpstreamConfig(Record, frozen=True, kw_only=True):
 
 
 class ServiceConfig(Record, frozen=True, kw_only=True):
-    """``ConfigEntry.ResolveServiceConfig``: ``ServiceConfigResponse``.
+    """Reply of ``ConfigEntry.ResolveServiceConfig`` (``ServiceConfigResponse``).
 
-    Upstreams are in the form they were asked for in.
+    Upstreams are keyed by name or by ID, matching the form used in the request.
     """
 
     proxy_config: dict[str, Any] | None = None

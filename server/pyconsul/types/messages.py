@@ -1,8 +1,8 @@
-"""Arguments and replies of ``call(method, args)``.
+"""The argument and reply types of ``call(method, args)``.
 
-Requests carry the wire names of ``rpc-schema.json``; query options and write
-options are flattened into them as Go embeds them. A read's ``Reply`` says how
-to block on it: ``index`` is what ``X-Consul-Index`` shows.
+Requests use the wire names of ``rpc-schema.json``. Query options and write options are
+flattened into each request, like embedded Go structs. A read's ``Reply`` has the data
+that blocking queries need; its ``index`` becomes ``X-Consul-Index``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pyconsul.types.records import (
 
 
 class QueryOptions(Record, frozen=True, kw_only=True):
-    """What every read carries; ``max_query_time`` in nanoseconds."""
+    """The options common to all reads; ``max_query_time`` is in nanoseconds."""
 
     datacenter: str = ""
     token: str = ""
@@ -39,10 +39,11 @@ class QueryOptions(Record, frozen=True, kw_only=True):
 
 
 class QuerySource(Record, frozen=True, kw_only=True):
-    """Where a read comes from, which sorting by distance begins at.
+    """The origin of a query, used to sort results by round-trip time.
 
-    ``node`` is the node to measure from (empty: no sorting), ``segment`` the
-    asking agent's, ``ip`` the asking client's address.
+    ``node`` is the node to measure from, and an empty name disables sorting.
+    ``segment`` is the requesting agent's network segment, and ``ip`` is the client's
+    address.
     """
 
     datacenter: str = ""
@@ -55,44 +56,45 @@ NOWHERE = QuerySource()
 
 
 class WriteOptions(Record, frozen=True, kw_only=True):
-    """What every write carries."""
+    """The options common to all writes."""
 
     datacenter: str = ""
     token: str = ""
 
 
 class KeyRequest(QueryOptions, frozen=True, kw_only=True):
-    """``KVS.Get`` and ``KVS.List`` (``key`` is then the prefix)."""
+    """Request for ``KVS.Get``, and for ``KVS.List`` with ``key`` as the prefix."""
 
     key: str = ""
 
 
 class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
-    """``KVS.ListKeys``; the wire spells the field ``Seperator``."""
+    """Request for ``KVS.ListKeys``; ``Seperator`` is misspelled on the wire."""
 
     prefix: str = ""
     seperator: str = ""
 
 
 class DCSpecificRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Catalog.ListNodes``, ``Catalog.ListServices``, ``Session.List``."""
+    """Request for datacenter-wide lists, such as ``Catalog.ListNodes``."""
 
     node_meta_filters: dict[str, str] | None = None
     source: QuerySource = NOWHERE
 
 
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Catalog.NodeServices``, ``Health.NodeChecks``, ``Session.NodeSessions``."""
+    """Request for reads about one node, such as ``Health.NodeChecks``."""
 
     node: str = ""
 
 
 class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Catalog.ServiceNodes``, ``Health.ServiceNodes``, ``Health.ServiceChecks``.
+    """Request for reads about one service, such as ``Health.ServiceNodes``.
 
-    ``service_address`` (of the first) finds instances with this address of
-    their own instead; ``ingress`` (of the second) the gateways that expose the
-    service. ``passing_only`` is ours and not on the wire: HTTP's ``?passing``.
+    In ``Catalog.ServiceNodes``, ``service_address`` selects instances by their service
+    address instead. In ``Health.ServiceNodes``, ``ingress`` selects the gateways that
+    expose the service. ``passing_only`` implements HTTP's ``?passing`` and is not sent
+    on the wire.
     """
 
     service_name: str = ""
@@ -108,7 +110,7 @@ class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class ChecksInStateRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Health.ChecksInState``."""
+    """Request for ``Health.ChecksInState``."""
 
     state: str = ""
     node_meta_filters: dict[str, str] | None = None
@@ -116,24 +118,24 @@ class ChecksInStateRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class SessionSpecificRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Session.Get`` and ``Session.Renew``."""
+    """Request for ``Session.Get`` and ``Session.Renew``."""
 
     session_id: str = msgspec.field(name="SessionID", default="")
 
 
 class EmptyRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Status.Leader``, ``Status.Peers``, ``Catalog.ListDatacenters``."""
+    """Request for methods without arguments, such as ``Status.Leader``."""
 
 
 class KVSRequest(WriteOptions, frozen=True, kw_only=True):
-    """``KVS.Apply``; ``op`` is one of ``set cas lock unlock delete ...``."""
+    """Request for ``KVS.Apply``; ``op`` is a verb such as ``set`` or ``lock``."""
 
     op: str = ""
     dir_ent: DirEntry = DirEntry()
 
 
 class RegisterRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Catalog.Register``."""
+    """Request for ``Catalog.Register``."""
 
     id: str = msgspec.field(name="ID", default="")
     node: str = ""
@@ -147,7 +149,7 @@ class RegisterRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class DeregisterRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Catalog.Deregister``."""
+    """Request for ``Catalog.Deregister``."""
 
     node: str = ""
     service_id: str = msgspec.field(name="ServiceID", default="")
@@ -155,14 +157,14 @@ class DeregisterRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class SessionRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Session.Apply``; ``op`` is ``create`` or ``destroy``."""
+    """Request for ``Session.Apply``; ``op`` is ``create`` or ``destroy``."""
 
     op: str = ""
     session: Session = Session()
 
 
 class TombstoneRequest(WriteOptions, frozen=True, kw_only=True):
-    """Internal reaping of KV tombstones up to an index."""
+    """The internal Raft command that reaps KV tombstones up to an index."""
 
     op: str = "reap"
     reap_index: int = 0
@@ -205,7 +207,7 @@ class TxnSessionOp(Record, frozen=True, kw_only=True):
 
 
 class TxnOp(Record, frozen=True, kw_only=True):
-    """One operation; exactly one member is set."""
+    """One transaction operation; exactly one field is set."""
 
     kv: TxnKVOp | None = msgspec.field(name="KV", default=None)
     node: TxnNodeOp | None = None
@@ -213,34 +215,34 @@ class TxnOp(Record, frozen=True, kw_only=True):
     check: TxnCheckOp | None = None
     session: TxnSessionOp | None = None
     intention: dict[str, Any] | None = None
-    """Written by real Consul servers only: an ``IntentionRequest`` as it came."""
+    """An undecoded ``IntentionRequest``, which only Consul's servers write."""
 
 
 class TxnRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Txn.Apply``."""
+    """Request for ``Txn.Apply``."""
 
     ops: list[TxnOp] = msgspec.field(default_factory=list[TxnOp])
 
 
 class TxnReadRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Txn.Read``: only reading verbs, answered without Raft."""
+    """Request for ``Txn.Read``, a read-only transaction that bypasses the Raft log."""
 
     ops: list[TxnOp] = msgspec.field(default_factory=list[TxnOp])
 
 
 class TxnResponse(Record, frozen=True, kw_only=True):
-    """What ``Txn.Apply`` and ``Txn.Read`` answer; errors mean a rollback."""
+    """Reply of ``Txn.Apply`` and ``Txn.Read``; any error means a rollback."""
 
     results: list[TxnResult] = msgspec.field(default_factory=list[TxnResult])
     errors: list[TxnError] = msgspec.field(default_factory=list[TxnError])
 
 
 class Row(msgspec.Struct, eq=False, gc=False):
-    """A record with its JSON, encoded once (first use) and then joined.
+    """A stored record that caches its JSON and wire encodings on first use.
 
-    ``http`` decides the JSON through the encoder it passes, so that state
-    knows nothing of views: ``row.json(encode)``. There may be a million of them,
-    which the garbage collector has no part in.
+    The HTTP layer passes its encoder to ``row.json(encode)``, so the state store does
+    not depend on JSON views. There can be a million rows, so the garbage collector does
+    not track them.
     """
 
     record: Any
@@ -248,16 +250,16 @@ class Row(msgspec.Struct, eq=False, gc=False):
     _json: bytes | None = None
 
     def json(self, encode: Any) -> bytes:
-        """Return the row's JSON, made by ``encode(record)`` the first time."""
+        """Return the row's JSON, calling ``encode(record)`` only the first time."""
         cached = self._json
         if cached is None:
             cached = self._json = encode(self.record)
         return cached
 
     def plain(self, write: Any) -> dict[str, Any]:
-        """Return the row's wire map, made by ``write(record)`` the first time.
+        """Return the row's wire map, calling ``write(record)`` only the first time.
 
-        It is shared: nobody may change it.
+        The map is shared, so callers must not modify it.
         """
         cached = self._plain
         if cached is None:
@@ -266,22 +268,23 @@ class Row(msgspec.Struct, eq=False, gc=False):
 
 
 class Cell(Protocol):
-    """Something a read touched and can wait on (``state/memdb/watch.py``)."""
+    """A watch on data that a read depends on (see ``state/memdb/watch.py``)."""
 
     def subscribe(self, waiter: Any) -> None:
         """Call ``waiter.fire()`` once at the next change."""
         ...
 
     def unsubscribe(self, waiter: Any) -> None:
-        """Forget ``waiter``."""
+        """Stop notifying ``waiter``."""
         ...
 
 
 class Reply:
-    """Answer of a call.
+    """The result of an RPC call, with its query metadata.
 
-    ``value`` is method-specific (see ``docs/design/calls.md``). For reads, ``cells``
-    are what was touched; with ``keeps`` an answer may be kept until one fires.
+    ``value`` depends on the method (see ``docs/design/calls.md``). For reads, ``cells``
+    are the watch cells of the data read. If ``keeps`` is true, the reply can be cached
+    until one of the cells fires.
     """
 
     __slots__ = (
@@ -314,17 +317,17 @@ class Reply:
         self.last_contact_ms = last_contact_ms
         self.consistency = consistency
         self.encoded: Any = None
-        """The face's encoding, kept for the equal waiters that share a reply."""
+        """The encoded response, cached for identical waiters that share this reply."""
 
 
 class Caller(Protocol):
-    """The one call path: HTTP, DNS, RPC and the agent reach state by this."""
+    """The interface through which HTTP, DNS, RPC and the agent call RPC methods."""
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Answer now, or later through a future.
+        """Call an RPC method and return its reply or a future of the reply.
 
-        A read that needs no waiting answers at once, without a task. Writes,
-        blocking reads that must wait and forwarded calls answer by a future.
-        Raises (or sets on the future) a ``ConsulError``.
+        A read that need not wait returns immediately, without a task. Writes, blocked
+        reads and forwarded calls return a future. Failures raise ``ConsulError`` or set
+        it on the future.
         """
         ...

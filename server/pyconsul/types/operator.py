@@ -1,6 +1,6 @@
-"""Records of calls that run the cluster: events, keyrings, Raft peers, autopilot.
+"""RPC records for operating a cluster: events, keyrings, Raft peers and autopilot.
 
-Wire names are those of ``rpc-schema.json``; durations are integer nanoseconds.
+Wire names follow ``rpc-schema.json``, and durations are integer nanoseconds.
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ SERF_STATUSES = ("none", "alive", "leaving", "left", "failed")
 
 
 class EventFireRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Internal.EventFire``: ``payload`` is the encoded event; answers ``True``."""
+    """Request for ``Internal.EventFire``, which returns ``True``.
+
+    ``payload`` is the encoded user event.
+    """
 
     name: str = ""
     payload: bytes = b""
 
 
 class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
-    """``Internal.KeyringOperation``; answers ``list[KeyringResponse]``.
+    """Request for ``Internal.KeyringOperation``; it returns ``KeyringResponse``s.
 
-    ``operation`` is ``list``, ``install``, ``use`` or ``remove``. ``forwarded``
-    marks a request that already came from another datacenter.
+    ``operation`` is ``list``, ``install``, ``use`` or ``remove``. ``forwarded`` marks a
+    request that came from another datacenter.
     """
 
     operation: str = ""
@@ -37,9 +40,10 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyringResponse(Record, frozen=True, kw_only=True):
-    """What the members of one gossip pool said to a keyring operation.
+    """The result of a keyring operation in one gossip pool.
 
-    ``messages`` by member, ``keys`` and ``primary_keys`` to how many have it.
+    ``messages`` is keyed by member. ``keys`` and ``primary_keys`` map each key to the
+    number of members that have it.
     """
 
     wan: bool = msgspec.field(name="WAN", default=False)
@@ -53,7 +57,7 @@ class KeyringResponse(Record, frozen=True, kw_only=True):
 
 
 class RaftStats(Record, frozen=True, kw_only=True):
-    """``Status.RaftStats``: ``last_contact`` is a duration's text, or ``0``."""
+    """Reply of ``Status.RaftStats``; ``last_contact`` is a duration string or ``0``."""
 
     last_contact: str = ""
     last_term: int = 0
@@ -61,24 +65,28 @@ class RaftStats(Record, frozen=True, kw_only=True):
 
 
 class RaftRemovePeerRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Operator.RaftRemovePeerByAddress`` and ``ByID``; answers ``True``."""
+    """Request to remove a Raft peer by address or by ID; the call returns ``True``."""
 
     address: str = ""
     id: str = msgspec.field(name="ID", default="")
 
 
 class RaftTransferLeaderRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Operator.TransferLeader``; without ``id`` to any voter; answers ``True``."""
+    """Request for ``Operator.TransferLeader``, which returns ``True``.
+
+    Without an ``id``, any voter can become the leader.
+    """
 
     id: str = msgspec.field(name="ID", default="")
 
 
 class ReplicatedCopy(Record, frozen=True, kw_only=True):
-    """A copy of what the primary datacenter owns.
+    """The replication status of one type of data from the primary datacenter.
 
-    ``index`` is the primary's: everything up to it is here. ``since`` tells how
-    long it is up to date, or is not; ``error`` why not. Times are in nanoseconds since
-    1970, those of the last answer and the last error 0 while there was none.
+    ``index`` is the primary's index up to which the data is replicated. ``since`` is
+    when ``up_to_date`` last changed, and ``error`` explains why it is false. Times are
+    Unix nanoseconds; ``last_success`` and ``last_error`` are 0 until the first success
+    or error.
     """
 
     name: str = ""
@@ -91,16 +99,16 @@ class ReplicatedCopy(Record, frozen=True, kw_only=True):
 
 
 class ReplicationStatus(Record, frozen=True, kw_only=True):
-    """``Operator.ReplicationStatus``: no copies in the primary datacenter itself."""
+    """Reply of ``Operator.ReplicationStatus``; ``copies`` is empty in the primary."""
 
     primary_datacenter: str = ""
     copies: list[ReplicatedCopy] = msgspec.field(default_factory=list[ReplicatedCopy])
 
 
 class AutopilotConfig(Record, frozen=True, kw_only=True):
-    """Autopilot's settings; ``Operator.AutopilotGetConfiguration`` answers it.
+    """The autopilot settings that ``Operator.AutopilotGetConfiguration`` returns.
 
-    Defaults are zero values; ``DEFAULT_AUTOPILOT`` is what a new cluster has.
+    The field defaults are zero values. A new cluster uses ``DEFAULT_AUTOPILOT``.
     """
 
     cleanup_dead_servers: bool = False
@@ -124,9 +132,9 @@ DEFAULT_AUTOPILOT = AutopilotConfig(
 
 
 class AutopilotSetConfigRequest(WriteOptions, frozen=True, kw_only=True):
-    """``Operator.AutopilotSetConfiguration``; answers whether it was written.
+    """Request for ``Operator.AutopilotSetConfiguration``, which reports success.
 
-    With ``cas``, only if the config's ``modify_index`` is the one stored.
+    With ``cas``, the write happens only if ``modify_index`` matches the stored index.
     """
 
     config: AutopilotConfig = AutopilotConfig()
@@ -134,11 +142,11 @@ class AutopilotSetConfigRequest(WriteOptions, frozen=True, kw_only=True):
 
 
 class ServerHealth(Record, frozen=True, kw_only=True):
-    """One server in autopilot's eyes.
+    """Autopilot's view of one server's health.
 
-    ``serf_status`` is serf's number (0 none, 1 alive, 2 leaving, 3 left, 4
-    failed); ``last_contact`` and ``stable_since`` are nanoseconds, the second
-    since 1970 (0: Go's zero time).
+    ``serf_status`` is Serf's status code (0 none, 1 alive, 2 leaving, 3 left, 4
+    failed). ``last_contact`` is a duration in nanoseconds. ``stable_since`` is a Unix
+    time in nanoseconds, with 0 for Go's zero time.
     """
 
     id: str = msgspec.field(name="ID", default="")
@@ -162,14 +170,14 @@ class ServerHealth(Record, frozen=True, kw_only=True):
 
     @property
     def raft_text(self) -> str:
-        """What the server is in Raft."""
+        """The server's Raft role: ``leader``, ``voter`` or ``non-voter``."""
         if self.leader:
             return "leader"
         return "voter" if self.voter else "non-voter"
 
 
 class AutopilotHealth(Record, frozen=True, kw_only=True):
-    """``Operator.ServerHealth``: the cluster's health, and how much may fail."""
+    """Reply of ``Operator.ServerHealth``: cluster health and failure tolerance."""
 
     healthy: bool = False
     failure_tolerance: int = 0
@@ -177,7 +185,7 @@ class AutopilotHealth(Record, frozen=True, kw_only=True):
 
 
 class ServerState(Record, frozen=True, kw_only=True):
-    """One server with what the catalog has of it."""
+    """A server's autopilot health, combined with its catalog metadata."""
 
     health: ServerHealth
     meta: dict[str, str] | None = None
@@ -185,12 +193,12 @@ class ServerState(Record, frozen=True, kw_only=True):
 
     @property
     def node_type(self) -> str:
-        """What the server is for."""
+        """The server's type: ``read-replica`` or ``voter``."""
         return "read-replica" if self.read_replica else "voter"
 
 
 class AutopilotState(Record, frozen=True, kw_only=True):
-    """``Operator.AutopilotState``: all that is known of the servers."""
+    """Reply of ``Operator.AutopilotState``: the health and metadata of all servers."""
 
     healthy: bool = False
     failure_tolerance: int = 0
@@ -198,27 +206,30 @@ class AutopilotState(Record, frozen=True, kw_only=True):
 
     @property
     def leader(self) -> str:
-        """The id of the server that leads, or ``""``."""
+        """The leader's server ID, or an empty string if there is no leader."""
         return next((s.health.id for s in self.servers if s.health.leader), "")
 
     @property
     def voters(self) -> list[str]:
-        """Their ids."""
+        """The IDs of the voting servers."""
         return [s.health.id for s in self.servers if s.health.voter]
 
 
 def autopilot_state(
     health: AutopilotHealth, instances: Iterable[ServiceInstance]
 ) -> AutopilotState:
-    """Join autopilot's view with the instances of the service ``consul``."""
+    """Combine autopilot's health report with the ``consul`` service's instances."""
     by_id = {one.node.id: one for one in instances}
 
     def joined(server: ServerHealth) -> ServerState:
         found = by_id.get(server.id)
         if found is None:
             return ServerState(health=server)
-        told = found.service.meta or {}
-        replica = "true" in (told.get("read_replica"), told.get("non_voter"))
+        service_meta = found.service.meta or {}
+        replica = "true" in (
+            service_meta.get("read_replica"),
+            service_meta.get("non_voter"),
+        )
         return ServerState(health=server, meta=found.node.meta, read_replica=replica)
 
     return AutopilotState(

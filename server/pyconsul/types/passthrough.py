@@ -1,6 +1,6 @@
-"""Methods of features that are off, whose arguments nobody here looks into.
+"""Requests for unsupported RPC methods, whose arguments are not interpreted.
 
-They are refused, or passed on as they came to a datacenter that has them.
+A server rejects them, or forwards them unchanged to another datacenter.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pyconsul.types.messages import QueryOptions
 
 
 class PassthroughRequest(QueryOptions, frozen=True, kw_only=True):
-    """Arguments as they came: ``plain`` has every field, by wire name."""
+    """Undecoded request arguments; ``plain`` holds every field by its wire name."""
 
     plain: dict[str, Any] = msgspec.field(default_factory=dict[str, Any])
 
@@ -21,4 +21,4 @@ class PassthroughRequest(QueryOptions, frozen=True, kw_only=True):
 ACL_READS = frozenset(("ACL.GetPolicy",))
 ACL_WRITES = frozenset(("ACL.Bootstrap",))
 PASSED = ACL_READS | ACL_WRITES
-"""All of them."""
+"""All methods that use ``PassthroughRequest``."""

@@ -1,4 +1,4 @@
-"""Prepared queries and what their calls carry."""
+"""Prepared query records and their RPC messages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pyconsul.types.records import CheckServiceNode, Record
 
 
 class QueryTemplate(Record, frozen=True, kw_only=True):
-    """How a query stands for many names."""
+    """Template settings that let one prepared query match many names."""
 
     type: str = ""
     regexp: str = ""
@@ -22,14 +22,14 @@ class QueryTemplate(Record, frozen=True, kw_only=True):
 
 
 class QueryFailover(Record, frozen=True, kw_only=True):
-    """Where to look when nothing healthy is here."""
+    """The datacenters to try when the local one has no healthy instance."""
 
     nearest_n: int = 0
     datacenters: list[str] | None = None
 
 
 class ServiceQuery(Record, frozen=True, kw_only=True):
-    """What a query looks for."""
+    """The service and the filters that a prepared query selects instances by."""
 
     service: str = ""
     failover: QueryFailover = QueryFailover()
@@ -45,13 +45,13 @@ class ServiceQuery(Record, frozen=True, kw_only=True):
 
 
 class QueryDns(Record, frozen=True, kw_only=True):
-    """How DNS answers a query; the TTL is a duration's text."""
+    """A prepared query's DNS settings; ``ttl`` is a duration string."""
 
     ttl: str = msgspec.field(name="TTL", default="")
 
 
 class PreparedQuery(Record, frozen=True, kw_only=True):
-    """A stored query."""
+    """The stored definition of a prepared query."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -65,23 +65,23 @@ class PreparedQuery(Record, frozen=True, kw_only=True):
 
 
 class PreparedQueryRequest(WriteOptions, frozen=True, kw_only=True):
-    """``PreparedQuery.Apply``; ``op`` is ``create``, ``update`` or ``delete``."""
+    """Request for ``PreparedQuery.Apply``, to create, update or delete a query."""
 
     op: str = ""
     query: PreparedQuery = PreparedQuery()
 
 
 class PreparedQuerySpecificRequest(QueryOptions, frozen=True, kw_only=True):
-    """``PreparedQuery.Get``."""
+    """Request for ``PreparedQuery.Get``."""
 
     query_id: str = msgspec.field(name="QueryID", default="")
 
 
 class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
-    """``PreparedQuery.Execute`` and ``Explain``.
+    """Request for ``PreparedQuery.Execute`` and ``PreparedQuery.Explain``.
 
-    ``source`` has the request's wish (a node, ``_agent``, ``_ip`` or nothing)
-    and the client's address; ``agent`` is the agent that was asked.
+    ``source`` holds the client's address and its ``near`` value (a node, ``_agent``,
+    ``_ip`` or empty). ``agent`` identifies the agent that received the request.
     """
 
     query_id_or_name: str = msgspec.field(name="QueryIDOrName", default="")
@@ -92,7 +92,7 @@ class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions, frozen=True, kw_only=True):
-    """``PreparedQuery.ExecuteRemote``: a query of another datacenter, rendered."""
+    """Request to execute a rendered query from another datacenter during failover."""
 
     query: PreparedQuery = PreparedQuery()
     limit: int = 0
@@ -100,7 +100,7 @@ class PreparedQueryExecuteRemoteRequest(QueryOptions, frozen=True, kw_only=True)
 
 
 class QueryResult(Record, frozen=True, kw_only=True):
-    """What an executed query found."""
+    """The service instances that a prepared query returned, and their datacenter."""
 
     service: str
     nodes: list[CheckServiceNode]

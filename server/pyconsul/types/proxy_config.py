@@ -1,9 +1,9 @@
-"""Proxy and connect blocks of services, in the one form that is kept.
+"""Normalize the ``Proxy`` and ``Connect`` blocks of service registrations.
 
-A block is a map in wire spelling. Go writes every field (``complete_block``);
-we keep what was given: ``reduce_block`` drops the zero values at every depth
-and sorts free-form maps, so that equal blocks are equal maps wherever they
-came from, and checks the types of what a stranger sent.
+A block is a dict with wire field names. Go writes every field (``complete_block``), but
+the stored form has only the fields that are set. ``reduce_block`` drops zero values at
+every depth and sorts free-form maps, so equal blocks compare equal whatever their
+source. It also validates the types of untrusted input.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from typing import Any, cast
 from pyconsul.types.config_entries import Field, Plain, complete
 
 MAX_DEPTH = 64
-"""How deeply free-form values may be nested."""
+"""The maximum nesting depth of free-form values."""
 
 
 class BlockError(ValueError):
-    """A block is malformed; the text names the field."""
+    """A proxy or connect block is malformed; the message identifies the field."""
 
 
-def _text(*names: str) -> tuple[Field, ...]:
+def _string_fields(*names: str) -> tuple[Field, ...]:
     return tuple(Field(name, "str") for name in names)
 
 
-_MESH_GATEWAY = Field("MeshGateway", _text("Mode"))
+_MESH_GATEWAY = Field("MeshGateway", _string_fields("Mode"))
 _UPSTREAM = (
-    *_text("DestinationType", "DestinationNamespace", "DestinationName"),
-    *_text("Datacenter", "LocalBindAddress"),
+    *_string_fields("DestinationType", "DestinationNamespace", "DestinationName"),
+    *_string_fields("Datacenter", "LocalBindAddress"),
     Field("LocalBindPort", "int"),
-    *_text("LocalBindSocketPath", "LocalBindSocketMode"),
+    *_string_fields("LocalBindSocketPath", "LocalBindSocketMode"),
     Field("Config", "any", "map"),
     _MESH_GATEWAY,
     Field("IngressHosts", "str", "list"),
@@ -43,9 +43,11 @@ _EXPOSE_PATH = (
     Field("ParsedFromCheck", "bool"),
 )
 PROXY: tuple[Field, ...] = (
-    *_text("DestinationServiceName", "DestinationServiceID", "LocalServiceAddress"),
+    *_string_fields(
+        "DestinationServiceName", "DestinationServiceID", "LocalServiceAddress"
+    ),
     Field("LocalServicePort", "int"),
-    *_text("LocalServiceSocketPath", "Mode"),
+    *_string_fields("LocalServiceSocketPath", "Mode"),
     Field("Config", "any", "map"),
     Field("Upstreams", _UPSTREAM, "list"),
     _MESH_GATEWAY,
@@ -55,12 +57,12 @@ PROXY: tuple[Field, ...] = (
         (Field("OutboundListenerPort", "int"), Field("DialedDirectly", "bool")),
     ),
 )
-"""``ConnectProxyConfig``."""
+"""The fields of Consul's ``ConnectProxyConfig`` struct."""
 CONNECT: tuple[Field, ...] = (
     Field("Native", "bool"),
     Field("SidecarService", "any", "pointer"),
 )
-"""``ServiceConnect``."""
+"""The fields of Consul's ``ServiceConnect`` struct."""
 
 _KINDS: dict[Any, type] = {"str": str, "int": int, "bool": bool}
 
@@ -73,28 +75,28 @@ def complete_block(fields: tuple[Field, ...], given: Plain) -> Plain:
 def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
     """Return a block without its zero values; raises ``BlockError``.
 
-    Fields that are not known are kept: a newer agent may have written them.
+    Unknown fields are kept, because a newer agent may have written them.
     """
-    held = _map(given, where)
-    left = dict(held)
-    kept: Plain = {}
+    mapping = _map(given, where)
+    left = dict(mapping)
+    reduced: Plain = {}
     for field in fields:
         value = left.pop(field.name, None)
         if value:
             value = _reduced(field, value, f"{where}.{field.name}")
             if value:
-                kept[field.name] = value
+                reduced[field.name] = value
     for name in sorted(left):
         value = checked(left[name], f"{where}.{name}")
         if value:
-            kept[name] = value
-    return kept
+            reduced[name] = value
+    return reduced
 
 
 def same_block(
     fields: tuple[Field, ...], one: Plain | None, other: Plain | None
 ) -> bool:
-    """Tell whether two blocks say the same."""
+    """Return whether two blocks are equal after normalization."""
     if one == other:
         return True
     try:
@@ -126,11 +128,11 @@ def _reduced(field: Field, value: Any, where: str) -> Any:
 def _map(value: Any, where: str) -> Plain:
     if type(value) is not dict:
         raise BlockError(f"{where}: {type(value).__name__} for map")
-    held = cast("dict[Any, Any]", value)
-    for key in held:
+    mapping = cast("dict[Any, Any]", value)
+    for key in mapping:
         if type(key) is not str:
             raise BlockError(f"{where}: {type(key).__name__} for a key")
-    return held
+    return mapping
 
 
 def _list(value: Any, where: str) -> list[Any]:
@@ -140,9 +142,10 @@ def _list(value: Any, where: str) -> list[Any]:
 
 
 def checked(value: Any, where: str, depth: int = 0) -> Any:
-    """Return a free-form value with its maps sorted; raises ``BlockError``.
+    """Validate a free-form value and return it with sorted maps.
 
-    It is one that JSON can show: text, numbers, booleans, lists, maps of text.
+    Raises ``BlockError`` unless it has only JSON types: strings, numbers, booleans,
+    lists and maps with string keys.
     """
     kind: type = value.__class__
     if value is None or kind in (str, int, float, bool):
@@ -153,5 +156,5 @@ def checked(value: Any, where: str, depth: int = 0) -> Any:
         return [checked(item, where, depth + 1) for item in value]
     if kind is not dict:
         raise BlockError(f"{where}: {kind.__name__} for a value")
-    held = _map(value, where)
-    return {key: checked(held[key], where, depth + 1) for key in sorted(held)}
+    mapping = _map(value, where)
+    return {key: checked(mapping[key], where, depth + 1) for key in sorted(mapping)}

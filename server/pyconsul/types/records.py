@@ -1,12 +1,11 @@
-"""The records that state holds and answers carry, with Consul's wire names.
+"""The records in the state store and in replies, with Consul's wire names.
 
-Field order is the order of the JSON and of the msgpack structures. Records are
-immutable: a change makes a new record (``msgspec.structs.replace``), so a copy
-of a table is a point-in-time view. Durations are integer nanoseconds, as Go has
-them.
+Field order matches the JSON and msgpack structs. Records are immutable and are updated
+with ``msgspec.structs.replace``, so a copy of a table is a point-in-time view.
+Durations are integer nanoseconds, as in Go.
 
-JSON drops what Go's ``omitempty`` drops; the JSON views that differ from the
-record itself (``ServiceNode``, agent answers) are made in ``http``.
+JSON omits the fields that Go's ``omitempty`` omits. The ``http`` package builds the
+JSON views that differ from the records (``ServiceNode``, agent responses).
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ EMPTY: Mapping[str, str] = {}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, rename="pascal"):
-    """Base of all records: wire names in Pascal case unless a field says."""
+    """The base class of all records; wire names default to PascalCase."""
 
 
 class ServiceAddress(Record, frozen=True, kw_only=True):
@@ -31,7 +30,7 @@ class ServiceAddress(Record, frozen=True, kw_only=True):
 
 
 class Weights(Record, frozen=True, kw_only=True):
-    """DNS SRV weights by health."""
+    """A service's DNS SRV weights for the passing and warning states."""
 
     passing: int = 1
     warning: int = 1
@@ -51,10 +50,10 @@ class Node(Record, frozen=True, kw_only=True):
 
 
 class NodeService(Record, frozen=True, kw_only=True):
-    """A service instance as its node holds it.
+    """A service instance registered on a node.
 
-    ``proxy`` and ``connect`` are the decoded wire maps in normal (Pascal)
-    spelling; ``None`` when not given.
+    ``proxy`` and ``connect`` are decoded wire maps with PascalCase keys, or ``None`` if
+    unset.
     """
 
     kind: str = ""
@@ -76,7 +75,7 @@ class NodeService(Record, frozen=True, kw_only=True):
 
 
 class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """How a catalog-registered check is run; durations in nanoseconds."""
+    """The definition of a check in the catalog; durations are in nanoseconds."""
 
     http: str = msgspec.field(name="HTTP", default="")
     tls_server_name: str = msgspec.field(name="TLSServerName", default="")
@@ -102,7 +101,7 @@ class HealthCheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class HealthCheck(Record, frozen=True, kw_only=True):
-    """One check on a node, or on a service instance of it."""
+    """A health check of a node or of a service instance."""
 
     node: str = ""
     check_id: str = msgspec.field(name="CheckID", default="")
@@ -123,7 +122,7 @@ class HealthCheck(Record, frozen=True, kw_only=True):
 
 
 class DirEntry(Record, frozen=True, kw_only=True):
-    """A key of the KV store."""
+    """An entry in the KV store."""
 
     lock_index: int = 0
     key: str = ""
@@ -142,7 +141,10 @@ class ServiceCheckRef(Record, frozen=True, kw_only=True):
 
 
 class Session(Record, frozen=True, kw_only=True):
-    """A lock holder's lease; ``lock_delay`` in nanoseconds, ``ttl`` as given."""
+    """A session, which can hold KV locks.
+
+    ``lock_delay`` is in nanoseconds, and ``ttl`` is the duration string as submitted.
+    """
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -157,14 +159,14 @@ class Session(Record, frozen=True, kw_only=True):
 
 
 class ServiceInstance(Record, frozen=True, kw_only=True):
-    """A service instance with its node: what ``Catalog.ServiceNodes`` lists."""
+    """A service instance with its node, as ``Catalog.ServiceNodes`` lists it."""
 
     node: Node
     service: NodeService
 
 
 class CheckServiceNode(Record, frozen=True, kw_only=True):
-    """An instance with its node and all checks that speak for it."""
+    """A service instance with its node and the health checks of both."""
 
     node: Node = Node()
     service: NodeService = NodeService()
@@ -172,7 +174,7 @@ class CheckServiceNode(Record, frozen=True, kw_only=True):
 
 
 class NodeServices(Record, frozen=True, kw_only=True):
-    """A node and everything on it."""
+    """A node and all service instances registered on it."""
 
     node: Node
     services: list[NodeService]

@@ -1,7 +1,6 @@
-"""What a service may say of ports, proxies, gateways, upstreams and weights.
+"""Validate the ports, proxies, gateways, upstreams and weights of a service.
 
-Both the agent's registration and the catalog's refuse what breaks these rules,
-with the same texts.
+Agent registration and catalog registration apply these rules with the same error texts.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _NOT_FOR_GATEWAYS = (
     "Upstreams",
 )
 _MAX_PORT = 65535
-"""Of ports, and of weights, which SRV records carry in as many bits."""
+"""The largest port, and the largest weight, since both have 16 bits in SRV records."""
 
 
 def proxy_problems(
@@ -37,21 +36,23 @@ def proxy_problems(
     has_sidecar: bool = False,
     repeats: bool = False,
 ) -> list[str]:
-    """Return what is wrong with a service of ``kind``, in Consul's words.
+    """Return Consul's validation errors for a proxy or gateway service.
 
-    ``proxy`` is the block in wire spelling; ``native`` and ``has_sidecar`` tell
-    what the service's connect block says. With ``repeats`` a service may be an
-    upstream at several ports: Consul refuses that of proxies, but not of sidecars.
+    ``proxy`` is the proxy block with wire field names. ``native`` and ``has_sidecar``
+    come from the connect block. ``repeats`` allows the same upstream on several ports,
+    which Consul accepts for sidecars but not for other proxies.
     """
     given = proxy or {}
     if kind == "connect-proxy":
-        return _connect_proxy(given, bool(port or socket_path), native, repeats)
+        return _connect_proxy_problems(
+            given, bool(port or socket_path), native, repeats
+        )
     if kind in GATEWAY_KINDS:
-        return _gateway(kind, given, port, has_sidecar)
+        return _gateway_problems(kind, given, port, has_sidecar)
     return []
 
 
-def _connect_proxy(
+def _connect_proxy_problems(
     proxy: Mapping[str, Any], listens: bool, native: bool, repeats: bool
 ) -> list[str]:
     problems: list[str] = []
@@ -69,25 +70,27 @@ def _connect_proxy(
         problems.append("Port or SocketPath must be set for a Connect proxy")
     if native:
         problems.append("A Proxy cannot also be Connect Native, only typical services")
-    problems += _upstreams(_maps(proxy.get("Upstreams")), repeats)
+    problems += _upstreams_problems(_maps(proxy.get("Upstreams")), repeats)
     exposed = cast("Mapping[str, Any]", proxy.get("Expose") or {})
-    return problems + _exposed(_maps(exposed.get("Paths")))
+    return problems + _expose_problems(_maps(exposed.get("Paths")))
 
 
 def _maps(given: Any) -> list[Mapping[str, Any]]:
     return [one for one in cast("list[Any]", given or []) if one is not None]
 
 
-def _upstreams(upstreams: Iterable[Mapping[str, Any]], repeats: bool) -> list[str]:
+def _upstreams_problems(
+    upstreams: Iterable[Mapping[str, Any]], repeats: bool
+) -> list[str]:
     problems: list[str] = []
     named: set[str] = set()
     bound: set[str] = set()
     for upstream in upstreams:
         central = bool(upstream.get("CentrallyConfigured"))
-        problem = _upstream(upstream, central)
+        problem = _upstream_problem(upstream, central)
         if not problem:
             key = _key(upstream)
-            address = _bound(upstream)
+            address = _bind_address(upstream)
             if key in named and not repeats:
                 problem = f"upstreams cannot contain duplicates of {key}"
             elif address in bound and not central:
@@ -102,8 +105,8 @@ def _upstreams(upstreams: Iterable[Mapping[str, Any]], repeats: bool) -> list[st
     return problems
 
 
-def _upstream(upstream: Mapping[str, Any], central: bool) -> str:
-    """Return what is wrong with one upstream, or ``""``; the first thing only."""
+def _upstream_problem(upstream: Mapping[str, Any], central: bool) -> str:
+    """Return the first validation error of an upstream, or an empty string."""
     kind = upstream.get("DestinationType") or ""
     if kind not in _UPSTREAM_TYPES:
         return f'unknown upstream destination type: "{kind}"'
@@ -136,7 +139,7 @@ def _key(upstream: Mapping[str, Any]) -> str:
     )
 
 
-def _bound(upstream: Mapping[str, Any]) -> str:
+def _bind_address(upstream: Mapping[str, Any]) -> str:
     port = upstream.get("LocalBindPort")
     if not port:
         return str(upstream.get("LocalBindSocketPath") or "")
@@ -144,7 +147,7 @@ def _bound(upstream: Mapping[str, Any]) -> str:
     return join_host_port(host, port)
 
 
-def _exposed(paths: Iterable[Mapping[str, Any]]) -> list[str]:
+def _expose_problems(paths: Iterable[Mapping[str, Any]]) -> list[str]:
     problems: list[str] = []
     known: set[str] = set()
     listeners: set[int] = set()
@@ -170,11 +173,11 @@ def _exposed(paths: Iterable[Mapping[str, Any]]) -> list[str]:
     return problems
 
 
-def _gateway(
+def _gateway_problems(
     kind: str, proxy: Mapping[str, Any], port: int, has_sidecar: bool
 ) -> list[str]:
     problems: list[str] = []
-    # An ingress gateway listens where its config entry says.
+    # An ingress gateway's ports come from its config entry.
     if not port and kind != "ingress-gateway":
         problems.append(f"Port must be non-zero for a {kind}")
     if has_sidecar:
@@ -188,9 +191,9 @@ def _gateway(
 
 
 def port_problem(port: int, tagged: Mapping[str, ServiceAddress] | None = None) -> str:
-    """Return why ports cannot be used, or ``""``.
+    """Return the error for a port that is out of range, or an empty string.
 
-    DNS has no way to tell of a port beyond 16 bits.
+    DNS cannot represent a port that exceeds 16 bits.
     """
     tags = {f"TaggedAddresses.{tag}.Port": a.port for tag, a in (tagged or {}).items()}
     for field, value in {"Port": port, **tags}.items():
@@ -200,7 +203,7 @@ def port_problem(port: int, tagged: Mapping[str, ServiceAddress] | None = None) 
 
 
 def weights_problem(weights: Weights) -> str:
-    """Return why weights cannot be used, or ``""``."""
+    """Return the validation error for service weights, or an empty string."""
     if weights.passing < 1:
         return "Passing must be greater than 0"
     if weights.warning < 0:
@@ -211,7 +214,7 @@ def weights_problem(weights: Weights) -> str:
 
 
 def multi_error(problems: list[str]) -> str:
-    """Return several errors in one text, as Consul prints them."""
+    """Join several errors into one message in Consul's multi-error format."""
     noun = "error" if len(problems) == 1 else "errors"
     lines = "".join(f"\t* {problem}\n" for problem in problems)
     return f"{len(problems)} {noun} occurred:\n{lines}\n"

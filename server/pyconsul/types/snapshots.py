@@ -1,7 +1,7 @@
-"""Saving and restoring the whole state: the stream beside the calls.
+"""The interface for saving and restoring snapshot archives.
 
-Archives do not fit into ``Caller.call``: they are streamed. Faces reach them by
-``SnapshotPort``.
+Archives are streamed, so they cannot use ``Caller.call``. The HTTP and RPC servers use
+``SnapshotPort`` instead.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ SAVE, RESTORE = 0, 1
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """What is asked for: ``op`` is ``SAVE`` or ``RESTORE``."""
+    """A snapshot request; ``op`` is ``SAVE`` or ``RESTORE``."""
 
     datacenter: str = ""
     token: str = ""
     allow_stale: bool = False
     op: int = SAVE
     size: int = 0
-    """Bytes of the archive to restore; 0: it ends with what the client sends."""
+    """The size in bytes of the archive to restore; 0 reads until the stream ends."""
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The answer before the archive; ``last_contact`` in nanoseconds."""
+    """The header that precedes the archive; ``last_contact`` is in nanoseconds."""
 
     backend: int = 0
     consistency_level: str = ""
@@ -37,31 +37,31 @@ class SnapshotReply(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class SavedSnapshot(Protocol):
-    """An archive on its way; close it in any case."""
+    """A snapshot archive being streamed; the caller must always close it."""
 
     reply: SnapshotReply
 
     async def read(self) -> bytes:
-        """Return the next piece, ``b""`` at the end; raises ``ConsulError``."""
+        """Return the next chunk, or ``b""`` at the end; raises ``ConsulError``."""
         ...
 
     def close(self) -> None:
-        """Give up what is left."""
+        """Close the stream and discard any unread data."""
         ...
 
 
 class SnapshotPort(Protocol):
-    """Where archives come from and go to."""
+    """Saves and restores snapshot archives."""
 
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        """Begin to save; raises ``ConsulError``."""
+        """Start a snapshot and return its archive stream; raises ``ConsulError``."""
         ...
 
     async def restore(
         self, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Replace the state by a whole archive; raises ``ConsulError``.
+        """Replace the state with a complete archive; raises ``ConsulError``.
 
-        Nothing has changed when the archive is refused.
+        The state is unchanged if the archive is rejected.
         """
         ...

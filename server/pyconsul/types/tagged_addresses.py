@@ -1,8 +1,8 @@
-"""Tagged addresses of nodes and services in place of their own.
+"""Replace the addresses of nodes and services with their tagged addresses.
 
-``translate_wan_addrs``: what lives in another datacenter and has a ``wan`` tagged
-address is shown with it, or with that of an IP version, ``wan_ipv6`` before
-``wan_ipv4``. DNS gives ``lan_ipv6`` and ``lan_ipv4`` in the same way.
+With ``translate_wan_addrs``, a node or service in another datacenter is reported with
+its WAN address: ``wan_ipv6``, then ``wan_ipv4``, then ``wan``. DNS uses ``lan_ipv6``
+and ``lan_ipv4`` in the same way.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _LAN, _WAN = "lan", "wan"
 
 
 def wan_node(node: Node, versions: tuple[int, ...] = VERSIONS) -> Node:
-    """Return the node with its WAN address, if it has one; of these IP versions."""
+    """Return the node with its WAN address for these IP versions, if it has one."""
     return _node(node, _WAN, versions)
 
 
@@ -44,7 +44,7 @@ def _node(node: Node, tag: str, versions: tuple[int, ...]) -> Node:
 def wan_service(
     service: NodeService, versions: tuple[int, ...] = VERSIONS
 ) -> NodeService:
-    """Return the service with its WAN address and port, as far as they are set."""
+    """Return the service with its WAN address and port, where they are set."""
     return _service(service, _WAN, versions)
 
 
@@ -68,26 +68,27 @@ def _address(
 ) -> str:
     for version in versions:
         address = address_of(f"{tag}_ipv{version}")
-        # Agents tag a service's own address so, also beside another one for the WAN.
+        # Agents also put a service's own address under the versioned WAN tag, even if
+        # it has a different ``wan`` address.
         if address and (tag == _LAN or address != own):
             return address
     return (tag == _WAN and address_of(_WAN)) or own
 
 
 def wan_instance(found: ServiceInstance) -> ServiceInstance:
-    """Return an instance as the WAN sees it."""
+    """Return a service instance with its WAN addresses."""
     return replace(found, node=wan_node(found.node), service=wan_service(found.service))
 
 
 def wan_checked(
     found: CheckServiceNode, versions: tuple[int, ...] = VERSIONS
 ) -> CheckServiceNode:
-    """Return an instance with checks as the WAN sees it."""
+    """Return a ``CheckServiceNode`` with its WAN addresses."""
     return _checked(found, _WAN, versions)
 
 
 def lan_checked(found: CheckServiceNode, versions: tuple[int, ...]) -> CheckServiceNode:
-    """Return an instance with checks at its LAN address of these IP versions."""
+    """Return a ``CheckServiceNode`` with its LAN addresses for these IP versions."""
     return _checked(found, _LAN, versions)
 
 
@@ -102,6 +103,6 @@ def _checked(
 
 
 def wan_node_services(found: NodeServices) -> NodeServices:
-    """Return a node with its services as the WAN sees them."""
+    """Return a node and its services with their WAN addresses."""
     services = [wan_service(service) for service in found.services]
     return replace(found, node=wan_node(found.node), services=services)

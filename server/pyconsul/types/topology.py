@@ -1,4 +1,4 @@
-"""Who talks to whom around one service; wire names are those of ``rpc-schema.json``."""
+"""Records for a service's upstreams and downstreams, as in ``rpc-schema.json``."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import msgspec
 from pyconsul.types.records import CheckServiceNode, Record
 
 REGISTERED = "proxy-registration"
-"""A proxy's registration, or a gateway's config entry, names the other service."""
+"""The link comes from a proxy registration or a gateway's config entry."""
 SPECIFIC = "specific-intention"
 WILDCARD = "wildcard-intention"
 DEFAULT = "default-allow"
 ROUTED = "routing-config"
-"""Config entries send requests on."""
+"""The link comes from routing config entries."""
 
 
 class IntentionDecisionSummary(Record, frozen=True, kw_only=True):
-    """Whether requests along an arrow are allowed.
+    """Whether intentions allow traffic between two services.
 
-    ``has_permissions``: that depends on the request. ``external_source`` is who made
-    the intention.
+    ``has_permissions`` means that L7 permissions decide per request.
+    ``external_source`` is the external system that created the intention.
     """
 
     allowed: bool = False
@@ -30,10 +30,10 @@ class IntentionDecisionSummary(Record, frozen=True, kw_only=True):
 
 
 class ServiceTopology(Record, frozen=True, kw_only=True):
-    """The arrows at a service.
+    """The upstreams and downstreams of a service.
 
-    ``upstreams`` and ``downstreams`` are the instances of the others with their
-    proxies; decisions and sources, the reasons for each arrow, are by name.
+    ``upstreams`` and ``downstreams`` hold those services' instances and proxies. The
+    decisions, and the sources that explain each link, are keyed by service name.
     """
 
     upstreams: list[CheckServiceNode] | None = None
@@ -47,7 +47,7 @@ class ServiceTopology(Record, frozen=True, kw_only=True):
 
 
 class IndexedServiceTopology(Record, frozen=True, kw_only=True):
-    """``Internal.ServiceTopology``."""
+    """Reply of ``Internal.ServiceTopology``."""
 
     service_topology: ServiceTopology | None = None
     filtered_by_acls: bool = msgspec.field(name="FilteredByACLs", default=False)

@@ -1,9 +1,8 @@
-"""What all tables share: table indexes, watch cells and the undo journal.
+"""The state that all tables share: table indexes, watch cells and the undo log.
 
-A command that may be refused after it has begun to write (a registration, a
-transaction) runs between ``begin`` and ``commit`` or ``rollback``; each write
-of a table then leaves how to undo it. Outside of that the journal is ``None``
-and costs one test.
+A command that can fail after its first write (a registration, a transaction) runs
+between ``begin`` and ``commit`` or ``rollback``, and each table write then records an
+undo step. At other times the undo log is ``None`` and costs one check per write.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from pyconsul.types.records import Session
 
 Undo = Callable[[], object]
 News = tuple[str, Any, Any]
-"""What it is about (a node's name, or ``""``), the record before and after."""
+"""A change: its node name (or an empty string), the old record and the new one."""
 
 
 class Journal:
-    """Table indexes with the cells and the undo steps of a command."""
+    """Tracks table indexes, table watch cells and the current command's undo steps."""
 
     __slots__ = ("cells", "discarded", "ended", "indexes", "news", "undo", "watch")
 
@@ -31,10 +30,10 @@ class Journal:
         self.undo: list[Undo] | None = None
         self.ended: list[tuple[Session, Sequence[str]]] = []
         self.news: list[News] = []
-        """What a command changed, for people: a record before and after."""
+        """The records that the current command changed, for the change history."""
         self.cells: dict[str, Cell] = {}
         self.discarded: list[list[Row] | dict[str, Any]] = []
-        """What was removed, many at once: it is emptied later, which takes long."""
+        """Bulk-deleted rows, which are freed later because freeing them is slow."""
 
     def index(self, *tables: str) -> int:
         """Return the highest index of these tables, at least 1."""
@@ -42,7 +41,7 @@ class Journal:
         return max(1, *[indexes.get(table, 0) for table in tables])
 
     def table_cells(self, *tables: str) -> tuple[Cell, ...]:
-        """Return the cells of these tables."""
+        """Return the watch cells that fire on any write to these tables."""
         return tuple(self._table_cell(table) for table in tables)
 
     def _table_cell(self, table: str) -> Cell:
@@ -52,39 +51,39 @@ class Journal:
         return cell
 
     def bump(self, table: str, index: int) -> None:
-        """A table was written at ``index``."""
+        """Record a write to a table at ``index`` and touch the table's watch cell."""
         self.set_index(table, index)
         self.watch.touch(self.watch.tables, table)
 
     def saw(self, name: str, index: int) -> None:
-        """A restored record says that something is at least as new as ``index``."""
+        """Raise an index table entry to at least ``index`` during a restore."""
         if index > self.indexes.get(name, 0):
             self.indexes[name] = index
 
     def set_index(self, name: str, index: int) -> None:
         """Write an entry of the index table."""
         if self.undo is not None:
-            self.undo.append(_restore(self.indexes, name))
+            self.undo.append(_undo_step(self.indexes, name))
         self.indexes[name] = index
 
     def drop_index(self, name: str) -> None:
         """Remove an entry of the index table."""
         if name in self.indexes:
             if self.undo is not None:
-                self.undo.append(_restore(self.indexes, name))
+                self.undo.append(_undo_step(self.indexes, name))
             del self.indexes[name]
 
     def begin(self) -> None:
-        """Start to keep undo steps."""
+        """Start recording undo steps."""
         self.undo = []
 
     def commit(self) -> None:
-        """Keep what was written and fire the touched cells."""
+        """Discard the undo steps and fire the touched watch cells."""
         self.undo = None
         self.watch.commit()
 
     def rollback(self) -> None:
-        """Undo what was written since ``begin``."""
+        """Undo all writes since ``begin``."""
         steps = self.undo or []
         self.undo = None
         for step in reversed(steps):
@@ -95,24 +94,24 @@ class Journal:
         self.watch.rollback()
 
     def put(self, table: dict[Any, Any], key: Any, value: Any) -> None:
-        """Write an entry of a plain table, undoably."""
+        """Set a key in a dict and record the undo step."""
         if self.undo is not None:
-            self.undo.append(_restore(table, key))
+            self.undo.append(_undo_step(table, key))
         table[key] = value
 
     def remove(self, table: dict[Any, Any], key: Any) -> None:
-        """Remove an entry of a plain table, undoably; it must be there."""
+        """Delete an existing key from a dict and record the undo step."""
         if self.undo is not None:
-            self.undo.append(_restore(table, key))
+            self.undo.append(_undo_step(table, key))
         del table[key]
 
 
-def _restore(table: dict[Any, Any], key: Any) -> Undo:
+def _undo_step(table: dict[Any, Any], key: Any) -> Undo:
     if key in table:
         old = table[key]
 
-        def put_back() -> None:
+        def restore() -> None:
             table[key] = old
 
-        return put_back
+        return restore
     return lambda: table.pop(key, None)

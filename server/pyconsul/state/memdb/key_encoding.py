@@ -1,8 +1,8 @@
-"""Keys by their bytes: so Consul orders them, and finds what begins with what.
+"""Convert KV keys to a form that sorts and prefix-matches by bytes, as in Consul.
 
-Keys are text elsewhere; bytes that are not UTF-8 stand in it as lone surrogates, whose
-order is another. Here a key is written with a character a byte. Nearly all keys are
-ASCII, and the same in both ways.
+Elsewhere a key is a string in which invalid UTF-8 bytes are lone surrogates, which sort
+differently. The byte form has one character per byte. Nearly all keys are ASCII and are
+identical in both forms.
 """
 
 from __future__ import annotations
@@ -11,28 +11,28 @@ from collections.abc import Sequence
 
 from pyconsul.lib.timeslice import SlicedWork
 
-_BATCH = 1000  # keys looked at together
+_BATCH = 1000  # keys converted per slice
 
 
 def by_bytes(key: str) -> str:
-    """Return a key with a character for each of its bytes."""
+    """Return the byte form of a key, with one character per UTF-8 byte."""
     if key.isascii():
         return key
     return key.encode("utf-8", "surrogateescape").decode("latin-1")
 
 
 def as_text(name: str) -> str:
-    """Return the key that ``by_bytes`` was given."""
+    """Convert a key from its byte form back to text; the inverse of ``by_bytes``."""
     if name.isascii():
         return name
     return name.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
 def as_texts(names: Sequence[str]) -> SlicedWork[list[str]]:
-    """Return many keys, some at a time."""
+    """Convert many keys from their byte form, yielding between batches."""
     found: list[str] = []
     for at in range(0, len(names), _BATCH):
-        some = names[at : at + _BATCH]
-        found += some if "".join(some).isascii() else map(as_text, some)
+        batch = names[at : at + _BATCH]
+        found += batch if "".join(batch).isascii() else map(as_text, batch)
         yield
     return found

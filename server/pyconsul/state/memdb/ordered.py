@@ -1,9 +1,9 @@
-"""A table of keys that is read in order and by prefix, however large it is.
+"""A sorted map with fast ordered and prefix reads at any size.
 
-The keys stand in chunks of at most ``CHUNK``, found by bisecting their first ones,
-with their values beside them and the newest index among those. So a read copies whole
-chunks: a million values take ten milliseconds, and so does a snapshot of them. A key
-is found, written or removed in a microsecond or two.
+Keys are stored in chunks of at most ``CHUNK``, which are found by bisecting their first
+keys. Each chunk also holds its values and their highest Raft index. A read copies whole
+chunks, so reading or snapshotting a million values takes ten milliseconds. Finding,
+writing or removing a key takes one or two microseconds.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _LAST = chr(0x10FFFF)
 
 
 class Chunk(Generic[V]):
-    """Some keys that follow each other, with their values."""
+    """A run of consecutive keys and their values."""
 
     __slots__ = ("keys", "newest", "values")
 
@@ -27,21 +27,25 @@ class Chunk(Generic[V]):
         self.keys = keys
         self.values = values
         self.newest = newest
-        """The highest index of the values; ``None`` until it is asked for."""
+        """The highest Raft index of the values, or ``None`` if it must be
+        recomputed.
+        """
 
 
 class OrderedTable(Generic[V]):
-    """Values by key; ``index_of`` tells at which index a value was written."""
+    """A sorted map of keys; ``index_of`` returns a value's Raft modify index."""
 
-    __slots__ = ("_chunks", "_count", "_doubted", "_firsts", "_index_of")
+    __slots__ = ("_chunks", "_count", "_first_keys", "_index_of", "_invalidated")
 
     def __init__(self, index_of: Callable[[V], int]) -> None:
         self._index_of = index_of
         self._chunks: list[Chunk[V]] = []
-        self._firsts: list[str] = []
+        self._first_keys: list[str] = []
         self._count = 0
-        self._doubted: Chunk[V] | None = None
-        """The only chunk, mostly, whose newest index is not known."""
+        self._invalidated: Chunk[V] | None = None
+        """The chunk whose highest index was last invalidated; usually the only such
+        chunk.
+        """
 
     def __len__(self) -> int:
         return self._count
@@ -49,29 +53,29 @@ class OrderedTable(Generic[V]):
     # -- writes
 
     def put(self, key: str, value: V) -> None:
-        """Write a value, replacing the one of its key."""
+        """Insert or replace the value of a key."""
         if not self._chunks:
             self._append(key, value)
             return
-        at = max(bisect_right(self._firsts, key) - 1, 0)
+        at = max(bisect_right(self._first_keys, key) - 1, 0)
         chunk = self._chunks[at]
         keys, index = chunk.keys, self._index_of(value)
-        spot = bisect_left(keys, key)
-        if spot < len(keys) and keys[spot] == key:
-            old, chunk.values[spot] = chunk.values[spot], value
+        offset = bisect_left(keys, key)
+        if offset < len(keys) and keys[offset] == key:
+            old, chunk.values[offset] = chunk.values[offset], value
             self._replaced(chunk, old, index)
             return
         self._count += 1
-        keys.insert(spot, key)
-        chunk.values.insert(spot, value)
-        self._firsts[at] = keys[0]
+        keys.insert(offset, key)
+        chunk.values.insert(offset, value)
+        self._first_keys[at] = keys[0]
         if chunk.newest is not None:
             chunk.newest = max(chunk.newest, index)
         if len(keys) > CHUNK:
             self._split(at, len(keys) // 2)
 
     def load(self, key: str, value: V) -> None:
-        """Write a value; faster when each key follows the one before."""
+        """Insert a value, with a fast path for keys that arrive in ascending order."""
         last = self._chunks[-1] if self._chunks else None
         if last is not None and key <= last.keys[-1]:
             self.put(key, value)
@@ -87,63 +91,63 @@ class OrderedTable(Generic[V]):
     def _append(self, key: str, value: V) -> None:
         self._count += 1
         self._chunks.append(Chunk([key], [value], self._index_of(value)))
-        self._firsts.append(key)
+        self._first_keys.append(key)
 
     def remove(self, key: str) -> V:
         """Remove a key, which must be there; return its value."""
-        at = bisect_right(self._firsts, key) - 1
+        at = bisect_right(self._first_keys, key) - 1
         chunk = self._chunks[at]
-        spot = bisect_left(chunk.keys, key)
-        if at < 0 or spot == len(chunk.keys) or chunk.keys[spot] != key:
+        offset = bisect_left(chunk.keys, key)
+        if at < 0 or offset == len(chunk.keys) or chunk.keys[offset] != key:
             raise KeyError(key)
         self._count -= 1
-        value = chunk.values.pop(spot)
-        del chunk.keys[spot]
+        value = chunk.values.pop(offset)
+        del chunk.keys[offset]
         if not chunk.keys:
-            del self._chunks[at], self._firsts[at]
+            del self._chunks[at], self._first_keys[at]
             return value
-        self._firsts[at] = chunk.keys[0]
+        self._first_keys[at] = chunk.keys[0]
         self._replaced(chunk, value, 0)
         return value
 
     def _replaced(self, chunk: Chunk[V], old: V, index: int) -> None:
-        """Note that an old value gave way to one of ``index``."""
+        """Update a chunk's highest index after ``old`` was replaced at ``index``."""
         newest = chunk.newest
         if newest is None:
             return
         if index >= newest:
             chunk.newest = index
         elif self._index_of(old) == newest:
-            # A read must not find many of these: there is one at a time.
-            if self._doubted is not None:
-                self._newest_of(self._doubted)
-            self._doubted = chunk
+            # Keep at most one invalidated chunk, so that reads stay fast.
+            if self._invalidated is not None:
+                self._newest_of(self._invalidated)
+            self._invalidated = chunk
             chunk.newest = None
 
-    def _split(self, at: int, spot: int) -> None:
-        """Make two of a chunk."""
+    def _split(self, at: int, offset: int) -> None:
+        """Split the chunk at position ``at`` in two, before its key number ``offset``."""
         chunk = self._chunks[at]
-        rest = Chunk(chunk.keys[spot:], chunk.values[spot:], None)
-        del chunk.keys[spot:], chunk.values[spot:]
+        rest = Chunk(chunk.keys[offset:], chunk.values[offset:], None)
+        del chunk.keys[offset:], chunk.values[offset:]
         chunk.newest = None
         self._newest_of(chunk)
         self._newest_of(rest)
         self._chunks.insert(at + 1, rest)
-        self._firsts.insert(at + 1, rest.keys[0])
+        self._first_keys.insert(at + 1, rest.keys[0])
 
-    # -- many at once
+    # -- bulk operations
 
     def take(self, prefix: str) -> list[Chunk[V]]:
-        """Remove all keys that start with ``prefix``; return them.
+        """Remove all keys that start with ``prefix`` and return them as chunks.
 
-        It costs next to nothing, but freeing a million values takes long.
+        The removal is cheap, but freeing a million returned values is slow.
         """
-        found = list(self._below(prefix))
+        found = list(self._prefix_ranges(prefix))
         if not found:
             return []
         taken: list[Chunk[V]] = []
         left: list[Chunk[V]] = []
-        first = bisect_right(self._firsts, found[0][0].keys[0]) - 1
+        first = bisect_right(self._first_keys, found[0][0].keys[0]) - 1
         for chunk, low, high in found:
             if high - low == len(chunk.keys):
                 taken.append(chunk)
@@ -154,29 +158,30 @@ class OrderedTable(Generic[V]):
             self._newest_of(chunk)
             left.append(chunk)
         self._chunks[first : first + len(found)] = left
-        self._firsts[first : first + len(found)] = [chunk.keys[0] for chunk in left]
+        self._first_keys[first : first + len(found)] = [chunk.keys[0] for chunk in left]
         self._count -= sum(len(chunk.keys) for chunk in taken)
         return taken
 
     def put_back(self, taken: list[Chunk[V]]) -> None:
-        """Undo ``take``; no key of that prefix may be there."""
+        """Reinsert the chunks from ``take``; no key with that prefix may exist."""
         if len(taken) < 3:
             for chunk in taken:
                 for key, value in zip(chunk.keys, chunk.values, strict=True):
                     self.put(key, value)
             return
         key = taken[0].keys[0]
-        at = bisect_left(self._firsts, key)
+        at = bisect_left(self._first_keys, key)
         if at and self._chunks[at - 1].keys[-1] > key:
             self._split(at - 1, bisect_left(self._chunks[at - 1].keys, key))
         self._chunks[at:at] = taken
-        self._firsts[at:at] = [chunk.keys[0] for chunk in taken]
+        self._first_keys[at:at] = [chunk.keys[0] for chunk in taken]
         self._count += sum(len(chunk.keys) for chunk in taken)
 
     def sweep(self, up_to: int) -> Generator[None, None, None]:
-        """Remove what was written at index ``up_to`` or before, chunk by chunk.
+        """Remove the values with an index of at most ``up_to``, yielding after each
+        chunk.
 
-        The table may be read and written between.
+        The table can be read and written between the steps.
         """
         at = 0
         while at < len(self._chunks):
@@ -185,45 +190,47 @@ class OrderedTable(Generic[V]):
             kept = [i for i, v in enumerate(chunk.values) if self._index_of(v) > up_to]
             self._count -= len(chunk.keys) - len(kept)
             if not kept:
-                del self._chunks[at], self._firsts[at]
+                del self._chunks[at], self._first_keys[at]
             elif len(kept) < len(chunk.keys):
                 chunk.keys = [chunk.keys[i] for i in kept]
                 chunk.values = [chunk.values[i] for i in kept]
-                self._firsts[at] = chunk.keys[0]
+                self._first_keys[at] = chunk.keys[0]
             yield
-            at = bisect_right(self._firsts, last)
+            at = bisect_right(self._first_keys, last)
 
     # -- reads
 
     def get(self, key: str) -> V | None:
         """Return the value of a key."""
-        at = bisect_right(self._firsts, key) - 1
+        at = bisect_right(self._first_keys, key) - 1
         if at < 0:
             return None
         chunk = self._chunks[at]
-        spot = bisect_left(chunk.keys, key)
-        if spot == len(chunk.keys) or chunk.keys[spot] != key:
+        offset = bisect_left(chunk.keys, key)
+        if offset == len(chunk.keys) or chunk.keys[offset] != key:
             return None
-        return chunk.values[spot]
+        return chunk.values[offset]
 
     def keys(self, prefix: str = "") -> list[str]:
         """Return the keys that start with ``prefix``, in order."""
         found: list[str] = []
-        for chunk, low, high in self._below(prefix):
+        for chunk, low, high in self._prefix_ranges(prefix):
             found += chunk.keys[low:high]
         return found
 
     def values(self, prefix: str = "") -> list[V]:
-        """Return the values of these keys, in their order."""
+        """Return the values of the keys that start with ``prefix``, in key order."""
         found: list[V] = []
-        for chunk, low, high in self._below(prefix):
+        for chunk, low, high in self._prefix_ranges(prefix):
             found += chunk.values[low:high]
         return found
 
     def newest(self, prefix: str = "") -> int:
-        """Return the highest index of these values, 0 when there are none."""
+        """Return the highest index of the values under ``prefix``, or 0 if none
+        exist.
+        """
         found = 0
-        for chunk, low, high in self._below(prefix):
+        for chunk, low, high in self._prefix_ranges(prefix):
             if high - low < len(chunk.keys):
                 newest = max(map(self._index_of, chunk.values[low:high]))
             else:
@@ -239,34 +246,35 @@ class OrderedTable(Generic[V]):
     def cut_keys(
         self, prefix: str, separator: str, most: int
     ) -> tuple[list[str], list[str]]:
-        """Return the keys, cut after the first separator past the prefix.
+        """List the keys under a prefix, truncated after the next separator.
 
-        Those that are cut alike are skipped at once. Once ``most`` were found it
-        returns the keys that are left, too, for ``cut_on``.
+        Keys that truncate to the same name are skipped in bulk. The scan stops after
+        about ``most`` results. The second list holds the remaining keys, for
+        ``cut_on``.
         """
         found: list[str] = []
-        known, start, passed = prefix.count(separator), len(prefix), ""
-        below = self._below(prefix)
+        known, start, last_prefix = prefix.count(separator), len(prefix), ""
+        below = self._prefix_ranges(prefix)
         for chunk, low, high in below:
             keys = chunk.keys[low:high]
             if len(found) >= most:
                 for other, first, last in below:
                     keys += other.keys[first:last]
                 return found, keys
-            if passed and keys[-1].startswith(passed):
+            if last_prefix and keys[-1].startswith(last_prefix):
                 continue
             if "\0".join(keys).count(separator) == known * len(keys):
                 found += keys
                 continue
-            for _ in _cut(found, keys, start, separator):
+            for _ in _truncate_keys(found, keys, start, separator):
                 pass
-            passed = found[-1] if separator in found[-1][start:] else ""
+            last_prefix = found[-1] if separator in found[-1][start:] else ""
         return found, []
 
-    def _below(self, prefix: str) -> Iterator[tuple[Chunk[V], int, int]]:
-        """Yield the chunks with such keys, and where those begin and end."""
-        end = _after(prefix)
-        first = max(bisect_right(self._firsts, prefix) - 1, 0)
+    def _prefix_ranges(self, prefix: str) -> Iterator[tuple[Chunk[V], int, int]]:
+        """Yield each chunk that has keys with this prefix, and their slice bounds."""
+        end = _prefix_end(prefix)
+        first = max(bisect_right(self._first_keys, prefix) - 1, 0)
         for at in range(first, len(self._chunks)):
             chunk = self._chunks[at]
             keys = chunk.keys
@@ -282,33 +290,33 @@ class OrderedTable(Generic[V]):
 def cut_on(
     found: list[str], left: list[str], prefix: str, separator: str
 ) -> Generator[None, None, list[str]]:
-    """Finish what ``cut_keys`` began, some keys at a time."""
-    yield from _cut(found, left, len(prefix), separator)
+    """Finish a ``cut_keys`` listing from its remaining keys, yielding periodically."""
+    yield from _truncate_keys(found, left, len(prefix), separator)
     return found
 
 
-def _cut(
+def _truncate_keys(
     found: list[str], keys: list[str], start: int, separator: str
 ) -> Generator[None, None, None]:
-    """Add keys to those found, cut after the first separator from ``start`` on."""
-    at, passed = 0, found[-1] if found else ""
+    """Append ``keys`` to ``found``, truncated at the first separator past ``start``."""
+    at, last_prefix = 0, found[-1] if found else ""
     while at < len(keys):
         key = keys[at]
         at += 1
         cut = key.find(separator, start)
         name = key if cut < 0 else key[: cut + len(separator)]
-        if cut < 0 or name != passed:
+        if cut < 0 or name != last_prefix:
             found.append(name)
-            passed = name
+            last_prefix = name
         if cut >= 0 and at < len(keys) and keys[at].startswith(name):
-            end = _after(name)
+            end = _prefix_end(name)
             at = len(keys) if end is None else bisect_left(keys, end, at)
         if not at & 255:
             yield
 
 
-def _after(prefix: str) -> str | None:
-    """Return the first text after all that start with ``prefix``, if any."""
+def _prefix_end(prefix: str) -> str | None:
+    """Return the smallest string above all keys with this prefix, if one exists."""
     trimmed = prefix.rstrip(_LAST)
     if not trimmed:
         return None

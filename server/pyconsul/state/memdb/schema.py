@@ -1,8 +1,7 @@
-"""Kinds of records as data: what a ``Schema`` declares, a ``Table`` does.
+"""Declarative tables: a ``Schema`` describes a record type and a ``Table`` stores it.
 
-One ``Schema`` gives a kind its rows, its indexes, reads that can block, commands
-and its place in snapshots. ``tables/declared.py`` has those that need no more than
-that.
+A schema provides rows, secondary indexes, blocking reads, commands and snapshot
+support. ``tables/declared.py`` defines the tables that need nothing more.
 """
 
 from __future__ import annotations
@@ -23,63 +22,74 @@ R = TypeVar("R")
 S = TypeVar("S", bound=Struct)
 
 IN_MEMORY = "\0"
-"""Names of indexes that begin so are no part of snapshots."""
+"""Index table entries whose name has this prefix are left out of snapshots."""
 
 
-def _as_it_is(record: Any) -> Plain:
+def _default_write(record: Any) -> Plain:
     return to_plain(record)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Schema(Generic[R]):
-    """A kind of record."""
+    """The description of a record type, from which a ``Table`` is built."""
 
     name: str
-    """The table's: that of its index, and of the cell that every write fires."""
+    """The table name, which also names its index entry and its watch cell."""
     number: int
     """The type byte of its records in snapshots."""
     key: Callable[[R], Any]
-    """What a record is found by, and the order of lists and snapshots."""
+    """Returns a record's primary key, which also orders lists and snapshots."""
     read: Callable[[Any], R]
-    """A record out of a snapshot, unpacked; raises ``MsgpackError``."""
-    write: Callable[[R], Any] = _as_it_is
-    """A record as snapshots have it, before it is packed."""
+    """Decodes an unpacked snapshot record; raises ``MsgpackError``."""
+    write: Callable[[R], Any] = _default_write
+    """Converts a record to its snapshot form, ready to be packed."""
     indexes: Mapping[str, Callable[[R], Iterable[Any]]] = field(
         default_factory=dict[str, Callable[[R], Iterable[Any]]]
     )
-    """The values that a record is also found by, for each name of an index."""
+    """The secondary indexes by name; each function returns a record's index values."""
     moves: Callable[[R], Iterable[str]] = lambda _: ()
-    """Other tables whose index and cell a write of this record moves."""
+    """Returns the other tables whose index and watch cell a write also updates."""
     commands: Mapping[int, Callable[[Any, int, Any], object]] = field(
         default_factory=dict[int, Callable[[Any, int, Any], object]]
     )
-    """By type byte what applies a command: ``(table, index, unpacked body)``.
+    """The command handlers by type byte, called as ``(table, index, unpacked body)``.
 
-    A ``CommandError`` that it raises undoes what it has written."""
+    If a handler raises ``CommandError``, its writes are rolled back.
+    """
     foreign: bool = False
-    """Only archives bring such records. Snapshots have them as and in the order they
-    came, also what is not known here and what cannot be read."""
+    """Whether restored records are preserved verbatim for the next snapshot.
+
+    They keep their original order, including unknown fields and undecodable records.
+    """
 
 
 def reads(kind: type[S]) -> Callable[[Any], S]:
-    """Return ``Schema.read`` for records that are written as they are."""
+    """Return a ``Schema.read`` function that decodes records as ``kind``."""
     return lambda body: from_plain(body, kind)
 
 
 class Table(Generic[R]):
-    """The records of one kind; every write can be undone."""
+    """Stores the records of one schema; every write can be rolled back."""
 
-    __slots__ = ("_by", "_came", "_trouble", "_unread", "journal", "rows", "schema")
+    __slots__ = (
+        "_decode_error",
+        "_secondary",
+        "_unparsed",
+        "_verbatim",
+        "journal",
+        "rows",
+        "schema",
+    )
 
     def __init__(self, schema: Schema[R], journal: Journal) -> None:
         self.schema = schema
         self.journal = journal
         self.rows: dict[Any, Row] = {}
-        self._by: dict[str, dict[Any, dict[Any, None]]]
-        self._by = {name: {} for name in schema.indexes}
-        self._came: dict[Any, bytes] = {}
-        self._unread: list[bytes] = []
-        self._trouble: MsgpackError | None = None
+        self._secondary: dict[str, dict[Any, dict[Any, None]]]
+        self._secondary = {name: {} for name in schema.indexes}
+        self._verbatim: dict[Any, bytes] = {}
+        self._unparsed: list[bytes] = []
+        self._decode_error: MsgpackError | None = None
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -87,38 +97,40 @@ class Table(Generic[R]):
     # -- reads
 
     def find(self, key: Any) -> R | None:
-        """Return the record of a key."""
+        """Return the record with this primary key, or ``None``."""
         row = self.rows.get(key)
         return None if row is None else row.record
 
     def all(self) -> list[R]:
-        """Return every record, by key."""
+        """Return all records, sorted by key."""
         return [self.rows[key].record for key in sorted(self.rows)]
 
     def where(self, name: str, value: Any) -> list[R]:
-        """Return the records that index ``name`` has under a value, by key."""
-        keys = self._by[name].get(value)
+        """Return the records with ``value`` in secondary index ``name``, sorted by
+        key.
+        """
+        keys = self._secondary[name].get(value)
         return [self.rows[key].record for key in sorted(keys)] if keys else []
 
     def list(self) -> Read:
-        """Return a read of every record, by key."""
+        """Return a ``Read`` of all records, sorted by key."""
         return self.answer(self.all())
 
     def get(self, key: Any) -> Read:
-        """Return a read of the record of a key, or of ``None``."""
+        """Return a ``Read`` of the record with this key; its value may be ``None``."""
         return self.answer(self.find(key))
 
     def answer(self, value: Any) -> Read:
-        """Return a read of ``value`` that waits for any change of the table."""
-        if self._trouble is not None:
-            raise self._trouble
+        """Wrap ``value`` in a ``Read`` that watches the whole table."""
+        if self._decode_error is not None:
+            raise self._decode_error
         name, journal = self.schema.name, self.journal
         return Read(value, journal.index(name), journal.table_cells(name))
 
     # -- writes
 
     def put(self, index: int, record: R) -> R:
-        """Write a record, replacing the one of its key; return it with its dates."""
+        """Insert or replace a record and return it with its Raft indexes set."""
         key = self.schema.key(record)
         old = self.rows.get(key)
         if hasattr(record, "modify_index"):
@@ -129,16 +141,16 @@ class Table(Generic[R]):
             self._unlink(key, old.record)
         self.journal.put(self.rows, key, Row(record))
         for name, values in self.schema.indexes.items():
-            held = self._by[name]
+            entries = self._secondary[name]
             for value in values(record):
-                if value not in held:
-                    self.journal.put(held, value, {})
-                self.journal.put(held[value], key, None)
+                if value not in entries:
+                    self.journal.put(entries, value, {})
+                self.journal.put(entries[value], key, None)
         self._changed(index, key, record)
         return record
 
     def delete(self, index: int, key: Any) -> bool:
-        """Remove the record of a key; say whether there was one."""
+        """Delete the record with this key and return whether it existed."""
         row = self.rows.get(key)
         if row is None:
             return False
@@ -149,15 +161,15 @@ class Table(Generic[R]):
 
     def _unlink(self, key: Any, record: R) -> None:
         for name, values in self.schema.indexes.items():
-            held = self._by[name]
+            entries = self._secondary[name]
             for value in values(record):
-                self.journal.remove(held[value], key)
-                if not held[value]:
-                    self.journal.remove(held, value)
+                self.journal.remove(entries[value], key)
+                if not entries[value]:
+                    self.journal.remove(entries, value)
 
     def _changed(self, index: int, key: Any, record: R) -> None:
-        if key in self._came:
-            self.journal.remove(self._came, key)
+        if key in self._verbatim:
+            self.journal.remove(self._verbatim, key)
         self.journal.bump(self.schema.name, index)
         for name in self.schema.moves(record):
             self.journal.bump(name, index)
@@ -165,25 +177,25 @@ class Table(Generic[R]):
     # -- snapshots
 
     def load(self, body: Any, last_index: int) -> None:
-        """Take a record of a snapshot that ends at ``last_index``."""
+        """Decode and restore one record from a snapshot taken at ``last_index``."""
         try:
             record = self.schema.read(body)
         except MsgpackError as error:
             if not self.schema.foreign:
                 raise
-            self._trouble = error
-            self._unread.append(pack(body))
+            self._decode_error = error
+            self._unparsed.append(pack(body))
             return
         if self.schema.foreign:
             key = self.schema.key(record)
             if key in self.rows:
-                self._unread.append(pack(body))
+                self._unparsed.append(pack(body))
                 return
-            self._came[key] = pack(body)
+            self._verbatim[key] = pack(body)
         self.insert(record, last_index)
 
     def insert(self, record: R, last_index: int) -> None:
-        """Put a record of a snapshot, with its own dates if it has any."""
+        """Insert a restored record, keeping its own Raft indexes if it has any."""
         if not self.schema.foreign:
             record = dated(record, last_index)
         index = getattr(record, "modify_index", last_index)
@@ -191,32 +203,36 @@ class Table(Generic[R]):
         self.rows[key] = Row(record)
         for name, values in self.schema.indexes.items():
             for value in values(record):
-                self._by[name].setdefault(value, {})[key] = None
+                self._secondary[name].setdefault(value, {})[key] = None
         for name in (self.schema.name, *self.schema.moves(record)):
             self.journal.saw(name, index)
 
     def view(self) -> Callable[[], Iterator[bytes]]:
-        """Return what yields the records of this moment as snapshots have them."""
-        rows, came, unread = self.rows.copy(), self._came.copy(), self._unread.copy()
+        """Capture the table and return a function that yields its snapshot records."""
+        rows, verbatim, unparsed = (
+            self.rows.copy(),
+            self._verbatim.copy(),
+            self._unparsed.copy(),
+        )
         write, number = self.schema.write, bytes((self.schema.number,))
 
         def records() -> Iterator[bytes]:
             for key in rows if self.schema.foreign else sorted(rows):
-                yield number + (came.get(key) or pack(write(rows[key].record)))
-            for body in unread:
+                yield number + (verbatim.get(key) or pack(write(rows[key].record)))
+            for body in unparsed:
                 yield number + body
 
         return records
 
     def free(self) -> None:
-        """Let go of every record, a few at a time."""
-        for rows in (self.rows, *self._by.values(), self._came):
+        """Free all records one by one, so that no single step takes long."""
+        for rows in (self.rows, *self._secondary.values(), self._verbatim):
             while rows:
                 rows.popitem()
 
 
 def dated(record: R, index: int) -> R:
-    """Give a restored record without indexes the snapshot's own."""
+    """Return a restored record with missing Raft indexes set to ``index``."""
     found = cast(Any, record)
     if getattr(found, "modify_index", True):
         return record
@@ -225,12 +241,12 @@ def dated(record: R, index: int) -> R:
 
 
 def plain_map(body: Any) -> Plain:
-    """Return a record's map; raises ``MsgpackError`` for anything else."""
+    """Return a record body that is a map; raises ``MsgpackError`` otherwise."""
     if not isinstance(body, dict):
-        raise MsgpackError("snapshot record is no map")
+        raise MsgpackError("snapshot record is not a map")
     return cast(Plain, body)
 
 
 def maps(body: Any) -> Iterator[Plain]:
-    """Yield the maps of a list, which Go may have as nil."""
+    """Yield the maps in a decoded list, treating nil as an empty list."""
     return (plain_map(one) for one in cast("list[Any]", body or ()) if one is not None)

@@ -1,10 +1,9 @@
-"""Watch cells: who waits for what, and how a write finds them.
+"""Watch cells, which notify blocking queries when the data they read changes.
 
-A read returns the cells it touched. Nothing is kept for a cell until somebody
-subscribes to it, so a read costs two small objects and a write costs one dict
-probe for each cell it touches. Touches made while a command is applied are
-collected and fire together at ``commit``, when the state is whole again; a
-rolled-back command fires nothing.
+A read returns the cells that it depends on. A cell has no stored state until a waiter
+subscribes, so a read costs two small objects and a write costs one dict lookup per
+cell. The cells touched by a command fire together at ``commit``, when the state is
+consistent again. A rolled-back command fires nothing.
 """
 
 from __future__ import annotations
@@ -15,18 +14,18 @@ from typing import Any, Protocol
 
 
 class Waiter(Protocol):
-    """Who waits: ``fire`` is called once per commit that touched its cells."""
+    """A subscriber whose ``fire`` is called once per commit that touches its cells."""
 
     def fire(self) -> None:
-        """Something you read has changed."""
+        """Handle a change to the watched data."""
         ...
 
 
 class Read:
-    """A read's value, the index to block on (at least 1) and the cells touched.
+    """The result of a state read: its value, index (at least 1) and watch cells.
 
-    ``keeps`` is whether no other index is due before a cell fires: of what does
-    not exist, the index is often that of a table, which moves unheard.
+    ``keeps`` means that the index cannot change until a cell fires. It is false for
+    many missing objects, which report a table's index without watching that table.
     """
 
     __slots__ = ("cells", "index", "keeps", "value")
@@ -44,7 +43,7 @@ class Read:
 
 
 class CellIndex:
-    """Cells of one kind (keys, services, tables ...) by name."""
+    """The subscribers of one family of watch cells, such as keys, by cell name."""
 
     __slots__ = ("waiting",)
 
@@ -52,11 +51,11 @@ class CellIndex:
         self.waiting: dict[str, dict[Waiter, None]] = {}
 
     def add(self, name: str, waiter: Waiter) -> None:
-        """Let ``waiter`` wait on cell ``name``; twice is the same as once."""
+        """Subscribe ``waiter`` to the cell ``name``; repeated calls have no effect."""
         self.waiting.setdefault(name, {})[waiter] = None
 
     def remove(self, name: str, waiter: Waiter) -> None:
-        """Forget ``waiter``; unknown waiters are ignored."""
+        """Unsubscribe ``waiter`` from the cell ``name``, if it is subscribed."""
         waiters = self.waiting.get(name)
         if waiters is not None:
             waiters.pop(waiter, None)
@@ -64,16 +63,16 @@ class CellIndex:
                 self.take(name)
 
     def take(self, name: str) -> Iterable[Waiter]:
-        """Drop the cell and return who waited on it."""
+        """Remove the cell ``name`` and return its waiters."""
         return self.waiting.pop(name, ())
 
     def concerns(self, name: str, key: str) -> bool:
-        """Say whether a change of ``key`` is one of the cell."""
+        """Return whether a change to ``key`` affects the cell ``name``."""
         return name == key
 
 
 class PrefixSpace(CellIndex):
-    """Cells by key prefix; a key probes each distinct length in use once."""
+    """Watch cells for key prefixes; a write does one lookup per watched length."""
 
     __slots__ = ("lengths",)
 
@@ -82,18 +81,18 @@ class PrefixSpace(CellIndex):
         self.lengths: dict[int, int] = {}
 
     def add(self, name: str, waiter: Waiter) -> None:
-        """Let ``waiter`` wait on every key that starts with ``name``."""
+        """Subscribe ``waiter`` to every key that starts with ``name``."""
         if name not in self.waiting:
             size = len(name)
             self.lengths[size] = self.lengths.get(size, 0) + 1
         super().add(name, waiter)
 
     def concerns(self, name: str, key: str) -> bool:
-        """Say whether a change of ``key`` is one of the cell."""
+        """Return whether ``key`` is under the watched prefix ``name``."""
         return key.startswith(name)
 
     def take(self, name: str) -> Iterable[Waiter]:
-        """Drop the cell and return who waited on it."""
+        """Remove the cell ``name`` and return its waiters."""
         if name in self.waiting:
             size = len(name)
             left = self.lengths[size] - 1
@@ -105,7 +104,7 @@ class PrefixSpace(CellIndex):
 
 
 class Cell:
-    """A handle on one name of a space; equal handles are interchangeable."""
+    """A handle on one named cell in a ``CellIndex``; handles are interchangeable."""
 
     __slots__ = ("name", "space")
 
@@ -114,11 +113,11 @@ class Cell:
         self.name = name
 
     def subscribe(self, waiter: Waiter) -> None:
-        """Call ``waiter.fire()`` once at the next change, then forget it."""
+        """Call ``waiter.fire()`` once at the next change, then unsubscribe it."""
         self.space.add(self.name, waiter)
 
     def unsubscribe(self, waiter: Waiter) -> None:
-        """Forget ``waiter``; the cell vanishes with its last waiter."""
+        """Unsubscribe ``waiter``; the cell is removed with its last waiter."""
         self.space.remove(self.name, waiter)
 
     def __repr__(self) -> str:
@@ -126,7 +125,7 @@ class Cell:
 
 
 class WatchSet:
-    """All cells of a state store."""
+    """All watch cells of a state store."""
 
     __slots__ = ("connect", "keys", "prefixes", "services", "tables", "touched")
 
@@ -139,7 +138,9 @@ class WatchSet:
         self.touched: list[tuple[CellIndex, str]] = []
 
     def touch_key(self, key: str) -> None:
-        """A KV entry was written or deleted."""
+        """Mark the cells of a written or deleted KV key and of its prefixes as
+        changed.
+        """
         if key in self.keys.waiting:
             self.touched.append((self.keys, key))
         prefixes = self.prefixes
@@ -150,7 +151,9 @@ class WatchSet:
                     self.touched.append((prefixes, prefix))
 
     def touch_keys(self, parts: Iterable[list[str]]) -> None:
-        """Keys were deleted, perhaps very many; they are given in order."""
+        """Mark the cells affected by a bulk delete; the keys must be in sorted
+        order.
+        """
         waiting = len(self.keys.waiting) + len(self.prefixes.waiting)
         if not waiting:
             return
@@ -168,12 +171,12 @@ class WatchSet:
                     self.touched.append((space, name))
 
     def touch(self, space: CellIndex, name: str) -> None:
-        """The thing behind a cell has changed."""
+        """Mark a cell as changed, so that it fires at the next commit."""
         if name in space.waiting:
             self.touched.append((space, name))
 
     def commit(self) -> None:
-        """Fire everybody whose cells were touched, each once."""
+        """Fire each waiter of the touched cells once."""
         touched = self.touched
         if not touched:
             return
@@ -185,11 +188,11 @@ class WatchSet:
             waiter.fire()
 
     def rollback(self) -> None:
-        """Forget what was touched: nothing has changed after all."""
+        """Clear the touched cells without firing them."""
         self.touched.clear()
 
     def fire_all(self) -> None:
-        """Fire every waiter of every cell: the whole state was replaced."""
+        """Fire every waiter of every cell, after the whole state was replaced."""
         spaces = (self.keys, self.prefixes, self.services, self.connect, self.tables)
         self.touched = [(space, name) for space in spaces for name in space.waiting]
         self.commit()
