@@ -1,1 +1,3 @@
-"""What a server answers: one file a noun, methods named as on the wire."""
+"""The server's RPC endpoints, with one module per resource and Consul's method
+names.
+"""

@@ -65,7 +65,7 @@ def _write(
     stored: Plain | None = None,
     modified: int = 0,
 ) -> None:
-    """Store a wire-format record with its Raft indexes; ``stored`` is its old version."""
+    """Store a wire map with its Raft indexes; ``stored`` is its old version."""
     created = (stored or _stored(tables, kind, record)).get("CreateIndex") or index
     indexed = record | {"CreateIndex": created, "ModifyIndex": modified or index}
     tables.declared[kind.number].put(index, dict(sorted(indexed.items())))

@@ -1,9 +1,9 @@
-"""The snapshot archive: gzip of a tar of three files.
+"""Read and write snapshot archives, which are gzipped tar files.
 
-``meta.json``, ``state.bin`` and ``SHA256SUMS``. Consul refuses anything after
-the tar's two zero blocks, so nothing is padded here, and padding is refused.
-Files are copied in pieces: an archive of any size needs the same memory. The
-words of the errors are Consul 1.10's.
+An archive holds ``meta.json``, ``state.bin`` and ``SHA256SUMS``. Consul rejects data
+after the tar's two zero blocks, so this module neither writes nor accepts padding.
+Files are copied in pieces, so memory use does not depend on the archive size. The error
+texts match Consul 1.10.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import msgspec
 from pyconsul.types.errors import BadRequestError
 
 STATE_LIMIT = 64 << 30
-"""Bytes of state an archive may unpack to: a bomb must not fill the disk."""
+"""The maximum unpacked state size in bytes, which guards against gzip bombs."""
 
 _META, _STATE, _SUMS = "meta.json", "state.bin", "SHA256SUMS"
 _META_LIMIT = 1 << 20
@@ -36,13 +36,13 @@ _READING = "failed to read snapshot file: "
 
 
 class ArchiveError(BadRequestError):
-    """The archive is damaged or is no snapshot."""
+    """The archive is corrupt or is not a snapshot."""
 
 
 class SnapshotMeta(
     msgspec.Struct, frozen=True, kw_only=True, rename={"id": "ID"}, omit_defaults=False
 ):
-    """``meta.json``; restoring needs ``index``, ``term`` and ``size`` alone."""
+    """The contents of ``meta.json``; a restore needs only index, term and size."""
 
     version: int = msgspec.field(name="Version", default=1)
     id: str = ""
@@ -57,7 +57,7 @@ class SnapshotMeta(
 
 
 def encode_peers(peers: bytes) -> str:
-    """Return the text of ``SnapshotMeta.peers`` for a msgpack array."""
+    """Encode a msgpack array of peers as the base64 ``SnapshotMeta.peers`` value."""
     return base64.b64encode(peers).decode("ascii")
 
 
@@ -69,9 +69,9 @@ def write_archive(meta: SnapshotMeta, state: bytes) -> bytes:
 
 
 def read_archive(data: bytes, limit: int) -> tuple[SnapshotMeta, bytes]:
-    """Return an archive's meta and state; ``limit`` bounds the state's size.
+    """Return an archive's metadata and state, which may have at most ``limit`` bytes.
 
-    Raises ``ArchiveError`` for damage, a wrong checksum, or a foreign file.
+    Raises ``ArchiveError`` if the data is corrupt or is not a snapshot archive.
     """
     state = io.BytesIO()
     meta = read_archive_file(io.BytesIO(data), state, limit)
@@ -79,7 +79,7 @@ def read_archive(data: bytes, limit: int) -> tuple[SnapshotMeta, bytes]:
 
 
 def write_archive_file(meta: SnapshotMeta, state: BinaryIO, out: BinaryIO) -> None:
-    """Write an archive of all of ``state``, a file of ``meta.size`` or any size."""
+    """Write an archive of the whole ``state`` file, setting ``meta.size`` from it."""
     size = state.seek(0, io.SEEK_END)
     state.seek(0)
     meta = msgspec.structs.replace(meta, size=size)
@@ -115,11 +115,11 @@ def _member(name: str, size: int) -> bytes:
 def read_archive_file(
     source: BinaryIO, state: BinaryIO | None, limit: int = STATE_LIMIT
 ) -> SnapshotMeta:
-    """Check an archive, copy its state to ``state`` if given; return its meta.
+    """Verify an archive, copy its state to ``state`` if given, and return its metadata.
 
-    ``source`` is read from where it stands to its end. Raises ``ArchiveError``
-    for damage, a wrong checksum, or a foreign file; what was written to
-    ``state`` is worth nothing then.
+    ``source`` is read from its current position to its end. Raises ``ArchiveError`` if
+    the data is corrupt or is not a snapshot archive; the caller must then discard
+    ``state``.
     """
     start = source.read(_GZIP_HEAD)
     if len(start) < _GZIP_HEAD:
@@ -127,13 +127,13 @@ def read_archive_file(
         raise ArchiveError(f"failed to decompress snapshot: {reason}")
     if not start.startswith(_GZIP):
         raise ArchiveError("failed to decompress snapshot: gzip: invalid header")
-    joined = cast("BinaryIO", _Joined(start, source))
+    joined = cast("BinaryIO", _PrefixedReader(start, source))
     with gzip.GzipFile(fileobj=joined, mode="rb") as packed:
         return _Reader(packed, state, limit).read()
 
 
-class _Joined:
-    """A file whose first bytes were read already."""
+class _PrefixedReader:
+    """A reader that returns already consumed bytes before the rest of a file."""
 
     def __init__(self, start: bytes, rest: BinaryIO) -> None:
         self._start = start
@@ -148,7 +148,7 @@ class _Joined:
 
 
 class _Reader:
-    """Walks over the tar."""
+    """Reads and verifies the members of the tar archive."""
 
     def __init__(
         self, packed: gzip.GzipFile, state: BinaryIO | None, limit: int
@@ -163,13 +163,13 @@ class _Reader:
     def read(self) -> SnapshotMeta:
         while (info := self._next()) is not None:
             if info.type in _EXTENSIONS:
-                self._take_small(info)
+                self._read_member(info)
             elif info.name not in (_META, _STATE, _SUMS) or not info.isreg():
                 _fail(f'unexpected file "{info.name}" in snapshot')
             elif info.name == _STATE:
                 self._copy_state(info)
             else:
-                data = self._take_small(info)
+                data = self._read_member(info)
                 self._small[info.name] = data
                 self._digests[info.name] = hashlib.sha256(data).hexdigest()
         self._verify()
@@ -178,14 +178,14 @@ class _Reader:
         except msgspec.DecodeError as error:
             _fail(f"failed to decode snapshot metadata: {error}")
         if meta.size != self._state_size:
-            _fail("snapshot metadata gives another size than the state has")
-        self._conclude()
+            _fail("the state size does not match the size in the snapshot metadata")
+        self._check_no_trailing_data()
         return meta
 
     def _next(self) -> tarfile.TarInfo | None:
-        block = self._exactly(_BLOCK)
+        block = self._read_exactly(_BLOCK)
         if not any(block):
-            if any(self._exactly(_BLOCK)):
+            if any(self._read_exactly(_BLOCK)):
                 _fail("failed reading snapshot: archive/tar: invalid tar header")
             return None
         try:
@@ -197,30 +197,30 @@ class _Reader:
             _fail(f'file "{info.name}" is too large')
         return info
 
-    def _take_small(self, info: tarfile.TarInfo) -> bytes:
-        data = self._exactly(info.size)
-        self._exactly(-info.size % _BLOCK)
+    def _read_member(self, info: tarfile.TarInfo) -> bytes:
+        data = self._read_exactly(info.size)
+        self._read_exactly(-info.size % _BLOCK)
         return data
 
     def _copy_state(self, info: tarfile.TarInfo) -> None:
         digest = hashlib.sha256()
         left = self._state_size = info.size
         while left:
-            piece = self._exactly(min(left, _PIECE))
+            piece = self._read_exactly(min(left, _PIECE))
             left -= len(piece)
             digest.update(piece)
             if self._state is not None:
                 self._state.write(piece)
-        self._exactly(-info.size % _BLOCK)
+        self._read_exactly(-info.size % _BLOCK)
         self._digests[_STATE] = digest.hexdigest()
 
-    def _exactly(self, size: int) -> bytes:
-        data = self._unpacked(size) if size else b""
+    def _read_exactly(self, size: int) -> bytes:
+        data = self._decompress(size) if size else b""
         if len(data) < size:
             _fail("failed reading snapshot: unexpected EOF")
         return data
 
-    def _unpacked(self, size: int) -> bytes:
+    def _decompress(self, size: int) -> bytes:
         try:
             return self._packed.read(size)
         except EOFError:
@@ -243,9 +243,9 @@ class _Reader:
             if sums.get(name) != self._digests[name]:
                 _fail(f'{failed}hash check failed for "{name}"')
 
-    def _conclude(self) -> None:
+    def _check_no_trailing_data(self) -> None:
         unread = 0
-        while piece := self._unpacked(_PIECE):
+        while piece := self._decompress(_PIECE):
             unread += len(piece)
         if unread:
             raise ArchiveError(

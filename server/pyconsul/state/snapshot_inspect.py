@@ -1,7 +1,7 @@
-"""``state.bin`` record by record: what it holds, and whether it can be restored.
+"""Inspect ``state.bin`` record by record, and verify that it can be restored.
 
-Sizes are those of records as written, the type byte included; the header
-counts for the first one, as Consul 1.10.11's ``snapshot inspect`` has it.
+A record's size includes its type byte. The header counts towards the first record, as
+in ``snapshot inspect`` of Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _FEED = 1 << 16
 
 
 class Record(msgspec.Struct, frozen=True):
-    """One record: its type byte, its plain value, its bytes as written."""
+    """One snapshot record: its type byte, decoded body and encoded size in bytes."""
 
     number: int
     body: Any
@@ -29,7 +29,7 @@ class Record(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name of its type."""
+        """The name of the record's type."""
         known = RECORD_NAMES.get(self.number)
         return known or f"Unknown({self.number})"
 
@@ -39,7 +39,7 @@ def records(
 ) -> Iterator[Record]:
     """Yield the records after the header; raises ``MsgpackError``.
 
-    ``on_header`` is called with the header before the first of them.
+    ``on_header`` is called with the header before the first record is yielded.
     """
     values = _values(chunks)
     header, _ = next(values, (None, 0))
@@ -57,10 +57,9 @@ def records(
 
 
 def plain(record: Record) -> Any:
-    """Return the value of a record as JSON can have it, as Go writes it.
+    """Convert a record's body to JSON-compatible values, as Go would encode them.
 
-    What Go keeps as bytes, values of keys, is base64; text that is no UTF-8 has
-    the replacement character.
+    Bytes, such as KV values, become base64. Invalid UTF-8 in strings becomes U+FFFD.
     """
     body = record.body
     if record.number in (KVS, TOMBSTONE) and isinstance(body, dict):
@@ -92,10 +91,10 @@ def _jsonable(value: Any) -> Any:
 
 
 def check_state(chunks: Iterable[bytes]) -> None:
-    """Raise ``MsgpackError`` unless a server can restore this.
+    """Raise ``MsgpackError`` unless a server can restore this ``state.bin``.
 
-    Every record is decoded and loaded into tables that are then dropped: a
-    server that found out when restoring would have lost what it had.
+    Every record is loaded into temporary tables. A server that discovered the error
+    during the real restore would already have lost its old state.
     """
     store = StateStore()
     try:
@@ -109,7 +108,7 @@ def check_state(chunks: Iterable[bytes]) -> None:
 
 
 class Share(msgspec.Struct):
-    """How many records of a kind there are, and their bytes."""
+    """The count and total size in bytes of the records of one type or key prefix."""
 
     name: str
     sum: int = 0
@@ -117,10 +116,10 @@ class Share(msgspec.Struct):
 
 
 class Summary:
-    """What ``snapshot inspect`` shows: shares of types and of keys.
+    """The record counts and sizes that ``snapshot inspect`` shows.
 
-    Keys are cut to ``depth`` parts and counted when ``details`` is set, and when
-    they begin with ``prefix``.
+    With ``details``, KV keys that start with ``prefix`` are also counted, grouped by
+    their first ``depth`` path segments.
     """
 
     def __init__(self, *, details: bool = False, depth: int = 2, prefix: str = ""):
@@ -159,12 +158,12 @@ class Summary:
 
 
 def by_size(shares: dict[str, Share]) -> list[Share]:
-    """Return the shares, the largest first."""
+    """Return the statistics sorted by total size, largest first."""
     return sorted(shares.values(), key=lambda share: (-share.sum, share.name))
 
 
 def _values(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
-    """Yield every value and where it ends."""
+    """Yield each msgpack value in the stream together with its end offset."""
     unpacker = msgpack.Unpacker(
         raw=False,
         unicode_errors="surrogateescape",

@@ -1,7 +1,7 @@
-"""The state store: applies replicated commands and answers reads.
+"""The state store, which applies Raft commands and serves reads.
 
-Everything here is a function of the commands applied so far: no clock, no
-randomness, no I/O. See ``docs/design/state.md``.
+The state depends only on the commands applied so far: there is no clock, randomness or
+I/O. See ``docs/design/state.md``.
 """
 
 from __future__ import annotations
@@ -39,11 +39,14 @@ Meta = Mapping[str, str] | None
 Leisure = Generator[None, None, None]
 Handler = Callable[[int, memoryview], object]
 R = TypeVar("R")
-_FREED = 200  # entries of a map between two looks at the time
+_FREE_BATCH = 200  # dict entries freed per slice of deferred work
 
 
 class StateStore:
-    """Catalog, KV and sessions of one datacenter, with their watches."""
+    """The replicated state of one datacenter, with its watch cells.
+
+    Query methods return a ``Read``, and their docstrings give the type of its value.
+    """
 
     def __init__(self, kinds: Iterable[Schema[Any]] = KINDS) -> None:
         self.watch = WatchSet()
@@ -51,9 +54,9 @@ class StateStore:
         self.on_session_invalidated: Callable[[Session, Sequence[str]], None] | None
         self.on_session_invalidated = None
         self.on_changes: Callable[[int, Sequence[News]], None] | None = None
-        """Told, with the index, what a command changed once it is applied."""
-        self.run_deferred: Callable[[Leisure], object] = _at_once
-        """Does work that nothing depends on, step by step, between commands."""
+        """Called after each command with its index and the records that it changed."""
+        self.run_deferred: Callable[[Leisure], object] = _run_now
+        """Runs deferrable cleanup work in slices between commands."""
         self._handlers: dict[int, Handler] = {
             commands.REGISTER: self._register,
             commands.DEREGISTER: self._deregister,
@@ -61,13 +64,13 @@ class StateStore:
             commands.TOMBSTONE: self._tombstone,
             commands.TXN: self._transaction,
             **{
-                n: partial(self._foreign, apply)
+                n: partial(self._apply_acl_mesh, apply)
                 for n, apply in apply_acl_mesh.COMMANDS.items()
             },
         }
-        self._use(Tables(self.watch, self._kinds))
+        self._install_tables(Tables(self.watch, self._kinds))
 
-    def _use(self, tables: Tables) -> None:
+    def _install_tables(self, tables: Tables) -> None:
         self._tables = tables
         self._journal = tables.journal
         self._kv = tables.kv
@@ -77,19 +80,19 @@ class StateStore:
         self._session_table = tables.sessions
         for table in tables.declared.values():
             for number, apply in table.schema.commands.items():
-                self._handlers[number] = partial(self._declared, table, apply)
+                self._handlers[number] = partial(self._apply_declared, table, apply)
 
     # -- commands --------------------------------------------------------
 
     def apply(self, index: int, command: bytes) -> object:
-        """Apply one command of the log and return its result.
+        """Apply one Raft command and return its result.
 
-        A refusal is a returned ``CommandError``. Raised is one for a command that
-        cannot be read, and ``UnknownCommandError`` for one that this version does not
-        know. The state is then as before.
+        A rejected command *returns* a ``CommandError``. A command that cannot be
+        decoded *raises* ``CommandError``, and an unsupported one raises
+        ``UnknownCommandError``. In all three cases the state is unchanged.
         """
         if not command:
-            raise CommandError("a command without a type")
+            raise CommandError("the Raft command is empty")
         number = command[0]
         handler = self._handlers.get(number & ~commands.IGNORE_UNKNOWN)
         if handler is None:
@@ -128,7 +131,7 @@ class StateStore:
     def apply_chunk(
         self, index: int, term: int, data: bytes, extensions: bytes
     ) -> object:
-        """Take a chunk of a command; apply it with the last (``chunks.py``)."""
+        """Buffer one chunk of a large command, and apply the command when complete."""
         try:
             command = self._tables.chunks.add(term, data, extensions)
         except CommandError as error:
@@ -167,7 +170,7 @@ class StateStore:
                 raise CommandError(f"Invalid KVS operation '{op}'")
         return True
 
-    def _declared(
+    def _apply_declared(
         self,
         table: Table[Any],
         apply: Callable[[Any, int, Any], object],
@@ -178,10 +181,12 @@ class StateStore:
         self._journal.begin()
         return apply(table, index, plain)
 
-    def _foreign(
+    def _apply_acl_mesh(
         self, apply: apply_acl_mesh.Apply, index: int, body: memoryview
     ) -> object:
-        """Apply a command that a real server wrote, which had no doubts about it."""
+        """Apply an ACL or mesh command; a malformed body counts as an unknown
+        command.
+        """
         try:
             plain = plain_map(unpack(body))
             self._journal.begin()
@@ -207,22 +212,22 @@ class StateStore:
     # -- snapshots -------------------------------------------------------
 
     def snapshot(self) -> Snapshot:
-        """Return the state of this moment, to be written at leisure."""
+        """Return a point-in-time view of the state, which can be serialized later."""
         return Snapshot(self._tables)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace everything by a ``state.bin`` and fire every cell.
+        """Replace the whole state with a ``state.bin`` and fire every watch cell.
 
-        Raises ``MsgpackError`` for a damaged input; nothing has changed then.
+        Raises ``MsgpackError`` for corrupt input, leaving the state unchanged.
         """
         self.prepare(chunks)()()
 
     def prepare(self, chunks: Iterable[bytes]) -> Callable[[], Callable[[], None]]:
-        """Read a ``state.bin``, in any thread; return what replaces everything.
+        """Load a ``state.bin`` in any thread and return a function that installs it.
 
-        That is to be called where commands are applied: it takes no time, fires
-        every cell, and returns what frees the old state, in any thread again.
-        Raises ``MsgpackError`` for a damaged input.
+        Call that function in the thread that applies commands. It is fast, fires every
+        watch cell, and returns another function that frees the old state in any thread.
+        Raises ``MsgpackError`` for corrupt input.
         """
         tables = Tables(self.watch, self._kinds)
         try:
@@ -231,43 +236,43 @@ class StateStore:
             tables.free()
             raise
 
-        def take() -> Callable[[], None]:
+        def install() -> Callable[[], None]:
             old = self._tables
-            self._use(tables)
+            self._install_tables(tables)
             self.watch.fire_all()
             return old.free
 
-        return take
+        return install
 
     def free(self) -> None:
-        """Let go of the state; the store must not be used any more."""
+        """Free the state; the store must not be used afterwards."""
         self._tables.free()
         self._handlers.clear()
 
     # -- reads -----------------------------------------------------------
 
     def table(self, kind: Schema[R]) -> Table[R]:
-        """Return the table of a declared kind, to read from it."""
+        """Return the table of a schema, for reading only."""
         return self._tables.declared[kind.number]
 
     def kv_get(self, key: str) -> Read:
-        """``Row`` of ``DirEntry`` or ``None``."""
+        """Read one KV entry, as a ``Row`` of ``DirEntry`` or ``None``."""
         return self._kv.get(key)
 
     def kv_list(self, prefix: str) -> Read:
-        """``list[Row]`` of ``DirEntry`` in key order."""
+        """Read the KV entries under a prefix, as ``DirEntry`` rows in key order."""
         return self._kv.list(prefix)
 
     def hidden_keys(self, prefix: str) -> Sequence[DirEntry]:
-        """Return what is below a prefix, but not in its listings: ``kv.HIDDEN``."""
+        """Return the internal entries (``kv.HIDDEN``) that a prefix listing omits."""
         return self._kv.hidden_below(prefix)
 
     def kv_keys(self, prefix: str, separator: str = "") -> Read:
-        """``list[str]``: keys, cut after the first separator past the prefix."""
+        """Read the key names under a prefix, truncated after the next separator."""
         return self._kv.list_keys(prefix, separator)
 
     def usage(self) -> dict[str, int]:
-        """Return how much there is of each kind of record."""
+        """Return the number of records of each type."""
         tables = self._tables
         catalog = tables.catalog
         return {
@@ -280,11 +285,11 @@ class StateStore:
         }
 
     def nodes(self, meta_filters: Meta = None) -> Read:
-        """``list[Row]`` of ``Node`` by name."""
+        """Read all nodes, as ``Node`` rows sorted by name."""
         return self._reads.nodes(meta_filters)
 
     def services(self, meta_filters: Meta = None) -> Read:
-        """``dict[str, list[str]]``: service name to its distinct tags."""
+        """Read all service names, as a dict from each name to its distinct tags."""
         return self._reads.services(meta_filters)
 
     def service_nodes(
@@ -294,7 +299,7 @@ class StateStore:
         meta_filters: Meta = None,
         connect: bool = False,
     ) -> Read:
-        """``list[Row]`` of ``ServiceInstance`` by node name, then service id."""
+        """Read a service's ``ServiceInstance`` rows, sorted by node and service ID."""
         read = self._reads.service_nodes(name, tags, meta_filters, connect)
         if connect:
             self._add_gateways(
@@ -307,7 +312,7 @@ class StateStore:
     def _add_gateways(
         self, read: Read, service: str, instances: Callable[[str], Read]
     ) -> None:
-        """Add the terminating gateways that speak TLS for a service outside."""
+        """Add the instances of the service's terminating gateways to ``read``."""
         gateways = self._config.terminating_gateways(service)
         read.index = max(read.index, gateways.index)
         read.cells += gateways.cells
@@ -318,19 +323,19 @@ class StateStore:
             read.cells += found.cells
 
     def node_services(self, node: str) -> Read:
-        """``NodeServices`` or ``None``; ``node`` is a name or an ID prefix."""
+        """Read a node's ``NodeServices`` or ``None``, by node name or ID prefix."""
         return self._reads.node_services(node)
 
     def node_checks(self, node: str) -> Read:
-        """``list[Row]`` of ``HealthCheck``."""
+        """Read a node's health checks, as ``HealthCheck`` rows."""
         return self._reads.node_checks(node)
 
     def service_checks(self, name: str, meta_filters: Meta = None) -> Read:
-        """``list[Row]`` of ``HealthCheck`` of a service's instances."""
+        """Read the checks of a service's instances, as ``HealthCheck`` rows."""
         return self._reads.service_checks(name, meta_filters)
 
     def checks_in_state(self, state: str, meta_filters: Meta = None) -> Read:
-        """``list[Row]`` of ``HealthCheck``; ``any`` is every check."""
+        """Read the ``HealthCheck`` rows with a status; ``any`` matches all checks."""
         return self._reads.checks_in_state(state, meta_filters)
 
     def check_service_nodes(
@@ -341,7 +346,7 @@ class StateStore:
         connect: bool = False,
         passing_only: bool = False,
     ) -> Read:
-        """``list[Row]`` of ``CheckServiceNode`` by node name, then service id."""
+        """Read a service's ``CheckServiceNode`` rows, sorted by node and service ID."""
         reads = self._reads.check_service_nodes
         read = reads(name, tags, meta_filters, connect, passing_only)
         if connect:
@@ -355,7 +360,7 @@ class StateStore:
     def ingress_nodes(
         self, service: str, meta_filters: Meta = None, passing_only: bool = False
     ) -> Read:
-        """``list[Row]`` of ``CheckServiceNode``: ingress gateways of a service."""
+        """Read the ingress gateways of a service, as ``CheckServiceNode`` rows."""
         read = self._config.ingress_gateways(service)
         rows: list[Row] = []
         for name in read.value:
@@ -369,117 +374,119 @@ class StateStore:
         return read
 
     def callers(self, service: str) -> Read:
-        """``list[Row]`` of ``ServiceInstance``: proxies registered to reach a service.
+        """Read the proxies with this service as upstream, as ``ServiceInstance`` rows.
 
-        Without a service: the transparent ones.
+        An empty name selects the transparent proxies.
         """
         return self._reads.callers(service)
 
     def mesh_services(self) -> Read:
-        """``list[str]``: the services that have a proxy or need none, by name."""
+        """Read the sorted names of the services that have a proxy or are native."""
         return self._reads.mesh_services()
 
     def ingress_gateways(self, service: str) -> Read:
-        """``list[str]``: the ingress gateways that expose a service."""
+        """Read the names of the ingress gateways that expose a service."""
         return self._config.ingress_gateways(service)
 
     def routed_to(self, service: str) -> Read:
-        """``list[str]``: services whose config entries send requests on to one."""
+        """Read the names of the services whose config entries route to this service."""
         return self._config.routed_to(service)
 
     def services_at(self, address: str) -> Read:
-        """``list[Row]`` of ``ServiceInstance`` with an address of their own."""
+        """Read the ``ServiceInstance`` rows whose service address is ``address``."""
         return self._reads.services_at(address)
 
     def config_entry(self, kind: str, name: str) -> Read:
-        """``Row`` of ``ConfigEntry`` or ``None``."""
+        """Read one config entry, as a ``Row`` of ``ConfigEntry`` or ``None``."""
         return self._config.answer(self._config.rows.get(entry_key(kind, name)))
 
     def config_entries(self, kind: str = "") -> Read:
-        """``list[Row]`` of ``ConfigEntry`` by kind and name."""
+        """Read config entries, as ``ConfigEntry`` rows sorted by kind and name."""
         return self._config.list(kind)
 
     def intentions(self, destinations: Collection[str] = ()) -> Read:
-        """``list[Intention]``, the most precise first: to these services, or all."""
+        """Read the intentions for these destinations, or all, in precedence order."""
         return self._tables.known_intentions.read(destinations)
 
-    def discovery_chain(self, question: CompileRequest) -> Read:
-        """``Chain``; raises ``ChainError``."""
-        return self._config.chain(question)
+    def discovery_chain(self, compile_request: CompileRequest) -> Read:
+        """Read a service's compiled discovery ``Chain``; raises ``ChainError``."""
+        return self._config.chain(compile_request)
 
     def of_entries(self, value: object, names: Iterable[str]) -> Read:
-        """Return a read of a value made of names' entries that set up proxies."""
+        """Wrap ``value`` in a ``Read`` that watches these names' routing entries."""
         return self._config.of_names(value, names)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False
     ) -> None:
-        """Raise ``CommandError`` if a config entry's write would break others."""
+        """Raise ``CommandError`` if a config entry change would invalidate others."""
         self._config.check_change(entry, datacenter, gone=gone)
 
     def gateway_services(self, gateway: str) -> Read:
-        """``list[GatewayService]`` by service name and port."""
+        """Read a gateway's ``GatewayService`` links, sorted by service and port."""
         return self._config.gateway_services(gateway)
 
     def all_gateway_services(self) -> Read:
-        """``list[GatewayService]`` of every gateway, by its name."""
+        """Read the ``GatewayService`` links of all gateways, sorted by gateway."""
         return self._config.all_gateway_services()
 
     def node_dump(self, node: str | None = None) -> Read:
-        """``list[NodeInfo]`` of every node by name, or of the one named."""
+        """Read the ``NodeInfo`` list of all nodes, or of only the named node."""
         return self._reads.node_dump(node)
 
     def service_dump(self) -> Read:
-        """``list[Row]`` of ``CheckServiceNode`` of every service, by its name."""
+        """Read all instances, as ``CheckServiceNode`` rows sorted by service name."""
         return self._reads.service_dump()
 
     def coordinates(self, node: str | None = None) -> Read:
-        """``list[Coordinate]`` by node and segment, or of the node named."""
+        """Read the coordinates of all nodes or one node, sorted by node and segment."""
         table = self._tables.coordinates
         return table.list() if node is None else table.answer(table.of_node(node))
 
     def coordinates_of(self, node: str) -> Mapping[str, Coordinate]:
-        """Return a node's coordinates by segment, none when it has none."""
+        """Return a node's coordinates, keyed by network segment."""
         return {one.segment: one for one in self._tables.coordinates.of_node(node)}
 
     def coordinate_cells(self) -> tuple[Cell, ...]:
-        """Return what fires when any coordinate changes."""
+        """Return the watch cells that fire when any coordinate changes."""
         return self._tables.coordinates.answer(None).cells
 
     def prepared_queries(self) -> Read:
-        """``list[PreparedQuery]`` by id."""
+        """Read all prepared queries, sorted by ID."""
         return self._tables.queries.list()
 
     def prepared_query(self, query_id: str) -> Read:
-        """``list[PreparedQuery]`` of none or one; ``ConsulError`` for a bad id."""
+        """Read a prepared query as a list of at most one; a malformed ID is an
+        error.
+        """
         return self._tables.queries.get(query_id)
 
     def resolve_query(self, wanted: str, segment: str = "") -> PreparedQuery | None:
-        """Return the query an id or a name leads to, templates rendered.
+        """Find a prepared query by ID or name, rendering it if it is a template.
 
-        ``segment`` is the asking agent's.
+        ``segment`` is the requesting agent's network segment.
         """
         return self._tables.queries.resolve(wanted, segment)
 
     def autopilot_config(self) -> Read:
-        """``AutopilotConfig``, ``None`` before a leader has written the first."""
+        """Read the ``AutopilotConfig``, which is ``None`` until a leader writes it."""
         return self.table(autopilot.SCHEMA).get("")
 
     def session_get(self, session_id: str) -> Read:
-        """``list[Session]`` of none or one; ``ConsulError`` for a malformed id."""
+        """Read a session as a list of at most one; a malformed ID is an error."""
         return self._session_table.get(session_id)
 
     def sessions(self) -> Read:
-        """``list[Session]`` by id."""
+        """Read all sessions, sorted by ID."""
         return self._session_table.list()
 
     def node_sessions(self, node: str) -> Read:
-        """``list[Session]`` of a node, by id."""
+        """Read a node's sessions, sorted by ID."""
         table = self._session_table
         return table.answer(table.of_node(node))
 
     def txn_read(self, ops: Sequence[TxnOp]) -> TxnResponse:
-        """Answer reading verbs; errors are in the response."""
+        """Run a read-only transaction; the response contains any errors."""
         return self._tables.txn.read(ops)
 
     # -- lookups without an index ----------------------------------------
@@ -489,11 +496,11 @@ class StateStore:
         return self._catalog.get_node(name)
 
     def get_service(self, node: str, service_id: str) -> NodeService | None:
-        """Return an instance of a node."""
+        """Return a service instance by node name and service ID, or ``None``."""
         return self._catalog.get_service(node, service_id)
 
     def get_check(self, node: str, check_id: str) -> HealthCheck | None:
-        """Return a check of a node."""
+        """Return a health check by node name and check ID, or ``None``."""
         return self._catalog.get_check(node, check_id)
 
     def get_autopilot_config(self) -> AutopilotConfig | None:
@@ -501,15 +508,15 @@ class StateStore:
         return self.table(autopilot.SCHEMA).find("")
 
     def serf_nodes(self) -> list[Node]:
-        """Return the nodes that gossip speaks for: those with ``serfHealth``."""
+        """Return the nodes that gossip manages, which have a ``serfHealth`` check."""
         return self._catalog.serf_nodes()
 
     def get_session(self, session_id: str) -> Session | None:
-        """Return a session."""
+        """Return the session with this ID, or ``None``."""
         return self._session_table.find(session_id)
 
     def get_key(self, key: str) -> Row | None:
-        """Return a key's row."""
+        """Return the row of a KV key, or ``None``."""
         return self._kv.find(key)
 
     def all_sessions(self) -> list[Session]:
@@ -525,17 +532,17 @@ class StateStore:
         return self._journal.index(*tables)
 
 
-def _at_once(work: Leisure) -> None:
+def _run_now(work: Leisure) -> None:
     for _ in work:
         pass
 
 
 def _free(discarded: list[list[Row] | dict[str, Any]]) -> Leisure:
-    """Free rows and maps of them, some at a time."""
+    """Free bulk-deleted rows in small slices."""
     while discarded:
         one = discarded.pop()
         while isinstance(one, dict) and one:
-            for _ in range(min(len(one), _FREED)):
+            for _ in range(min(len(one), _FREE_BATCH)):
                 one.popitem()
             yield
         yield

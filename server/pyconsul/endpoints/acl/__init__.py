@@ -1,1 +1,1 @@
-"""Tokens, policies, roles and logins."""
+"""The ACL endpoints: tokens, policies, roles, auth methods and logins."""

@@ -1,4 +1,4 @@
-"""Auth methods, by which tokens are had for a login, and what their rules give."""
+"""The endpoints that manage ACL auth methods and binding rules."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ def find_method(server: Context, name: str) -> ACLAuthMethod | None:
 def read_method(
     server: Context, args: ACLAuthMethodGetRequest, who: Authorizer
 ) -> Read:
-    """``ACL.AuthMethodRead``: ``ACLAuthMethod`` or ``None``.
+    """``ACL.AuthMethodRead``: return the named auth method, or ``None``.
 
-    ``ServiceAccountJWT`` is shown to who may read, as Consul 1.7 does: tools that
-    compare a configuration with what there is have no more than that right.
+    As in Consul 1.7, ``acl:read`` is enough to see ``ServiceAccountJWT``, because tools
+    that detect configuration drift have only that permission.
     """
     check_read(server, who)
     found = find_method(server, args.auth_method_name)
@@ -68,7 +68,7 @@ def read_method(
 
 
 def list_methods(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``ACL.AuthMethodList``: ``list[ACLAuthMethodListStub]`` by name."""
+    """``ACL.AuthMethodList``: return stubs of all auth methods, sorted by name."""
     check_read(server, who)
     table = server.state.table(AUTH_METHODS)
     return table.answer([from_plain(one, ACLAuthMethodListStub) for one in table.all()])
@@ -77,7 +77,7 @@ def list_methods(server: Context, args: DCSpecificRequest, who: Authorizer) -> R
 def write_method(
     server: Context, args: ACLAuthMethodSetRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.AuthMethodSet``: the ``ACLAuthMethod`` as it is then."""
+    """``ACL.AuthMethodSet``: create or update an auth method and return it."""
     check_write(server, who)
     given = args.auth_method
     check_name(given.name, "Auth Method", _NAME_MAX)
@@ -97,8 +97,8 @@ def write_method(
     primary = options.primary_datacenter or options.datacenter
     if given.token_locality == "global" and options.datacenter != primary:
         raise ConsulError(
-            "Invalid Auth Method: TokenLocality can be 'global' in the primary "
-            f'datacenter alone, "{primary}"'
+            "Invalid Auth Method: TokenLocality can be 'global' only in the "
+            f'primary datacenter "{primary}"'
         )
     ttl = given.max_token_ttl
     shown = format_duration(ttl)
@@ -125,11 +125,13 @@ def write_method(
 def delete_method(
     server: Context, args: ACLAuthMethodDeleteRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``ACL.AuthMethodDelete``: ``True``; its rules and tokens go with it."""
+    """``ACL.AuthMethodDelete``: delete a method with its binding rules and tokens."""
     check_write(server, who)
     names, options = [args.auth_method_name], server.options
-    copies = options.datacenter != (options.primary_datacenter or options.datacenter)
-    more = {KEEP_GLOBAL_TOKENS: True} if copies else {}
+    is_secondary = options.datacenter != (
+        options.primary_datacenter or options.datacenter
+    )
+    more = {KEEP_GLOBAL_TOKENS: True} if is_secondary else {}
     done = propose_deletion(server, AUTH_METHODS, "AuthMethodNames", names, **more)
     return then_shielded(done, lambda _: Reply(True))
 
@@ -138,7 +140,7 @@ def delete_method(
 
 
 def read_rule(server: Context, args: ACLBindingRuleGetRequest, who: Authorizer) -> Read:
-    """``ACL.BindingRuleRead``: ``ACLBindingRule`` or ``None``."""
+    """``ACL.BindingRuleRead``: return the binding rule with an ID, or ``None``."""
     check_read(server, who)
     check_id(args.binding_rule_id, "binding rule")
     table = server.state.table(BINDING_RULES)
@@ -149,7 +151,7 @@ def read_rule(server: Context, args: ACLBindingRuleGetRequest, who: Authorizer) 
 def list_rules(
     server: Context, args: ACLBindingRuleListRequest, who: Authorizer
 ) -> Read:
-    """``ACL.BindingRuleList``: ``list[ACLBindingRule]`` by id."""
+    """``ACL.BindingRuleList``: return the binding rules, sorted by ID."""
     check_read(server, who)
     table, method = server.state.table(BINDING_RULES), args.auth_method
     records = table.where("AuthMethod", method) if method else table.all()
@@ -159,7 +161,7 @@ def list_rules(
 def write_rule(
     server: Context, args: ACLBindingRuleSetRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``ACL.BindingRuleSet``: the ``ACLBindingRule`` as it is then."""
+    """``ACL.BindingRuleSet``: create or update a binding rule and return it."""
     check_write(server, who)
     rule, table = args.binding_rule, server.state.table(BINDING_RULES)
     if rule.id:
@@ -181,7 +183,7 @@ def write_rule(
 
 
 def _check_rule(server: Context, rule: ACLBindingRule) -> None:
-    """Raise ``ConsulError`` unless a rule can be true, and give something."""
+    """Validate a rule's auth method, selector and binding; raises ``ConsulError``."""
     if not rule.auth_method:
         raise ConsulError("Invalid Binding Rule: no AuthMethod is set")
     method = find_method(server, rule.auth_method)
@@ -210,7 +212,7 @@ def _check_rule(server: Context, rule: ACLBindingRule) -> None:
 def delete_rule(
     server: Context, args: ACLBindingRuleDeleteRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``ACL.BindingRuleDelete``: ``True``; one that is not there is no error."""
+    """``ACL.BindingRuleDelete``: delete a binding rule; an unknown ID is ignored."""
     check_write(server, who)
     check_id(args.binding_rule_id, "binding rule")
     ids = [args.binding_rule_id]

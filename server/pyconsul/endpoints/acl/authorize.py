@@ -1,4 +1,4 @@
-"""``ACL.Authorize``: what the token of a request may do, for interfaces to show."""
+"""``ACL.Authorize`` and ``ACL.Explain``, which report a token's own permissions."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.messages import Reply
 
-_MOST = 64
+_REQUESTS_MAX = 64
 _LEVELS = {"read": Level.READ, "list": Level.LIST, "write": Level.WRITE}
 
 
 def authorize(
     server: Context, args: RemoteACLAuthorizationRequest, who: Authorizer
 ) -> Reply:
-    """``ACL.Authorize``: ``list[ACLAuthorizationResponse]``, in order."""
+    """``ACL.Authorize``: check each requested permission and return the results."""
     check_enabled(server)
     asked = args.requests or []
-    if len(asked) > _MOST:
+    if len(asked) > _REQUESTS_MAX:
         raise BadRequestError(
-            f"Bad request: Refusing to process more than {_MOST} authorizations at once"
+            f"Bad request: Refusing to process more than {_REQUESTS_MAX} authorizations at once"
         )
     return Reply(
         [
@@ -55,7 +55,7 @@ def authorize(
 
 
 def allows(who: Authorizer, one: ACLAuthorizationRequest) -> bool:
-    """Answer one question; raises ``BadRequestError`` for what cannot be asked."""
+    """Return whether a permission is granted; raises ``BadRequestError`` if invalid."""
     if one.resource not in (*NAMED, *SINGLE, INTENTION):
         raise BadRequestError(
             f'Bad request: Invalid ACL resource requested: "{one.resource}"'
@@ -75,11 +75,13 @@ def allows(who: Authorizer, one: ACLAuthorizationRequest) -> bool:
 
 
 def explain(server: Context, args: ACLExplainRequest, who: Authorizer) -> Read:
-    """``ACL.Explain``: ``ACLExplanation`` of what the token of the request may do."""
+    """``ACL.Explain``: explain why the request's token has or lacks a permission."""
     check_enabled(server)
     asked = args.question
     if asked.resource == INTENTION and asked.segment == "*":
-        raise BadRequestError("Bad request: Ask about the intentions of one service")
+        raise BadRequestError(
+            "Bad request: intentions can be explained for one service only, not for '*'"
+        )
     allow = allows(who, asked)
     decision = who.decide(asked.resource, asked.segment)
     needs, replaces = "", False
@@ -102,7 +104,7 @@ def _deciders(
 ) -> list[str]:
     token = find_secret(server, args.token)
     if token is None:
-        return ["token of the agent alone"] if args.token else []
+        return ["agent-local token"] if args.token else []
     table = server.state.table(ROLES)
     records = [table.find(link.id) for link in token.roles or ()]
     roles = [from_plain(one, ACLRole) for one in records if one]

@@ -1,4 +1,4 @@
-"""What an ACL system begins with, which its first leader writes; and bootstrap."""
+"""Initialize the ACL system on the leader, and serve the ACL bootstrap endpoint."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ session_prefix "" {
 
 
 class AclInitializer:
-    """A duty of the leader: the built-in policy, the anonymous and the first token."""
+    """A leader routine that creates the built-in ACL policy and the initial tokens."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
 
     def start(self) -> None:
-        """Write what is missing."""
+        """Create the missing built-in ACL records, in the primary datacenter only."""
         server, options = self._server, self._server.options
         primary = options.primary_datacenter or options.datacenter
         if not options.acl.enabled or primary != options.datacenter:
@@ -83,20 +83,21 @@ class AclInitializer:
                 rules=_MANAGEMENT_RULES,
             )
             policy = replace(policy, hash=hash_of(policy, "id", "rules"))
-            _note(propose(server, POLICIES, "Policies", [policy]))
+            _log_failure(propose(server, POLICIES, "Policies", [policy]))
         if server.state.table_index(BOOTSTRAP) <= 1:
-            # Before the token that ends the founding, so that none is forgotten.
+            # Create these before the token that completes the bootstrap, so that an
+            # interrupted start skips none of them.
             for first in options.acl.first_tokens:
-                self._first(first)
+                self._create_configured_token(first)
         secret = options.acl.initial_management
         if secret and not tokens.where("SecretID", secret):
-            _note(self._initial(secret))
+            _log_failure(self._create_management_token(secret))
         if tokens.find(ANONYMOUS_ID) is None:
             token = _token(ANONYMOUS_ID, ANONYMOUS, "Anonymous Token", "")
-            _note(propose(server, TOKENS, "Tokens", [token]))
+            _log_failure(propose(server, TOKENS, "Tokens", [token]))
         give_accessors(server)
 
-    def _first(self, first: FirstToken) -> None:
+    def _create_configured_token(self, first: FirstToken) -> None:
         server = self._server
         if server.state.table(TOKENS).where("SecretID", first.secret):
             return
@@ -105,18 +106,18 @@ class AclInitializer:
         if not named:
             policy = ACLPolicy(id=policy_id, name=first.name, rules=first.rules)
             policy = replace(policy, hash=hash_of(policy, "id", "name", "rules"))
-            _note(propose(server, POLICIES, "Policies", [policy]))
+            _log_failure(propose(server, POLICIES, "Policies", [policy]))
         token = _token(str(uuid.uuid4()), first.secret, first.name, policy_id)
-        _note(propose(server, TOKENS, "Tokens", [token]))
+        _log_failure(propose(server, TOKENS, "Tokens", [token]))
 
-    def _initial(self, secret: str) -> Future[object]:
+    def _create_management_token(self, secret: str) -> Future[object]:
         token = _token(str(uuid.uuid4()), secret, "Master Token")
         if self._server.state.table_index(BOOTSTRAP) > 1:
             return propose(self._server, TOKENS, "Tokens", [token])
         return _bootstrap(self._server, token, 0)
 
     def stop(self) -> None:
-        """Nothing goes on."""
+        """Do nothing, because this routine has no background task."""
 
 
 def _token(
@@ -137,26 +138,26 @@ def _bootstrap(server: Context, token: ACLToken, reset: int) -> Future[object]:
     return server.log.propose(commands.encode_plain(_BOOTSTRAP_COMMAND, body))
 
 
-def _note(done: Future[object]) -> None:
-    def tell(done: Future[object]) -> None:
+def _log_failure(done: Future[object]) -> None:
+    def on_done(done: Future[object]) -> None:
         if not done.cancelled() and (error := done.exception()):
             _log.warning('failed to set up ACLs: error="%s"', error)
 
-    done.add_done_callback(tell)
+    done.add_done_callback(on_done)
 
 
 def bootstrap(
     server: Context, args: DCSpecificRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.BootstrapTokens``: the first ``ACLToken`` that may do everything.
+    """``ACL.BootstrapTokens``: create and return the bootstrap management token.
 
-    It can be had once. Who has lost it writes the index of the refusal into a file
-    on the leader, and has another.
+    This succeeds only once. To bootstrap again, an operator writes the reset index from
+    the error message into a file on the leader.
     """
     check_enabled(server)
     options = server.options
     if options.primary_datacenter not in ("", options.datacenter):
-        # Only the primary datacenter makes a first token.
+        # Only the primary datacenter can be bootstrapped.
         raise ConsulError("ACL support disabled")
     last = server.state.table_index(BOOTSTRAP)
     reset = _reset_index(server.options.acl.reset_file)
@@ -172,14 +173,14 @@ def bootstrap(
     description = "Bootstrap Token (Global Management)"
     token = _token(str(uuid.uuid4()), str(uuid.uuid4()), description)
 
-    def made(result: object) -> Reply:
+    def on_applied(result: object) -> Reply:
         if reset:
             Path(server.options.acl.reset_file).unlink(missing_ok=True)
         record = server.state.table(TOKENS).find(token.accessor_id) or {}
         found = from_plain(record, ACLToken)
         return Reply(replace(found, policies=named_policies(server, found.policies)))
 
-    return then_shielded(_bootstrap(server, token, reset), made)
+    return then_shielded(_bootstrap(server, token, reset), on_applied)
 
 
 def _reset_index(name: str) -> int:

@@ -1,4 +1,4 @@
-"""What tokens, policies and roles have in common: links, hashes, names, writes."""
+"""Helpers shared by the ACL endpoints: validation, links, hashes and Raft writes."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from pyconsul.types.gomsgpack import Plain, to_plain
 
 R = TypeVar("R", bound=msgspec.Struct)
 RESERVED = "00000000-0000-0000-0000-0000000000"
-"""What the ids of built-in records begin with."""
+"""The ID prefix of built-in ACL records."""
 HIDDEN = "<hidden>"
-"""Shown in place of a secret to who may only read."""
+"""The placeholder that replaces a secret for callers with only ``acl:read``."""
 NAME_RULE = "Only alphanumeric characters, '-' and '_' are allowed"
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 _IDENTITY = re.compile(r"[a-z0-9]([a-z0-9_-]*[a-z0-9])?")
@@ -47,21 +47,25 @@ def check_enabled(server: Context) -> None:
 
 
 def check_read(server: Context, who: Authorizer) -> None:
-    """Raise ``ConsulError`` unless ``who`` may read what ACLs are made of."""
+    """Raise ``ConsulError`` unless ACLs are enabled and the token has ``acl:read``."""
     check_enabled(server)
     if not who.acl_read():
         raise PermissionDeniedError
 
 
 def check_write(server: Context, who: Authorizer) -> None:
-    """Raise ``ConsulError`` unless ``who`` may change what ACLs are made of."""
+    """Raise ``ConsulError`` unless ACLs are enabled and the token has ``acl:write``."""
     check_enabled(server)
     if not who.acl_write():
         raise PermissionDeniedError
 
 
 def check_name(name: str, what: str, most: int) -> None:
-    """Raise ``ConsulError`` unless ``name`` may be that of a ``Policy`` or the like."""
+    """Raise ``ConsulError`` unless ``name`` is a valid name for an ACL object.
+
+    ``what`` is the object type for the error message, and ``most`` is the maximum
+    length.
+    """
     if not name:
         raise ConsulError(f"Invalid {what}: no Name is set")
     if len(name) > most or _NAME.fullmatch(name) is None:
@@ -69,7 +73,7 @@ def check_name(name: str, what: str, most: int) -> None:
 
 
 def is_uuid(text: str) -> bool:
-    """Tell whether a text has the form of an id."""
+    """Return whether a string is a UUID in its canonical form."""
     try:
         return str(uuid.UUID(text)) == text.lower()
     except ValueError:
@@ -77,7 +81,7 @@ def is_uuid(text: str) -> bool:
 
 
 def check_id(text: str, what: str) -> None:
-    """Raise ``ConsulError`` for what no record's id can be."""
+    """Raise Consul's lookup error if an ID is not a valid UUID."""
     if len(text) != 36:
         reason = "index error: UUID must be 36 characters"
     elif not is_uuid(text):
@@ -88,13 +92,13 @@ def check_id(text: str, what: str) -> None:
 
 
 def check_given_id(text: str, what: str) -> None:
-    """Raise ``ConsulError`` for a record to change that has no id of a record."""
+    """Raise ``ConsulError`` if the ID of a record being updated is not a UUID."""
     if not is_uuid(text):
         raise ConsulError(f"{what} ID invalid UUID")
 
 
 def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
-    """Return the hash that tells whether a record has changed."""
+    """Return a hash of the given fields, used to detect changes to a record."""
     values = [getattr(record, field) for field in fields]
     return blake2b(msgspec.msgpack.encode(values), digest_size=32).digest()
 
@@ -105,7 +109,7 @@ def hash_of(record: msgspec.Struct, *fields: str) -> bytes:
 def link_policies(
     server: Context, links: Iterable[ACLTokenPolicyLink] | None
 ) -> list[ACLTokenPolicyLink] | None:
-    """Return links by id alone; raises ``ConsulError`` for a policy that is not."""
+    """Resolve policy links to IDs; raises ``ConsulError`` for an unknown policy."""
     found = _linked(server, POLICIES, links or (), "policy")
     return [ACLTokenPolicyLink(id=one) for one in found] or None
 
@@ -113,7 +117,7 @@ def link_policies(
 def link_roles(
     server: Context, links: Iterable[ACLTokenRoleLink] | None
 ) -> list[ACLTokenRoleLink] | None:
-    """Return links by id alone; raises ``ConsulError`` for a role that is not."""
+    """Resolve role links to IDs; raises ``ConsulError`` for an unknown role."""
     found = _linked(server, ROLES, links or (), "role")
     return [ACLTokenRoleLink(id=one) for one in found] or None
 
@@ -143,7 +147,7 @@ def _linked(
 def named_policies(
     server: Context, links: Iterable[ACLTokenPolicyLink] | None
 ) -> list[ACLTokenPolicyLink] | None:
-    """Return links with today's names; those of deleted policies are gone."""
+    """Return policy links with their current names, omitting deleted policies."""
     found = _named(server, POLICIES, (link.id for link in links or ()))
     return [ACLTokenPolicyLink(id=one, name=name) for one, name in found] or None
 
@@ -151,7 +155,7 @@ def named_policies(
 def named_roles(
     server: Context, links: Iterable[ACLTokenRoleLink] | None
 ) -> list[ACLTokenRoleLink] | None:
-    """Return links with today's names; those of deleted roles are gone."""
+    """Return role links with their current names, omitting deleted roles."""
     found = _named(server, ROLES, (link.id for link in links or ()))
     return [ACLTokenRoleLink(id=one, name=name) for one, name in found] or None
 
@@ -172,7 +176,10 @@ def _named(
 def checked_services(
     given: Iterable[ACLServiceIdentity] | None, what: str, *, local: bool = False
 ) -> list[ACLServiceIdentity] | None:
-    """Return service identities by name; raises ``ConsulError`` naming ``what``."""
+    """Validate service identities, merge duplicates and sort them by name.
+
+    Raises ``ConsulError``; ``what`` is the owner's type for the error message.
+    """
     found: dict[str, ACLServiceIdentity] = {}
     for one in given or ():
         name = one.service_name
@@ -202,7 +209,10 @@ def checked_services(
 def checked_nodes(
     given: Iterable[ACLNodeIdentity] | None, what: str
 ) -> list[ACLNodeIdentity] | None:
-    """Return node identities, each once; raises ``ConsulError`` naming ``what``."""
+    """Validate node identities and remove duplicates.
+
+    Raises ``ConsulError``; ``what`` is the owner's type for the error message.
+    """
     found: dict[tuple[str, str], ACLNodeIdentity] = {}
     for one in given or ():
         if not one.node_name:
@@ -229,7 +239,7 @@ def _is_identity(name: str) -> bool:
 def propose(
     server: Context, kind: Schema[Plain], field: str, records: Iterable[Any]
 ) -> Future[object]:
-    """Write records of a kind, whole; ``field`` is that of the request's list."""
+    """Propose a Raft command that stores ACL records, listed under ``field``."""
     plain = [to_plain(one) for one in records]
     return server.log.propose(commands.encode_plain(kind.number, {field: plain}))
 
@@ -237,6 +247,6 @@ def propose(
 def propose_deletion(
     server: Context, kind: Schema[Plain], field: str, keys: Iterable[str], **more: bool
 ) -> Future[object]:
-    """Delete records of a kind; ``more`` are further fields of the command."""
+    """Propose a Raft command that deletes ACL records; ``more`` adds fields to it."""
     body: Mapping[str, Any] = {field: list(keys), **more}
     return server.log.propose(commands.encode_plain(kind.number + 1, body))

@@ -1,7 +1,7 @@
-"""Tokens that a follower has not heard of yet: made a moment ago by its leader.
+"""Resolve new ACL tokens that the leader has but this follower has not applied yet.
 
-Who makes a token and uses it at once may come to another server, where the log is some
-milliseconds behind. So that one asks the leader before it refuses.
+A client can create a token and immediately use it on another server, whose log is a few
+milliseconds behind. That server checks with the leader before it rejects the token.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from pyconsul.types.messages import Reply
 from pyconsul_client.limits import Limit
 
 PATIENCE_S: Final = 1.0
-"""How long the leader, and its log on the way here, may take."""
+"""Seconds to wait for the leader's reply and for the token to replicate."""
 ASKED_MAX = Limit(64, "acl_unknown_tokens")
-"""Unknown tokens that a follower asks its leader for at a time; a further one is
-refused at once"""
+"""Concurrent lookups of unknown tokens that a follower sends to its leader; additional
+tokens are rejected immediately
+"""
 
 
 class LeaderTokenLookup:
-    """Asks the leader for tokens that ``resolver`` does not find."""
+    """Checks with the leader for tokens that ``resolver`` does not find locally."""
 
     def __init__(
         self,
@@ -38,55 +39,56 @@ class LeaderTokenLookup:
     ) -> None:
         self._state = state
         self._resolver = resolver
-        self._ask_leader = ask_leader
-        self._asked: dict[str, Task[Authorizer]] = {}
+        self._call_leader = ask_leader
+        self._lookups: dict[str, Task[Authorizer]] = {}
 
     def find(self, token: str) -> Future[Authorizer] | None:
-        """Return a future of the token's rights, or ``None`` if nobody is to be asked.
+        """Start or join a lookup and return a future of the token's authorizer.
 
-        It may fail with ``AclNotFoundError``.
+        Returns ``None`` if there is no leader to call or too many lookups are in
+        flight. The future can fail with ``AclNotFoundError``.
         """
-        task = self._asked.get(token)
+        task = self._lookups.get(token)
         if task is None:
-            if ASKED_MAX.is_full(len(self._asked)):
+            if ASKED_MAX.is_full(len(self._lookups)):
                 return None
             args = ACLTokenGetRequest(
                 token_id=token, token_id_type="secret", token=token, allow_stale=True
             )
-            asked = self._ask_leader("ACL.TokenRead", args)
-            if asked is None:
+            pending = self._call_leader("ACL.TokenRead", args)
+            if pending is None:
                 return None
-            task = asyncio.ensure_future(self._wait(token, asked))
-            self._asked[token] = task
-            task.add_done_callback(lambda _: self._asked.pop(token))
+            task = asyncio.ensure_future(self._wait(token, pending))
+            self._lookups[token] = task
+            task.add_done_callback(lambda _: self._lookups.pop(token))
         return asyncio.shield(task)
 
-    async def _wait(self, token: str, asked: Future[Reply]) -> Authorizer:
+    async def _wait(self, token: str, pending: Future[Reply]) -> Authorizer:
         try:
             async with asyncio.timeout(PATIENCE_S):
-                answer: TokenAnswer = (await asked).value
-                while answer.token and not self._resolver.has(token):
+                response: TokenAnswer = (await pending).value
+                while response.token and not self._resolver.has(token):
                     await self._next_change()
         except (ConsulError, TimeoutError):
             pass
         return self._resolver.resolve(token)
 
     async def _next_change(self) -> None:
-        change = _Change()
-        cells = self._state.table(TOKENS).answer(None).cells
+        change = _ChangeWaiter()
+        cells = self._state.table(TOKENS).response(None).cells
         for cell in cells:
             cell.subscribe(change)
         try:
-            await change.came.wait()
+            await change.changed.wait()
         finally:
             for cell in cells:
                 cell.unsubscribe(change)
 
 
-class _Change:
+class _ChangeWaiter:
     def __init__(self) -> None:
-        self.came = asyncio.Event()
+        self.changed = asyncio.Event()
 
     def fire(self) -> None:
-        """See ``Waiter``."""
-        self.came.set()
+        """Signal that the token table has changed."""
+        self.changed.set()

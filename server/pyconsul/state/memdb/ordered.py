@@ -125,7 +125,7 @@ class OrderedTable(Generic[V]):
             chunk.newest = None
 
     def _split(self, at: int, offset: int) -> None:
-        """Split the chunk at position ``at`` in two, before its key number ``offset``."""
+        """Split the chunk at position ``at`` in two, before the key at ``offset``."""
         chunk = self._chunks[at]
         rest = Chunk(chunk.keys[offset:], chunk.values[offset:], None)
         del chunk.keys[offset:], chunk.values[offset:]

@@ -26,10 +26,10 @@ from pyconsul.types.records import Session
 
 
 class Tables:
-    """The tables; ``declared`` are those with a ``Schema``, by type byte.
+    """All tables of one state; ``declared`` maps type bytes to ``Schema`` tables.
 
-    Catalog and keys are tables of their own making: rows of several records, and
-    prefixes that can be waited for.
+    The catalog and the KV store have custom tables, because they need composite rows
+    and prefix watches.
     """
 
     __slots__ = (
@@ -78,11 +78,12 @@ class Tables:
         )
 
     def free(self) -> None:
-        """Let go of every record; nobody may use these tables any more.
+        """Free all records; the tables must not be used afterwards.
 
-        Records and tables know each other in circles, which the collector would
-        find late, and never once they were frozen. It takes as long as there are
-        records, in any thread: no single step holds others up.
+        Records and tables form reference cycles, which the garbage collector would find
+        late, or never after ``gc.freeze``. The time is proportional to the record
+        count. This can run in any thread, because no single step blocks other threads
+        for long.
         """
         catalog, kv = self.catalog, self.kv
         for entry in catalog.nodes.values():

@@ -1,4 +1,4 @@
-"""Autopilot's settings: one record, which a change of anything replaces."""
+"""The table of the autopilot configuration, which has a single record."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pyconsul.types.operator import AutopilotConfig, AutopilotSetConfigRequest
 
 
 def _apply(table: Table[AutopilotConfig], index: int, body: Any) -> bool:
-    """Write the settings; with ``cas`` only over the index they name."""
+    """Store the configuration; with ``cas``, only if its modify index matches."""
     request = from_plain(body, AutopilotSetConfigRequest)
     old = table.find("")
     if request.cas and (old is None or old.modify_index != request.config.modify_index):

@@ -1,9 +1,9 @@
-"""Writes of the catalog: nodes, services and checks.
+"""The write path of the catalog: nodes, services and checks.
 
-Indexes: ``nodes``, ``services``, ``checks``, ``service_kind.KIND``, a
-``service.NAME`` for each service that has instances, and the index at which a
-service last lost its final instance (``service_last_extinction``). Lookups by
-names and ids ignore case; the spelling written last is kept.
+The index table entries are ``nodes``, ``services``, ``checks``, ``service_kind.KIND``,
+``service.NAME`` for each service with instances, and ``service_last_extinction``, the
+index at which a service last lost its final instance. Names and IDs are
+case-insensitive, and the most recently written spelling is stored.
 """
 
 from __future__ import annotations
@@ -32,31 +32,30 @@ EXTINCTION = "service_last_extinction"
 SERF_CHECK = "serfHealth"
 CONNECT = IN_MEMORY + "connect."
 CALLERS = IN_MEMORY + "callers "
-"""Begins the cell of a name: of the proxies that are registered to reach it."""
-"""Prefix of index names that live in memory only (not part of snapshots)."""
+"""The cell name prefix for watching the proxies that have a given upstream."""
 
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
 _META_PAIRS = 64
 BETWEEN_DATACENTERS = "consul-wan-federation"
-"""By this a mesh gateway says that it takes requests of other datacenters."""
+"""The service meta key that marks a mesh gateway for WAN federation."""
 _META_KEY_SIZE = 128
 _META_VALUE_SIZE = 512
 
 
 class SessionEnder(Protocol):
-    """What the catalog tells the sessions."""
+    """The callbacks through which the catalog invalidates sessions."""
 
     def node_gone(self, index: int, node: str) -> None:
-        """A node was deregistered."""
+        """Invalidate the sessions of a deregistered node."""
         ...
 
     def check_failed(self, index: int, node: str, check_id: str) -> None:
-        """A check became critical or was deregistered."""
+        """Invalidate the sessions that depend on a critical or deregistered check."""
         ...
 
 
 class Catalog:
-    """Nodes, services and checks."""
+    """The catalog's nodes, service instances and health checks, and their writes."""
 
     __slots__ = (
         "by_id",
@@ -78,38 +77,38 @@ class Catalog:
         self.groups: dict[str, Group] = {}
         self.connect: dict[str, Group] = {}
         self.callers: dict[str, Group] = {}
-        """Proxies by the upstreams that they are registered with."""
+        """The proxy instances, grouped by the name of each registered upstream."""
 
     # -- lookups ---------------------------------------------------------
 
     def has_node(self, name: str) -> bool:
-        """Tell whether the node is registered."""
+        """Return whether the node is registered."""
         return name.lower() in self.nodes
 
     def get_node(self, name: str) -> Node | None:
-        """Return a node."""
+        """Return the node with this name, or ``None``."""
         entry = self.nodes.get(name.lower())
         return entry.node if entry is not None else None
 
     def get_service(self, node: str, service_id: str) -> NodeService | None:
-        """Return an instance of a node."""
+        """Return a service instance by node name and service ID, or ``None``."""
         entry = self.nodes.get(node.lower())
         instance = entry.instance(service_id) if entry is not None else None
         return instance.svc if instance is not None else None
 
     def get_check(self, node: str, check_id: str) -> HealthCheck | None:
-        """Return a check of a node."""
+        """Return a health check by node name and check ID, or ``None``."""
         entry = self.nodes.get(node.lower())
         return entry.check(check_id) if entry is not None else None
 
     def serf_nodes(self) -> list[Node]:
-        """Return the nodes that have a ``serfHealth``."""
+        """Return the nodes that have a ``serfHealth`` check."""
         return [e.node for e in self.nodes.values() if e.check(SERF_CHECK) is not None]
 
     # -- commands --------------------------------------------------------
 
     def register(self, index: int, request: RegisterRequest) -> None:
-        """Apply a registration; raises ``CommandError`` half way."""
+        """Apply a registration; after a ``CommandError`` the caller must roll back."""
         if not request.skip_node_update or not self.has_node(request.node):
             node = Node(
                 id=request.id,
@@ -147,7 +146,7 @@ class Catalog:
             raise CommandError(f"failed inserting check: {error}") from error
 
     def deregister(self, index: int, request: DeregisterRequest) -> None:
-        """Apply a deregistration; unknown things are no error."""
+        """Apply a deregistration; an unknown node, service or check is ignored."""
         if request.service_id:
             self.delete_service(index, request.node, request.service_id)
         elif request.check_id:
@@ -163,7 +162,7 @@ class Catalog:
         known = self.by_id.get(node.id.lower()) if node.id else None
         created = index
         if known is not None and known.key != key:
-            # Renamed: what was registered under the old name goes with it.
+            # A rename deletes everything registered under the old name.
             self._check_name(node, known)
             created = known.node.create_index
             self.delete_node(index, known.node.node)
@@ -173,7 +172,7 @@ class Catalog:
         entry = self.nodes.get(key)
         if entry is not None:
             old = entry.node
-            if _same(old, node):
+            if _equal_ignoring_indexes(old, node):
                 return old
             created = old.create_index
         stored = msgspec.structs.replace(node, create_index=created, modify_index=index)
@@ -197,15 +196,15 @@ class Catalog:
         if old_id and old_id != row.record.id.lower() and old_id in self.by_id:
             journal.remove(self.by_id, old_id)
         if journal.undo is not None:
-            journal.undo.append(lambda: self._show_node_row(entry, old))
-        self._show_node_row(entry, row)
+            journal.undo.append(lambda: self._install_node_row(entry, old))
+        self._install_node_row(entry, row)
 
-    def _show_node_row(self, entry: NodeEntry, row: Row) -> None:
+    def _install_node_row(self, entry: NodeEntry, row: Row) -> None:
         entry.row = row
         entry.stale()
 
     def _check_name(self, node: Node, known: NodeEntry | None) -> None:
-        """Refuse a name that a live node with another id holds."""
+        """Reject a node name that belongs to a live node with a different ID."""
         holder = self.nodes.get(node.node.lower())
         if holder is None or not holder.node.id or holder is known:
             return
@@ -215,18 +214,18 @@ class Catalog:
         check = holder.check(SERF_CHECK)
         if check is None or check.status == "critical":
             return
-        who = f'"{node.id}"'
+        label = f'"{node.id}"'
         if known is not None:
-            who += f" ({node.address})"
+            label += f" ({node.address})"
         raise CommandError(
-            f"Error while renaming Node ID: {who}: Node name {node.node} is reserved "
+            f"Error while renaming Node ID: {label}: Node name {node.node} is reserved "
             f"by node {other.id} with name {other.node} ({other.address})"
         )
 
     def delete_node(self, index: int, name: str) -> None:
-        """Remove a node with everything on it, and end its sessions.
+        """Delete a node with its services and checks, and invalidate its sessions.
 
-        It may have thousands of services: tables are written once for all of them.
+        A node can have thousands of services, so each table index is updated only once.
         """
         entry = self.nodes.get(name.lower())
         if entry is None:
@@ -238,12 +237,12 @@ class Catalog:
             journal.remove(self.by_id, node_id)
         instances = entry.instances.values()
         if journal.undo is not None:
-            journal.undo.append(lambda: [self._join(one) for one in instances])
+            journal.undo.append(lambda: [self._add_to_groups(one) for one in instances])
         for instance in instances:
-            self._part(instance)
+            self._remove_from_groups(instance)
         names = {one.svc.service.lower() for one in instances}
         for lost in names:
-            self._lost(index, lost)
+            self._on_instance_removed(index, lost)
         for dest in {dest for one in instances for dest in connect_names(one.svc)}:
             self._bump_connect(index, dest)
             journal.watch.touch(journal.watch.connect, dest)
@@ -286,7 +285,7 @@ class Catalog:
         old = entry.instance(service.id)
         created = index
         if old is not None:
-            if _same(old.svc, service):
+            if _equal_ignoring_indexes(old.svc, service):
                 return old.svc
             created = old.svc.create_index
         stored = msgspec.structs.replace(
@@ -298,8 +297,8 @@ class Catalog:
         if old is None:
             journal.news.append((entry.node.node, None, stored))
         else:
-            self._leave(index, old, stored)
-        self._undoably(self._join, self._part, instance)
+            self._unlink_instance(index, old, stored)
+        self._with_undo(self._add_to_groups, self._remove_from_groups, instance)
         self._bump_kind(index, stored)
         self._bump_instances(index, (instance,))
         return stored
@@ -314,15 +313,17 @@ class Catalog:
             self.delete_check(index, node, check.check_id)
         self.journal.news.append((entry.node.node, instance.svc, None))
         self.journal.remove(entry.instances, service_id.lower())
-        self._leave(index, instance, None)
+        self._unlink_instance(index, instance, None)
         self._bump_kind(index, instance.svc)
 
-    def _leave(self, index: int, old: Instance, new: NodeService | None) -> None:
-        """Take an instance out of its groups; ``new`` takes its place."""
-        self._undoably(self._part, self._join, old)
+    def _unlink_instance(
+        self, index: int, old: Instance, new: NodeService | None
+    ) -> None:
+        """Remove an instance from its groups; ``new`` is its replacement, if any."""
+        self._with_undo(self._remove_from_groups, self._add_to_groups, old)
         name = old.svc.service.lower()
         if new is None or new.service.lower() != name:
-            self._lost(index, name)
+            self._on_instance_removed(index, name)
         staying = connect_names(new) if new is not None else []
         watch = self.journal.watch
         for dest in connect_names(old.svc):
@@ -330,8 +331,8 @@ class Catalog:
                 self._bump_connect(index, dest)
                 watch.touch(watch.connect, dest)
 
-    def _lost(self, index: int, name: str) -> None:
-        """A service lost an instance, perhaps its last."""
+    def _on_instance_removed(self, index: int, name: str) -> None:
+        """Update the indexes and watches of a service that lost an instance."""
         journal = self.journal
         if name in self.groups:
             journal.set_index(f"service.{name}", index)
@@ -340,7 +341,7 @@ class Catalog:
             journal.set_index(EXTINCTION, index)
         journal.watch.touch(journal.watch.services, name)
 
-    def _undoably(
+    def _with_undo(
         self,
         do: Callable[[Instance], None],
         undo: Callable[[Instance], None],
@@ -350,7 +351,7 @@ class Catalog:
             self.journal.undo.append(lambda: undo(instance))
         do(instance)
 
-    def _join(self, instance: Instance) -> None:
+    def _add_to_groups(self, instance: Instance) -> None:
         service = instance.svc
         name = service.service.lower()
         group = self.groups.get(name)
@@ -368,21 +369,21 @@ class Catalog:
             self.callers[upstream].add(instance)
             self._touch_callers(upstream)
 
-    def _part(self, instance: Instance) -> None:
+    def _remove_from_groups(self, instance: Instance) -> None:
         service = instance.svc
         name = service.service.lower()
-        self._part_from(self.groups, name, instance)
+        self._remove_from_group(self.groups, name, instance)
         for dest in connect_names(service):
-            self._part_from(self.connect, dest, instance)
+            self._remove_from_group(self.connect, dest, instance)
         for upstream in upstream_names(service):
-            self._part_from(self.callers, upstream, instance)
+            self._remove_from_group(self.callers, upstream, instance)
             self._touch_callers(upstream)
 
     def _touch_callers(self, upstream: str) -> None:
         watch = self.journal.watch
         watch.touch(watch.tables, CALLERS + upstream)
 
-    def _part_from(
+    def _remove_from_group(
         self, groups: dict[str, Group], name: str, instance: Instance
     ) -> None:
         group = groups[name]
@@ -397,11 +398,11 @@ class Catalog:
         entry = self.nodes.get(check.node.lower())
         if entry is None:
             raise CommandError("Missing node registration")
-        check = self._completed(entry, check)
+        check = self._with_service_fields(entry, check)
         old = entry.check(check.check_id)
         created = index
         if old is not None:
-            if _same(old, check):
+            if _equal_ignoring_indexes(old, check):
                 return old
             created = old.create_index
             if old.service_id != check.service_id:
@@ -424,7 +425,7 @@ class Catalog:
             self.journal.undo.append(lambda: entry.put_check(check_id, old))
         entry.put_check(check_id, row)
 
-    def _completed(self, entry: NodeEntry, check: HealthCheck) -> HealthCheck:
+    def _with_service_fields(self, entry: NodeEntry, check: HealthCheck) -> HealthCheck:
         name, tags = check.service_name, check.service_tags
         if check.service_id:
             instance = entry.instance(check.service_id)
@@ -441,7 +442,7 @@ class Catalog:
         )
 
     def delete_check(self, index: int, node: str, check_id: str) -> None:
-        """Remove a check and end the sessions that depend on it."""
+        """Delete a check and invalidate the sessions that depend on it."""
         entry = self.nodes.get(node.lower())
         check = entry.check(check_id) if entry is not None else None
         if entry is None or check is None:
@@ -491,7 +492,7 @@ class Catalog:
     # -- restore ---------------------------------------------------------
 
     def load_node(self, node: Node) -> NodeEntry:
-        """Put a restored node, or return it when it is there."""
+        """Insert a node from a snapshot unless it exists, and return its entry."""
         entry = self.nodes.get(node.node.lower())
         if entry is None:
             entry = NodeEntry(node)
@@ -501,27 +502,27 @@ class Catalog:
         return entry
 
     def load_service(self, entry: NodeEntry, service: NodeService) -> None:
-        """Put a restored instance of a node."""
+        """Insert a service instance from a snapshot."""
         instance = Instance(entry, service)
         old = entry.instances.get(instance.key[1])
         if old is not None:
-            # Written when ids that differ by case only were two. A server that
-            # replays the log has the newer one; so must we.
+            # Older versions stored IDs that differ only by case separately. Keep the
+            # newer instance, as a server that replays the log does.
             if old.svc.modify_index > service.modify_index:
                 return
-            self._part(old)
+            self._remove_from_groups(old)
         entry.instances[instance.key[1]] = instance
-        self._join(instance)
+        self._add_to_groups(instance)
 
     def load_check(self, entry: NodeEntry, check: HealthCheck) -> None:
-        """Put a restored check of a node."""
+        """Insert a health check from a snapshot, unless a newer one has the same ID."""
         old = entry.check(check.check_id)
         if old is None or old.modify_index <= check.modify_index:
             entry.put_check(check.check_id, Row(check))
 
 
-def _same(old: msgspec.Struct, new: msgspec.Struct) -> bool:
-    """Compare all but the indexes."""
+def _equal_ignoring_indexes(old: msgspec.Struct, new: msgspec.Struct) -> bool:
+    """Return whether two records are equal apart from their Raft indexes."""
     return all(
         getattr(old, name) == getattr(new, name)
         for name in old.__struct_fields__
@@ -530,7 +531,7 @@ def _same(old: msgspec.Struct, new: msgspec.Struct) -> bool:
 
 
 def metadata_problem(meta: Mapping[str, str]) -> str:
-    """Return what is wrong with service or node metadata, or ``""``."""
+    """Return the validation error for service or node metadata, or an empty string."""
     if len(meta) > _META_PAIRS:
         return f"Node metadata cannot contain more than {_META_PAIRS} key/value pairs"
     for key, value in meta.items():

@@ -1,6 +1,6 @@
-"""Reads of the catalog, with the index and the cells of each.
+"""The read path of the catalog, with the index and watch cells of each query.
 
-The index of an answer is the one that Consul gives; the cells are what changes it.
+Each result has the same index as in Consul, and its cells fire when the result changes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _HEX = frozenset("0123456789abcdefABCDEF")
 
 
 class CatalogReads:
-    """The catalog as clients see it."""
+    """The catalog queries behind the ``Catalog`` and ``Health`` endpoints."""
 
     __slots__ = ("_catalog", "_names", "_names_at")
 
@@ -36,11 +36,11 @@ class CatalogReads:
         self._names_at = 0
 
     def forget(self) -> None:
-        """Drop what is kept between reads: the state was replaced."""
+        """Invalidate the cached service list, after the state was replaced."""
         self._names_at = 0
 
     def nodes(self, meta: Meta) -> Read:
-        """Return the nodes by name."""
+        """Return the nodes that match the metadata filter, sorted by name."""
         rows = [e.row for e in self._entries() if _matches(e.node, meta)]
         return self._read(rows, "nodes")
 
@@ -87,9 +87,9 @@ class CatalogReads:
         return self._service_read(rows, name, connect)
 
     def callers(self, service: str) -> Read:
-        """Return the proxies that are registered to reach a service, by node and id.
+        """Return the proxies that have this service as an upstream, by node and ID.
 
-        Without a service: the transparent ones, which reach whom they may.
+        An empty name selects the transparent proxies, which have no fixed upstreams.
         """
         name = service.lower() or TRANSPARENT
         group = self._catalog.callers.get(name)
@@ -99,7 +99,7 @@ class CatalogReads:
         return Read(rows, journal.index("services"), (cell,), keeps=False)
 
     def mesh_services(self) -> Read:
-        """Return the names of services that a proxy, or they themselves, connect."""
+        """Return the names of the services that have a proxy or are Connect-native."""
         names: set[str] = set()
         for group in self._catalog.connect.values():
             service = next(iter(group.members.values())).svc
@@ -108,9 +108,9 @@ class CatalogReads:
         return self._read(sorted(names), "services")
 
     def services_at(self, address: str) -> Read:
-        """Return the instances whose own address this is, by service name.
+        """Return the instances with this service address, sorted by service name.
 
-        Addresses are equal in whatever way they are written.
+        Different spellings of the same IP address match.
         """
         wanted = _address(address)
         groups = sorted(self._catalog.groups.values(), key=_group_name)
@@ -239,8 +239,8 @@ class CatalogReads:
 def _matches(node: Node, meta: Meta) -> bool:
     if not meta:
         return True
-    held = node.meta or {}
-    return all(held.get(key) == value for key, value in meta.items())
+    node_meta = node.meta or {}
+    return all(node_meta.get(key) == value for key, value in meta.items())
 
 
 def _addresses(service: NodeService) -> Iterator[str]:
@@ -251,7 +251,7 @@ def _addresses(service: NodeService) -> Iterator[str]:
 
 
 def _address(text: str) -> object:
-    """Return what to compare: an address, or a host's name as it is."""
+    """Normalize an address for comparison; host names are returned unchanged."""
     try:
         return ip_address(text)
     except ValueError:

@@ -1,11 +1,11 @@
-"""Nodes and service instances as the catalog holds them, with kept rows.
+"""The catalog's in-memory nodes and service instances, with their cached rows.
 
-Names and ids that differ by case only are one, and case does not count in the
-order of answers (observed: Consul 1.8).
+Names and IDs are case-insensitive, also for the order of results (as observed in Consul
+1.8).
 
-The records inside are immutable and replaced as a whole; the composite rows
-(``ServiceInstance``, ``CheckServiceNode``) are made at their first read and
-dropped when a part changes, so that their JSON is encoded once.
+The records are immutable and are replaced as a whole. The composite rows
+(``ServiceInstance``, ``CheckServiceNode``) are built on first read and dropped when a
+part changes, so their JSON is encoded only once.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from pyconsul.types.records import (
 )
 
 TRANSPARENT = "*"
-"""Whom transparent proxies reach, among the names of upstreams."""
+"""The placeholder upstream name under which transparent proxies are grouped."""
 
 
 class NodeEntry:
-    """A node with its instances and checks, each by its id in lower case."""
+    """A node with its service instances and checks, keyed by lowercase ID."""
 
     __slots__ = ("_checks_of", "_own_checks", "checks", "instances", "key", "row")
 
@@ -36,7 +36,7 @@ class NodeEntry:
         self.row = Row(node)
         self.instances: dict[str, Instance] = {}
         self.checks: dict[str, Row] = {}
-        """Written by ``put_check`` alone."""
+        """The node's checks; modify them only through ``put_check``."""
         self._checks_of: dict[str, dict[str, Row]] = {}
         self._own_checks: list[HealthCheck] | None = None
 
@@ -55,7 +55,7 @@ class NodeEntry:
         return row.record if row is not None else None
 
     def stale(self) -> None:
-        """The node changed, and so the rows of its instances."""
+        """Drop the cached rows of all instances, after the node record changed."""
         for instance in self.instances.values():
             instance.catalog_row = instance.health_row = None
 
@@ -76,7 +76,7 @@ class NodeEntry:
             self._checks_of.setdefault(service_id, {})[check_id] = row
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return the checks of a service, or the node's own (""), by id."""
+        """Return a service's checks sorted by ID; an empty ID selects node checks."""
         checks = self._checks_of.get(service_id.lower())
         if checks is None:
             return []
@@ -85,14 +85,18 @@ class NodeEntry:
         return [checks[check_id].record for check_id in sorted(checks)]
 
     def checks_with(self, service_id: str) -> list[HealthCheck]:
-        """Return the node's own checks, then those of a service, each by id."""
+        """Return the node-level checks, then the service's checks, each sorted by
+        ID.
+        """
         own = self._own_checks
         if own is None:
             own = self._own_checks = self.checks_of("")
         return own + self.checks_of(service_id)
 
     def parts(self) -> list[dict[str, Any]]:
-        """Return what to empty once the node is gone: its instances know it."""
+        """Return the dicts to clear after deleting the node, to break reference
+        cycles.
+        """
         return [self.instances, self.checks, self._checks_of]
 
     def sorted_checks(self) -> list[Row]:
@@ -113,13 +117,13 @@ class Instance:
         self.home = home
         self.svc = service
         self.key = (home.key, service.id.lower())
-        """Where the instance is, and its place in answers."""
+        """The instance's unique key, which is also its sort key in results."""
         self.catalog_row: Row | None = None
         self.health_row: Row | None = None
         self._passing: bool | None = None
 
     def service_row(self) -> Row:
-        """Return the kept ``ServiceInstance`` row."""
+        """Return the ``ServiceInstance`` row, building and caching it if needed."""
         row = self.catalog_row
         if row is None:
             record = ServiceInstance(node=self.home.node, service=self.svc)
@@ -127,7 +131,7 @@ class Instance:
         return row
 
     def check_row(self) -> Row:
-        """Return the kept ``CheckServiceNode`` row."""
+        """Return the ``CheckServiceNode`` row, building and caching it if needed."""
         row = self.health_row
         if row is None:
             home, service = self.home, self.svc
@@ -140,7 +144,7 @@ class Instance:
         return row
 
     def is_passing(self) -> bool:
-        """Tell whether all checks pass."""
+        """Return whether all node and service checks of this instance are passing."""
         row = self.check_row()
         if self._passing is None:
             checks: list[HealthCheck] = row.record.checks
@@ -149,7 +153,7 @@ class Instance:
 
 
 class Group:
-    """The instances under one name, in the order of answers."""
+    """The service instances that share a name, with their sort order cached."""
 
     __slots__ = ("_ordered", "_tags", "members", "name")
 
@@ -160,12 +164,12 @@ class Group:
         self._tags: dict[str, list[str]] | None = None
 
     def add(self, instance: Instance) -> None:
-        """Put an instance, replacing the one at the same place."""
+        """Add an instance, replacing any instance with the same key."""
         self.members[instance.key] = instance
         self._ordered = self._tags = None
 
     def remove(self, instance: Instance) -> None:
-        """Take an instance out."""
+        """Remove an instance from the group."""
         self.members.pop(instance.key, None)
         self._ordered = self._tags = None
 
@@ -185,7 +189,7 @@ class Group:
 
 
 def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
-    """Return the names of instances as they spell them, with their tags."""
+    """Return the distinct tags of the instances, by exact service name spelling."""
     found: dict[str, dict[str, None]] = {}
     for instance in instances:
         tags = found.setdefault(instance.svc.service, {})
@@ -194,7 +198,7 @@ def distinct_tags(instances: Iterable[Instance]) -> dict[str, list[str]]:
 
 
 def connect_names(service: NodeService) -> list[str]:
-    """Return the lower-case names an instance answers for on Connect."""
+    """Return the lowercase names for which an instance accepts mesh traffic."""
     names: list[str] = []
     if service.kind == "connect-proxy" and service.proxy:
         destination = service.proxy.get("DestinationServiceName")
@@ -206,9 +210,10 @@ def connect_names(service: NodeService) -> list[str]:
 
 
 def upstream_names(service: NodeService) -> set[str]:
-    """Return the lower-case names of services that a proxy is registered to reach.
+    """Return the lowercase names of a proxy's registered upstream services.
 
-    A transparent proxy reaches whom it may: ``TRANSPARENT`` stands for them.
+    A transparent proxy has no fixed upstreams, so it also gets the name
+    ``TRANSPARENT``.
     """
     if service.kind != "connect-proxy" or not service.proxy:
         return set()

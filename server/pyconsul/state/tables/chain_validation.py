@@ -1,8 +1,7 @@
-"""Whether discovery chains still hold together after a config entry's change.
+"""Validate that discovery chains remain consistent after a config entry changes.
 
-Only what the change can reach is judged: the chain of the service, those of services
-whose entries send requests on to it, or to one that does, and what needs these chains
-to be of a protocol.
+Only affected entries are checked: the service's own chain, the chains that route to it
+directly or indirectly, and the entries that require those chains to use a protocol.
 """
 
 from __future__ import annotations
@@ -24,17 +23,17 @@ from pyconsul.types.errors import CommandError
 
 Plain = dict[str, Any]
 MENTIONS = "mentions"
-"""The index by the services that an entry sends requests on to."""
+"""The secondary index of config entries by the services that they route to."""
 _INGRESS = "ingress-gateway"
 _INTENTIONS = "service-intentions"
 _PROXIES = "proxy-defaults"
 _ROUTING = frozenset(("service-resolver", "service-router", "service-splitter"))
-_JUDGED = _ROUTING | {_INGRESS, _INTENTIONS, _PROXIES, "service-defaults"}
+_VALIDATED_KINDS = _ROUTING | {_INGRESS, _INTENTIONS, _PROXIES, "service-defaults"}
 _WILDCARD = "*"
 
 
 def mentioned(entry: ConfigEntry) -> Iterable[str]:
-    """Return the services that an entry sends requests on to, in small letters."""
+    """Return the lowercase names of the services that a config entry routes to."""
     fields: Plain = entry.fields
     found: set[str] = set()
     if entry.kind == _INGRESS:
@@ -59,49 +58,49 @@ def check_chains(
     old: ConfigEntry | None,
     datacenter: str,
 ) -> None:
-    """Raise ``CommandError`` for a chain that a write has broken, when it is applied.
+    """Raise ``CommandError`` if a write being applied has broken a discovery chain.
 
-    ``old`` is what the entry replaced, or what was deleted. What earlier versions have
-    accepted is accepted here for good: their logs are read again.
+    ``old`` is the replaced or deleted entry. This check must always accept everything
+    that earlier versions accepted, because their Raft logs are replayed.
     """
-    if entry.kind not in _JUDGED:
+    if entry.kind not in _VALIDATED_KINDS:
         return
-    protocols = _Protocols(table, datacenter)
+    protocols = _ChainProtocols(table, datacenter)
     if entry.kind == _INTENTIONS:
         _check_permissions(protocols, entry.name)
         return
     new = table.find((entry.kind, entry.name))
-    for name in _concerned(table, entry, old, new):
-        protocols.judge(name)
+    for name in _affected_names(table, entry, old, new):
+        protocols.validate(name)
 
 
 def check_change(
     table: Table[ConfigEntry], entry: ConfigEntry, datacenter: str, *, gone: bool
 ) -> None:
-    """Raise ``CommandError`` for all that a write would break.
+    """Raise ``CommandError`` if a write would break a chain, listener or intention.
 
-    The leader asks before it proposes the write.
+    The leader runs this stricter check before it proposes the write.
     """
-    if entry.kind not in _JUDGED:
+    if entry.kind not in _VALIDATED_KINDS:
         return
-    protocols = _Protocols(table, datacenter, entry, gone=gone)
+    protocols = _ChainProtocols(table, datacenter, entry, gone=gone)
     old = table.find((entry.kind, entry.name))
-    for name in _concerned(table, entry, old, None if gone else entry):
-        protocols.judge(name)
+    for name in _affected_names(table, entry, old, None if gone else entry):
+        protocols.validate(name)
         _check_listeners(protocols, name)
         _check_permissions(protocols, name)
 
 
-def _concerned(
+def _affected_names(
     table: Table[ConfigEntry],
     entry: ConfigEntry,
     old: ConfigEntry | None,
     new: ConfigEntry | None,
 ) -> Iterable[str]:
-    """Return the names whose entries may not fit any more.
+    """Return the names whose config entries the change may have invalidated.
 
-    Thousands may send requests to one service, so that they are asked only when a
-    change can be about them.
+    Thousands of services can route to one service, so they are included only if the
+    change can affect them.
     """
     kind, name = entry.kind, entry.name
     if kind in (_INGRESS, _INTENTIONS):
@@ -112,12 +111,13 @@ def _concerned(
         return sorted({one.name for one in table.all()})
     if kind == "service-defaults":
         shared = table.find((_PROXIES, "global"))
-        if _spoken(old, shared) == _spoken(new, shared):
+        if _chain_settings(old, shared) == _chain_settings(new, shared):
             return ()
-    elif kind == "service-router":  # of requests that begin at the service
+    # A router affects only requests that start at its service.
+    elif kind == "service-router":
         found = table.where(MENTIONS, name.lower())
         return (name, *(one.name for one in found if one.kind == _INGRESS))
-    elif kind == "service-resolver" and _leads_as_before(old, new):
+    elif kind == "service-resolver" and _same_routing(old, new):
         return (name,)
     return reaching(table, name)
 
@@ -127,15 +127,17 @@ def _shared_protocol(proxies: ConfigEntry | None) -> Any:
     return config.get("protocol") or TCP
 
 
-def _spoken(defaults: ConfigEntry | None, shared: ConfigEntry | None) -> Any:
-    """Return what chains look at in a service's defaults."""
+def _chain_settings(defaults: ConfigEntry | None, shared: ConfigEntry | None) -> Any:
+    """Return the protocol and external SNI that chains use from a service's
+    defaults.
+    """
     fields: Plain = defaults.fields if defaults else {}
     protocol = fields.get("Protocol") or _shared_protocol(shared)
     return protocol, fields.get("ExternalSNI") or ""
 
 
-def _leads_as_before(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
-    """Tell whether every way through a resolver is still there, and no new one."""
+def _same_routing(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
+    """Return whether a resolver keeps its redirect, failover and existing subsets."""
     before: Plain = old.fields if old else {}
     after: Plain = new.fields if new else {}
     return (
@@ -148,7 +150,7 @@ def _leads_as_before(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
 
 
 def reaching(table: Table[ConfigEntry], name: str) -> Iterable[str]:
-    """Return a service and all that send requests on to it, near ones first."""
+    """Return a service, followed by all services that route to it transitively."""
     found = {name.lower(): name}
     todo = [*found]
     while todo:
@@ -161,10 +163,11 @@ def reaching(table: Table[ConfigEntry], name: str) -> Iterable[str]:
     return found.values()
 
 
-class _Protocols:
-    """What the chains of services speak; those in doubt are compiled, once.
+class _ChainProtocols:
+    """Finds the protocol of each service's chain, compiling it once if necessary.
 
-    With a ``proposed`` entry they are those that there would be, and have to be whole.
+    With a ``proposed`` entry, the chains are evaluated as if it were written, and they
+    must be fully valid.
     """
 
     def __init__(
@@ -184,24 +187,26 @@ class _Protocols:
             self._proposed[key] = None if gone else proposed.fields
         self._quick = Protocols(self.fields if self._proposed else self._stored)
 
-    def judge(self, name: str) -> None:
-        """Raise ``CommandError`` if entries make a chain that cannot be."""
+    def validate(self, name: str) -> None:
+        """Raise ``CommandError`` if the service's config entries form an invalid
+        chain.
+        """
         if not self._quick.of(name) and any(
             self.fields(kind, name) is not None for kind in _ROUTING
         ):
             self.of(name)
 
     def of(self, service: str) -> str:
-        """Return a chain's protocol, ``""`` for one that was broken before.
+        """Return a chain's protocol, or ``""`` if only the strict checks reject it.
 
-        Raises ``CommandError`` if there can be none.
+        Raises ``CommandError`` if the chain cannot be compiled.
         """
         if service not in self._known and (quick := self._quick.of(service)):
             self._known[service] = quick
         if service not in self._known:
-            question = CompileRequest(service=service, datacenter=self._datacenter)
+            request = CompileRequest(service=service, datacenter=self._datacenter)
             try:
-                chain = compile_chain(self.fields, question).compiled
+                chain = compile_chain(self.fields, request).compiled
                 self._known[service] = chain.protocol
             except ChainError as error:
                 if self._proposed or not isinstance(error, StrictChainError):
@@ -214,14 +219,14 @@ class _Protocols:
         return None if row is None else row.record.fields
 
     def fields(self, kind: str, name: str) -> Plain | None:
-        """Return an entry as it is, or as it would be."""
+        """Return a config entry's fields, taking the proposed change into account."""
         key = entry_key(kind, name)
         if key in self._proposed:
             return self._proposed[key]
         return self._stored(kind, name)
 
 
-def _check_listeners(protocols: _Protocols, gateway: str) -> None:
+def _check_listeners(protocols: _ChainProtocols, gateway: str) -> None:
     for listener, service in _exposed(protocols.fields(_INGRESS, gateway)):
         name, wanted = service["Name"], listener["Protocol"]
         if name != _WILDCARD and (found := protocols.of(name)) != wanted:
@@ -237,8 +242,8 @@ def _exposed(gateway: Plain | None) -> Iterator[tuple[Plain, Plain]]:
             yield listener, service
 
 
-def _check_permissions(protocols: _Protocols, name: str) -> None:
-    """Only requests of HTTP have what permissions speak of."""
+def _check_permissions(protocols: _ChainProtocols, name: str) -> None:
+    """Raise ``CommandError`` if a non-HTTP service has L7 intention permissions."""
     intentions = protocols.fields(_INTENTIONS, name)
     if intentions is None or name == _WILDCARD:
         return

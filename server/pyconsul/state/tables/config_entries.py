@@ -1,8 +1,8 @@
-"""Config entries, and the services of gateways that follow from them.
+"""The config entry table, and the gateway services derived from it.
 
-Entries are kept by kind and name. Which services a gateway serves is derived
-when asked, from its entry and, for wildcards, from the names in the catalog.
-Command and snapshot record are number 22: one raw of two msgpack values.
+Entries are keyed by kind and name. A gateway's services are derived at read time from
+its entry and, for wildcards, from the catalog. The command and the snapshot record have
+type 22, and their body is one raw value that holds two msgpack values.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ GATEWAYS = "gateway-services"
 WILDCARD = "*"
 
 _ROUTING_OF = IN_MEMORY + "routing "
-"""Begins the cell of a name: of all entries of the name that route requests."""
+"""The cell name prefix for watching all routing config entries of one name."""
 _ROUTING_KINDS = frozenset(
     (
         "proxy-defaults",
@@ -63,19 +63,19 @@ _ROUTING_KINDS = frozenset(
     )
 )
 _LINKS = "links"
-"""The index of terminating gateways by their services, in small letters."""
+"""The secondary index of terminating gateways by lowercase linked service name."""
 _GATEWAY_KINDS = ("ingress-gateway", "terminating-gateway")
 _LIMIT = 64 << 20
 
 
 def _fields_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Plain | None:
-    """Find fields; no method of the table, which would be held in a circle."""
+    """Look up an entry's fields; a bound method would create a reference cycle."""
     row = rows.get(entry_key(kind, name))
     return None if row is None else row.record.fields
 
 
 class ConfigEntryTable(Table[ConfigEntry]):
-    """Config entries by kind and name, with their reads."""
+    """Stores config entries by kind and name, and serves gateway and chain queries."""
 
     __slots__ = ("_catalog", "_chains")
 
@@ -85,15 +85,15 @@ class ConfigEntryTable(Table[ConfigEntry]):
         self._chains = ChainCache(partial(_fields_in, self.rows))
 
     def find(self, key: tuple[str, str]) -> ConfigEntry | None:
-        """Return the entry of a kind and a name, whatever its case."""
+        """Return the entry for a ``(kind, name)`` key; the name is case-insensitive."""
         return super().find(entry_key(*key))
 
     # -- writes
 
     def apply(self, index: int, body: Any) -> bool:
-        """Apply a command; raises ``CommandError`` when it may not be.
+        """Apply a config entry command; raises ``CommandError`` to reject it.
 
-        ``False`` means the entry's index was not the one expected.
+        Returns ``False`` if a check-and-set index does not match.
         """
         request = decode_record(body)
         entry = request.entry
@@ -108,13 +108,13 @@ class ConfigEntryTable(Table[ConfigEntry]):
             return True
         if request.op not in ("upsert", "upsert-cas"):
             raise UnknownCommandError(f"ConfigEntry operation {request.op!r}")
-        self._refuse_clash(entry)
+        self._check_gateway_name(entry)
         self.put(index, entry)
         check_chains(self, entry, old, request.datacenter)
         return True
 
     def check_change(self, entry: ConfigEntry, datacenter: str, *, gone: bool) -> None:
-        """Raise ``CommandError`` for what a write would break, before it is one."""
+        """Raise ``CommandError`` if a proposed write would invalidate other entries."""
         check_change(self, entry, datacenter, gone=gone)
 
     def _changed(self, index: int, key: Any, record: ConfigEntry) -> None:
@@ -124,9 +124,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
             watch.touch(watch.tables, _ROUTING_OF + record.name.lower())
 
     def insert(self, record: ConfigEntry, last_index: int) -> None:
-        """Take the newer of two whose names differ by case alone.
+        """Insert a restored entry, keeping the newer one if names differ only by case.
 
-        Earlier versions had both.
+        Earlier versions stored both entries.
         """
         known = self.find(_key(record))
         if known is not None:
@@ -135,8 +135,8 @@ class ConfigEntryTable(Table[ConfigEntry]):
             self._unlink(_key(record), known)
         super().insert(record, last_index)
 
-    def _refuse_clash(self, entry: ConfigEntry) -> None:
-        """One name cannot be a gateway of two kinds."""
+    def _check_gateway_name(self, entry: ConfigEntry) -> None:
+        """Reject a gateway entry whose name a gateway of another kind already uses."""
         if entry.kind not in _GATEWAY_KINDS:
             return
         for other in _GATEWAY_KINDS:
@@ -150,21 +150,24 @@ class ConfigEntryTable(Table[ConfigEntry]):
     # -- reads
 
     def list(self, kind: str = "") -> Read:
-        """``list[Row]`` by kind and name; an empty kind means all."""
+        """Read the rows of one kind, or of all kinds, sorted by kind and name."""
         return self.answer(
             [self.rows[k] for k in sorted(self.rows) if kind in ("", k[0])]
         )
 
-    def chain(self, question: CompileRequest) -> Read:
-        """``Chain``; raises ``ChainError``. Only entries it looked for wake waiters."""
-        chain = self._chains.ask(question)
+    def chain(self, compile_request: CompileRequest) -> Read:
+        """Read a compiled ``Chain`` that watches only the entries it looked up.
+
+        Raises ``ChainError``.
+        """
+        chain = self._chains.ask(compile_request)
         return self.of_names(chain, {name for _, name in chain.seen})
 
     def of_names(self, value: Any, names: Iterable[str]) -> Read:
-        """Return a read of ``value`` that waits for the entries of some names.
+        """Wrap ``value`` in a ``Read`` that watches these names' routing entries.
 
-        Those that route requests or set up proxies. The index is the table's, as in
-        Consul.
+        This covers routing and proxy configuration kinds. As in Consul, the index is
+        the table's.
         """
         journal = self.journal
         space = journal.watch.tables
@@ -173,9 +176,9 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return Read(value, index, cells, keeps=False)
 
     def gateway_services(self, gateway: str) -> Read:
-        """``list[GatewayService]`` of a gateway by service name and port.
+        """Read a gateway's ``GatewayService`` links, sorted by service and port.
 
-        With a wildcard every change of a service may change the answer.
+        With a wildcard link, the result also watches the services table.
         """
         tables = [GATEWAYS]
         services: list[GatewayService] = []
@@ -183,12 +186,12 @@ class ConfigEntryTable(Table[ConfigEntry]):
             row = self.rows.get(entry_key(kind, gateway))
             if row is None:
                 continue
-            declared = list(_declared(row.record))
+            declared = list(_declared_links(row.record))
             named = {(one.service.lower(), one.port) for one in declared}
             for service in declared:
                 if service.service == WILDCARD:
                     tables.append("services")
-                    services.extend(self._expanded(service, named))
+                    services.extend(self._expand_wildcard(service, named))
                 else:
                     services.append(service)
         services.sort(key=lambda service: (service.service, service.port))
@@ -196,7 +199,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return Read(services, journal.index(*tables), journal.table_cells(*tables))
 
     def all_gateway_services(self) -> Read:
-        """``list[GatewayService]`` of every gateway, by its name."""
+        """Read the ``GatewayService`` links of all gateways, sorted by gateway."""
         read = Read([], self.journal.index(GATEWAYS), ())
         cells = set(self.journal.table_cells(GATEWAYS))
         for name in sorted({n for kind, n in self.rows if kind in _GATEWAY_KINDS}):
@@ -207,7 +210,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         return read
 
     def ingress_gateways(self, service: str) -> Read:
-        """``list[str]``: the ingress gateways that expose a service, by name."""
+        """Read the sorted names of the ingress gateways that expose a service."""
         journal = self.journal
         names: list[str] = []
         wanted = service.lower()
@@ -215,20 +218,21 @@ class ConfigEntryTable(Table[ConfigEntry]):
         for entry in self.all():
             if entry.kind == "ingress-gateway":
                 read = self.gateway_services(entry.name)
-                cells.update(read.cells)  # those of a wildcard's services, too
+                # This includes the services table for a wildcard.
+                cells.update(read.cells)
                 if any(one.service.lower() == wanted for one in read.value):
                     names.append(entry.name)
         return Read(names, journal.index(GATEWAYS), tuple(cells))
 
     def routed_to(self, service: str) -> Read:
-        """``list[str]``: services whose entries send requests on to one, near first."""
+        """Read the names of the services that route to a service transitively."""
         found = [name for name in reaching(self, service) if name != service]
         return self.answer(found)
 
     def terminating_gateways(self, service: str) -> Read:
-        """``list[str]``: the terminating gateways through which one gets to a service.
+        """Read the names of the terminating gateways that are linked to a service.
 
-        A wildcard stands for the typical services of the catalog.
+        A wildcard link matches all typical (non-proxy) services in the catalog.
         """
         journal, wanted = self.journal, service.lower()
         cells = journal.table_cells(GATEWAYS)
@@ -241,7 +245,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
                 found.update(entry.name for entry in wildcards)
         return Read(sorted(found), journal.index(GATEWAYS), cells)
 
-    def _expanded(
+    def _expand_wildcard(
         self, wildcard: GatewayService, named: set[tuple[str, int]]
     ) -> Iterator[GatewayService]:
         for group in self._catalog.groups.values():
@@ -264,7 +268,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
                 )
 
 
-def _declared(entry: ConfigEntry) -> Iterator[GatewayService]:
+def _declared_links(entry: ConfigEntry) -> Iterator[GatewayService]:
     base = GatewayService(
         gateway=entry.name,
         gateway_kind=entry.kind,
@@ -293,7 +297,7 @@ def _declared(entry: ConfigEntry) -> Iterator[GatewayService]:
             )
 
 
-# -- the wire
+# -- wire format
 
 
 def _key(entry: ConfigEntry) -> tuple[str, str]:
@@ -301,7 +305,7 @@ def _key(entry: ConfigEntry) -> tuple[str, str]:
 
 
 def entry_of(kind: str, plain: Plain) -> ConfigEntry:
-    """Return an entry of a wire map; missing fields get their zeros."""
+    """Build a ``ConfigEntry`` from a wire map, filling in missing fields with zeros."""
     try:
         fields = cast(Plain, checked(plain, "Entry"))
     except BlockError as error:
@@ -322,20 +326,20 @@ def entry_of(kind: str, plain: Plain) -> ConfigEntry:
 
 
 def wire_entry(entry: ConfigEntry) -> Plain | bytes:
-    """Return an entry as the wire has it (``proxy-defaults`` is a raw)."""
+    """Convert an entry to its wire map, or to packed bytes for ``proxy-defaults``."""
     plain = {
         **entry.fields,
         "CreateIndex": entry.create_index,
         "ModifyIndex": entry.modify_index,
     }
-    if entry.kind != "mesh":  # which has no such fields
+    if entry.kind != "mesh":  # A mesh entry has no Kind or Name field.
         plain |= {"Kind": entry.kind, "Name": entry.name}
     plain = dict(sorted(plain.items()))
     return pack(plain) if entry.kind == "proxy-defaults" else plain
 
 
 def record_body(request: ConfigEntryRequest) -> bytes:
-    """Return command or snapshot record without the type byte."""
+    """Encode a config entry command or snapshot record without its type byte."""
     return pack(_raw(request))
 
 
@@ -347,20 +351,20 @@ def _raw(request: ConfigEntryRequest) -> bytes:
         "Op": request.op,
         "Token": request.token,
     }
-    # The weights of splits are single floats on the wire.
+    # Split weights are 32-bit floats on the wire.
     single = entry.kind == "service-splitter"
     return pack(entry.kind) + pack(body, single_floats=single)
 
 
 def encode_config_entry(request: ConfigEntryRequest) -> bytes:
-    """Return the command of a config entry's write."""
+    """Encode the Raft command that writes or deletes a config entry."""
     return bytes((CONFIG_ENTRY,)) + record_body(request)
 
 
 def decode_record(body: Any) -> ConfigEntryRequest:
-    """Return the request in an unpacked raw; raises ``MsgpackError``."""
+    """Decode a command or snapshot record from its raw; raises ``MsgpackError``."""
     if not isinstance(body, str | bytes):
-        raise MsgpackError("msgpack decode error: config entry is no raw")
+        raise MsgpackError("msgpack decode error: config entry is not a raw value")
     values = list(unpack_stream([raw_bytes(body)], _LIMIT))
     if len(values) != 2 or not isinstance(values[0], str):
         raise MsgpackError("msgpack decode error: config entry is malformed")

@@ -1,4 +1,4 @@
-"""Network coordinates; index ``coordinates``, one record a node and segment."""
+"""The network coordinate table, with one record per node and segment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul.types.gomsgpack import to_plain
 
 
 class CoordinateTable(Table[Coordinate]):
-    """Coordinates of the nodes there are."""
+    """Stores the network coordinates of registered nodes."""
 
     __slots__ = ("_has_node",)
 
@@ -29,7 +29,7 @@ class CoordinateTable(Table[Coordinate]):
         self.journal.bump(SCHEMA.name, index)
 
     def node_gone(self, index: int, node: str) -> None:
-        """Drop what belongs to a deregistered node."""
+        """Delete the coordinates of a deregistered node."""
         for found in self.of_node(node):
             self.delete(index, _key(found))
 
@@ -38,7 +38,7 @@ class CoordinateTable(Table[Coordinate]):
         return self.where("node", node.lower())
 
     def load(self, body: Any, last_index: int) -> None:
-        """Take a record of a snapshot, which is a batch, too."""
+        """Restore a snapshot record, which holds a batch of coordinates."""
         for found in decode_coordinates(body):
             self.insert(found, last_index)
 

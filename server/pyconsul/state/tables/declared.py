@@ -1,7 +1,7 @@
-"""The kinds of records that a ``Schema`` alone describes.
+"""The tables that need only a ``Schema`` and no custom code.
 
-Those of ACLs, intentions, the mesh's authority and federation are written by the
-commands in ``apply_acl_mesh.py``, which are Consul's own.
+The commands in ``apply_acl_mesh.py``, which use Consul's format, write the ACL,
+intention, CA and federation records.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from pyconsul.types.intentions import Intention
 from pyconsul.types.mesh import FederationState
 
 
-def _kept(
+def _wire_map_schema(
     name: str, number: int, *keys: str, indexes: Iterable[str] = ()
 ) -> Schema[Plain]:
-    """Declare records that stay the wire's maps, with all that later versions add.
+    """Declare a table of wire maps, which preserves fields from later Consul versions.
 
-    They are found by the first of ``keys`` that is not empty; without any there is
-    one record. ``indexes`` are fields by which they are found, too; names in any case.
+    The primary key is the first non-empty field in ``keys``; without keys the table has
+    one record. ``indexes`` lists fields for secondary indexes, and ``Name`` is
+    case-insensitive.
     """
 
-    def found_by(field: str) -> Callable[[Plain], Iterable[str]]:
+    def index_values(field: str) -> Callable[[Plain], Iterable[str]]:
         if field == "Name":
             return lambda record: (str(record.get(field) or "").lower(),)
         return lambda record: (str(record.get(field) or ""),)
@@ -35,23 +36,23 @@ def _kept(
         key=lambda record: next((str(record[k]) for k in keys if record.get(k)), ""),
         read=plain_map,
         write=dict[str, Any],
-        indexes={field: found_by(field) for field in indexes},
+        indexes={field: index_values(field) for field in indexes},
         foreign=True,
     )
 
 
-# Tokens of before 1.4 have a secret alone.
-TOKENS = _kept(
+# Legacy (pre-1.4) tokens have only a secret ID.
+TOKENS = _wire_map_schema(
     "acl-tokens", 17, "AccessorID", "SecretID", indexes=("SecretID", "AuthMethod")
 )
-POLICIES = _kept("acl-policies", 19, "ID", indexes=("Name",))
-ROLES = _kept("acl-roles", 23, "ID", indexes=("Name",))
-BINDING_RULES = _kept("acl-binding-rules", 25, "ID", indexes=("AuthMethod",))
-AUTH_METHODS = _kept("acl-auth-methods", 27, "Name")
-CA_ROOTS = _kept("connect-ca-roots", 13, "ID")
-CA_PROVIDER_STATES = _kept("connect-ca-builtin", 14, "ID")
-CA_CONFIG = _kept(IN_MEMORY + "connect-ca-config", 15)
-SYSTEM_METADATA = _kept("system-metadata", 31, "Key")
+POLICIES = _wire_map_schema("acl-policies", 19, "ID", indexes=("Name",))
+ROLES = _wire_map_schema("acl-roles", 23, "ID", indexes=("Name",))
+BINDING_RULES = _wire_map_schema("acl-binding-rules", 25, "ID", indexes=("AuthMethod",))
+AUTH_METHODS = _wire_map_schema("acl-auth-methods", 27, "Name")
+CA_ROOTS = _wire_map_schema("connect-ca-roots", 13, "ID")
+CA_PROVIDER_STATES = _wire_map_schema("connect-ca-builtin", 14, "ID")
+CA_CONFIG = _wire_map_schema(IN_MEMORY + "connect-ca-config", 15)
+SYSTEM_METADATA = _wire_map_schema("system-metadata", 31, "Key")
 
 INTENTIONS = Schema(
     name="connect-intentions",
@@ -60,7 +61,7 @@ INTENTIONS = Schema(
     read=reads(Intention),
     foreign=True,
 )
-"""Those of before 1.9; later ones are config entries."""
+"""Legacy (pre-1.9) intentions; newer intentions are config entries."""
 
 FEDERATION_STATES = Schema(
     name="federation-states",
@@ -77,7 +78,7 @@ FEDERATION_STATES = Schema(
 )
 
 OF_LATER = range(32, 44)
-"""Records of Consul 1.11 and later, none of which is read here."""
+"""The record types of Consul 1.11 and later, which are stored but not interpreted."""
 
 KINDS: tuple[Schema[Any], ...] = (
     TOKENS,
@@ -85,14 +86,14 @@ KINDS: tuple[Schema[Any], ...] = (
     ROLES,
     BINDING_RULES,
     AUTH_METHODS,
-    _kept(IN_MEMORY + "acl", 4, "ID"),
-    _kept(IN_MEMORY + "areas", 10, "ID"),
-    _kept("acl-token-bootstrap", 11),
+    _wire_map_schema(IN_MEMORY + "acl", 4, "ID"),
+    _wire_map_schema(IN_MEMORY + "areas", 10, "ID"),
+    _wire_map_schema("acl-token-bootstrap", 11),
     INTENTIONS,
     CA_ROOTS,
     CA_PROVIDER_STATES,
     CA_CONFIG,
     FEDERATION_STATES,
     SYSTEM_METADATA,
-    *(_kept(f"{IN_MEMORY}{number}", number) for number in OF_LATER),
+    *(_wire_map_schema(f"{IN_MEMORY}{number}", number) for number in OF_LATER),
 )

@@ -1,4 +1,4 @@
-"""Intentions wherever they are kept: in config entries, or as before Consul 1.9."""
+"""Read intentions from both config entries and the legacy (pre-1.9) table."""
 
 from __future__ import annotations
 
@@ -23,45 +23,45 @@ from pyconsul.types.intentions import (
 
 
 class KnownIntentions:
-    """Reads intentions; those of an entry are made once, until it changes."""
+    """Reads intentions, caching each config entry's intentions until it changes."""
 
-    __slots__ = ("_config", "_made", "_old")
+    __slots__ = ("_cache", "_config", "_legacy")
 
     def __init__(self, config: ConfigEntryTable, old: Table[Intention]) -> None:
         self._config = config
-        self._old = old
-        self._made: dict[str, tuple[ConfigEntry, list[Intention]]] = {}
+        self._legacy = old
+        self._cache: dict[str, tuple[ConfigEntry, list[Intention]]] = {}
 
     def read(self, destinations: Collection[str] = ()) -> Read:
-        """``list[Intention]`` by precedence, then by names.
+        """Read the intentions for ``destinations``, sorted by precedence and names.
 
-        Without ``destinations`` it has all of them.
+        Without ``destinations``, all intentions are returned.
         """
         wanted = {name.lower(): None for name in destinations}
         names = wanted or [name for kind, name in self._config.rows if kind == KIND]
-        found = [one for name in names for one in self._of(name)]
-        if len(self._old):
-            # While they are turned into entries, some are there twice.
-            taken = {one.id for one in found if one.id}
+        found = [one for name in names for one in self._for_destination(name)]
+        if len(self._legacy):
+            # During the migration, an intention can be in both tables.
+            migrated = {one.id for one in found if one.id}
             found += [
                 one
-                for one in self._old.all()
-                if one.id not in taken
+                for one in self._legacy.all()
+                if one.id not in migrated
                 and (not wanted or one.destination_name.lower() in wanted)
             ]
         found.sort(key=precedence_key)
-        ours, theirs = self._config.answer(found), self._old.answer(found)
-        index = max(ours.index, theirs.index)
-        return Read(found, index, (*ours.cells, *theirs.cells))
+        current, legacy = self._config.answer(found), self._legacy.answer(found)
+        index = max(current.index, legacy.index)
+        return Read(found, index, (*current.cells, *legacy.cells))
 
-    def _of(self, destination: str) -> list[Intention]:
+    def _for_destination(self, destination: str) -> list[Intention]:
         entry = self._config.find((KIND, destination))
         if entry is None:
-            self._made.pop(destination, None)
+            self._cache.pop(destination, None)
             return []
-        known = self._made.get(destination)
+        known = self._cache.get(destination)
         if known is None or known[0] is not entry:
-            known = self._made[destination] = (entry, list(_sources(entry)))
+            known = self._cache[destination] = (entry, list(_sources(entry)))
         return known[1]
 
 

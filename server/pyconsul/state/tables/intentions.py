@@ -1,7 +1,7 @@
-"""Changes of intentions, as the log of a real Consul leader has them.
+"""Apply intention commands in the format that Consul's leaders write.
 
-They say which source to change; the intentions are the ``Sources`` in the config
-entry of their destination. A leader of before 1.9 writes records of their own.
+A command changes one of the ``Sources`` in the destination's config entry. A pre-1.9
+leader writes separate legacy records instead.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ KIND = "service-intentions"
 def change_intention(
     config: ConfigEntryTable, old: Table[Intention], index: int, body: Plain
 ) -> bool:
-    """Apply an ``IntentionRequest``; ``old`` are the intentions of before 1.9."""
+    """Apply an ``IntentionRequest``; ``old`` is the table of legacy intentions."""
     op, mutation = body.get("Op"), body.get("Mutation")
     datacenter = str(body.get("Datacenter") or "")
     if op not in ("create", "update", "upsert", "delete", "delete-all"):
@@ -45,7 +45,7 @@ def change_intention(
 def _change_source(
     config: ConfigEntryTable, index: int, op: str, mutation: Plain, datacenter: str
 ) -> None:
-    """Change one source, which is named by both names or by an old id."""
+    """Change one source, identified by source and destination name or by legacy ID."""
     wanted = mutation.get("ID") or ""
     destination = _name(mutation.get("Destination"))
     if wanted:
@@ -57,14 +57,14 @@ def _change_source(
     sources = list(maps(fields.get("Sources")))
     new = [] if op == "delete" else [_source(mutation, destination)]
     if op == "create":
-        _refuse_id(new[0], sources, destination)
+        _check_legacy_allowed(new[0], sources, destination)
         sources += new
     else:
         at = find_source(sources, wanted, _name(mutation.get("Source")))
         if at == len(sources) and (op == "delete" or wanted):
-            return  # somebody else was faster
+            return  # A concurrent request already deleted it.
         if not wanted:
-            # Ids end with the first change by names, as they do in Consul.
+            # As in Consul, the first change by name removes the legacy IDs.
             sources = [source | _WITHOUT_ID for source in sources]
         sources[at : at + 1] = new
     if not sources:
@@ -81,14 +81,14 @@ _WITHOUT_ID = {"LegacyID": "", "LegacyCreateTime": None, "LegacyUpdateTime": Non
 
 
 def find_source(sources: Sequence[Plain], intention_id: str, name: str) -> int:
-    """Return the place of a source, by its id if one is given, or the next free."""
+    """Return a source's position by ID or name, or ``len(sources)`` if absent."""
     field, value = ("LegacyID", intention_id) if intention_id else ("Name", name)
     places = (at for at, one in enumerate(sources) if one.get(field) == value)
     return next(places, len(sources))
 
 
 def refuse_repeated(sources: Iterable[Plain]) -> None:
-    """Raise ``CommandError`` if a source is there twice."""
+    """Raise ``CommandError`` if two sources have the same name."""
     seen: set[str] = set()
     for at, source in enumerate(sources):
         name = source.get("Name") or ""
@@ -97,8 +97,10 @@ def refuse_repeated(sources: Iterable[Plain]) -> None:
         seen.add(name)
 
 
-def _refuse_id(new: Plain, sources: Iterable[Plain], destination: str) -> None:
-    """Refuse an intention with an id among those without: one form at a time."""
+def _check_legacy_allowed(
+    new: Plain, sources: Iterable[Plain], destination: str
+) -> None:
+    """Reject a legacy intention if the entry already has sources without legacy IDs."""
     if new.get("LegacyID") and not all(one.get("LegacyID") for one in sources):
         raise CommandError(
             "cannot use legacy intention API to edit intentions with a destination of"
@@ -111,7 +113,7 @@ def _name(service: Any) -> str:
 
 
 def _destination_of(config: ConfigEntryTable, intention_id: str) -> str:
-    """Return the destination that has the intention of an old id."""
+    """Return the destination of the intention with this legacy ID, or ``""``."""
     for entry in config.all():
         if entry.kind == KIND and any(
             source.get("LegacyID") == intention_id

@@ -16,15 +16,18 @@ from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 
 HIDDEN = ".pyconsul/"
-"""Keys of our own, for what Consul has no record of. A listing shows them only when
-it begins there; to servers of Consul they are keys like all others."""
+"""The prefix of pyconsul's internal keys, for data that Consul has no record for.
+
+Only a listing that starts at this prefix shows them. Consul's servers treat them as
+ordinary keys.
+"""
 
 CUT_AT_ONCE = 5000
-"""Folders that a listing finds before it goes on by turns."""
+"""The number of names that a key listing finds before it continues in slices."""
 
 
 class FindSession(Protocol):
-    """Look a session up; raises ``CommandError`` for a malformed id."""
+    """A session lookup that raises ``CommandError`` for a malformed ID."""
 
     def __call__(self, session_id: str) -> Session | None:
         """Return the session, or ``None``."""
@@ -32,15 +35,15 @@ class FindSession(Protocol):
 
 
 class KVTable:
-    """Keys and tombstones; indexes ``kvs`` and ``tombstones``."""
+    """Stores KV entries, locks and tombstones (indexes ``kvs`` and ``tombstones``)."""
 
     __slots__ = (
+        "_all_ascii",
         "_journal",
-        "_locks",
-        "_plain",
+        "_lock_count",
         "_reaped",
         "_session",
-        "_stones",
+        "_tombstones",
         "held",
         "rows",
     )
@@ -49,15 +52,17 @@ class KVTable:
         self._journal = journal
         self._session = session
         self.rows: OrderedTable[Row] = OrderedTable(_index_of)
-        """Rows by the bytes of their keys, to look at."""
-        self._plain = True
-        """All keys have been ASCII so far."""
-        self._stones: OrderedTable[int] = OrderedTable(int)
+        """The rows by the byte form of their keys; other classes must only read
+        them.
+        """
+        self._all_ascii = True
+        """Whether all keys so far were ASCII, so that listings need no conversion."""
+        self._tombstones: OrderedTable[int] = OrderedTable(int)
         self._reaped = 0
-        """Tombstones up to this index count no more."""
+        """Tombstones up to this index are reaped and must be ignored."""
         self.held: dict[str, dict[str, None]] = {}
-        """Session id to the keys it locks."""
-        self._locks = 0
+        """The keys that each session has locked, by session ID."""
+        self._lock_count = 0
 
     # -- reads -----------------------------------------------------------
 
@@ -66,7 +71,7 @@ class KVTable:
         return self.rows.get(by_bytes(key))
 
     def get(self, key: str) -> Read:
-        """Return one key's row, or ``None`` with the tables' index."""
+        """Read a key's row, or ``None`` with the table's index if it does not exist."""
         name = by_bytes(key)
         row = self.rows.get(name)
         cells = (Cell(self._journal.watch.keys, name),)
@@ -85,12 +90,12 @@ class KVTable:
         if hidden := self.hidden_below(prefix):
             start = bisect_left(below, HIDDEN, key=lambda row: row.record.key)
             del below[start : start + len(hidden)]
-        return self._below(below, prefix)
+        return self._prefix_read(below, prefix)
 
     def list_keys(self, prefix: str, separator: str) -> Read:
-        """Return the keys below a prefix, rolled up at ``separator``.
+        """Read the key names under a prefix, truncated after the next ``separator``.
 
-        The value is ``LazyValue`` when these are very many.
+        The value is a ``LazyValue`` if there are very many names.
         """
         prefix = by_bytes(prefix)
         if separator:
@@ -98,21 +103,23 @@ class KVTable:
             keys, left = self.rows.cut_keys(prefix, separator, CUT_AT_ONCE)
         else:
             keys, left = self.rows.keys(prefix), []
-        if left or (len(keys) > CUT_AT_ONCE and not self._plain):
-            value = LazyValue(self._cut_on(keys, left, prefix, separator))
-            return self._below(value, prefix)
+        if left or (len(keys) > CUT_AT_ONCE and not self._all_ascii):
+            value = LazyValue(self._finish_listing(keys, left, prefix, separator))
+            return self._prefix_read(value, prefix)
         if self.hidden_below(prefix):
-            self._leave_out_hidden(keys)
-        return self._below(keys if self._plain else [*map(as_text, keys)], prefix)
+            self._remove_hidden(keys)
+        return self._prefix_read(
+            keys if self._all_ascii else [*map(as_text, keys)], prefix
+        )
 
-    def _cut_on(
+    def _finish_listing(
         self, keys: list[str], left: list[str], prefix: str, separator: str
     ) -> SlicedWork[list[str]]:
         if left:
             yield from cut_on(keys, left, prefix, separator)
         if self.hidden_below(prefix):
-            self._leave_out_hidden(keys)
-        return keys if self._plain else (yield from as_texts(keys))
+            self._remove_hidden(keys)
+        return keys if self._all_ascii else (yield from as_texts(keys))
 
     def hidden_below(self, prefix: str) -> Sequence[DirEntry]:
         """Return the entries that a listing of ``prefix`` leaves out."""
@@ -120,8 +127,8 @@ class KVTable:
             return ()
         return [row.record for row in self.rows.values(HIDDEN)]
 
-    def _leave_out_hidden(self, keys: list[str]) -> None:
-        """Remove hidden keys, and what only these are cut to."""
+    def _remove_hidden(self, keys: list[str]) -> None:
+        """Remove the hidden keys, and truncated names that cover only hidden keys."""
         at = end = bisect_left(keys, HIDDEN)
         while end < len(keys) and keys[end].startswith(HIDDEN):
             end += 1
@@ -135,45 +142,49 @@ class KVTable:
                 del keys[at]
 
     def tombstones(self) -> list[tuple[str, int]]:
-        """Return which keys, or all below which prefixes, were deleted, and when."""
-        stones = zip(self._stones.keys(), self._stones.values(), strict=True)
+        """Return each deleted key or prefix with the index of its deletion."""
+        stones = zip(self._tombstones.keys(), self._tombstones.values(), strict=True)
         return [(as_text(name), at) for name, at in stones if at > self._reaped]
 
     def newest_tombstone(self, prefix: str = "") -> int:
-        """Return the index of the latest deletion below the bytes, 0 for none."""
-        newest = self._stones.newest(prefix)
+        """Return the index of the last deletion under a byte-form prefix, or 0."""
+        newest = self._tombstones.newest(prefix)
         return newest if newest > self._reaped else 0
 
     def _table_index(self) -> int:
         return self._journal.index("kvs", "tombstones")
 
-    def _below(self, value: object, prefix: str) -> Read:
-        """Return a read of a prefix, given by its bytes."""
+    def _prefix_read(self, value: object, prefix: str) -> Read:
+        """Wrap ``value`` in a ``Read`` that watches a byte-form prefix."""
         cells = (Cell(self._journal.watch.prefixes, prefix),)
         if not prefix:
             return Read(value, self._table_index(), cells)
-        index, buried = self.rows.newest(prefix), self.newest_tombstone(prefix)
-        # Tombstones are reaped unheard, and the index of a table moves so.
-        keeps = index > buried
-        index = max(index, buried) or self._table_index()
+        index, deleted_at = self.rows.newest(prefix), self.newest_tombstone(prefix)
+        # Reaping a tombstone or changing the table's index fires no prefix cell, so
+        # such an index is not cacheable.
+        keeps = index > deleted_at
+        index = max(index, deleted_at) or self._table_index()
         return Read(value, index, cells, keeps=keeps)
 
     # -- writes ----------------------------------------------------------
 
     def set(self, index: int, entry: DirEntry) -> DirEntry:
-        """Write a key; its holder stays. Returns what is stored."""
+        """Write a key, keeping its lock holder, and return the stored entry."""
         row = self.find(entry.key)
         return self._write(index, entry, row, row.record.session if row else "")
 
     def cas(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write if the key is as old as said (0: absent); ``None``: it is not."""
+        """Write a key if its modify index matches (0 if absent), or return ``None``."""
         row = self.find(entry.key)
         if (row.record.modify_index if row is not None else 0) != entry.modify_index:
             return None
         return self.set(index, entry)
 
     def lock(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write and lock; ``None``: held by another. Raises ``CommandError``."""
+        """Write a key and acquire its lock; return ``None`` if another session has it.
+
+        Raises ``CommandError`` if the session is missing or invalid.
+        """
         if not entry.session:
             raise CommandError("missing session")
         if self._session(entry.session) is None:
@@ -188,7 +199,7 @@ class KVTable:
         return self._write(index, entry, row, entry.session, count)
 
     def unlock(self, index: int, entry: DirEntry) -> DirEntry | None:
-        """Write and release; ``None``: not held by that session."""
+        """Write a key and release its lock; return ``None`` if the session lacks it."""
         if not entry.session:
             raise CommandError("missing session")
         row = self.find(entry.key)
@@ -200,11 +211,11 @@ class KVTable:
         """Delete a key, leaving a tombstone; a missing key changes nothing."""
         if self.find(key) is not None:
             self._remove(index, key)
-            self._bury(index, key)
-            self._moved(index)
+            self._add_tombstone(index, key)
+            self._bump_index(index)
 
     def delete_cas(self, index: int, entry: DirEntry) -> bool:
-        """Delete if the key is as old as said; a missing key is success."""
+        """Delete a key if its modify index matches; a missing key counts as success."""
         row = self.find(entry.key)
         if row is None:
             return True
@@ -214,7 +225,7 @@ class KVTable:
         return True
 
     def delete_tree(self, index: int, prefix: str) -> None:
-        """Delete all below a prefix, leaving one tombstone for the prefix."""
+        """Delete all keys under a prefix, leaving one tombstone for the prefix."""
         taken = self.rows.take(by_bytes(prefix))
         if not taken:
             return
@@ -222,17 +233,20 @@ class KVTable:
         if journal.undo is not None:
             journal.undo.append(lambda: self.rows.put_back(taken))
         for session, key in self._locks_in(taken):
-            self._hold(session, key, False)
+            self._track_lock(session, key, False)
         journal.watch.touch_keys(chunk.keys for chunk in taken)
         journal.news.append(("", DirEntry(key=prefix), None))
         journal.discarded += [chunk.values for chunk in taken]
         if prefix:
-            self._bury(index, prefix)
-        self._moved(index)
+            self._add_tombstone(index, prefix)
+        self._bump_index(index)
 
     def _locks_in(self, taken: list[Chunk[Row]]) -> list[tuple[str, str]]:
-        """Return sessions and what they lock, looking at as few as possible."""
-        if self._locks < sum(len(chunk.keys) for chunk in taken):
+        """Return the locks in the removed chunks as ``(session, key)`` pairs.
+
+        This scans either all locks or all removed rows, whichever are fewer.
+        """
+        if self._lock_count < sum(len(chunk.keys) for chunk in taken):
             first, last = taken[0].keys[0], taken[-1].keys[-1]
             every = [(one, key) for one, keys in self.held.items() for key in keys]
             return [lock for lock in every if first <= by_bytes(lock[1]) <= last]
@@ -240,15 +254,15 @@ class KVTable:
         return [(one.session, one.key) for one in records if one.session]
 
     def reap(self, up_to: int) -> Generator[None, None, None]:
-        """Forget tombstones with an index of at most ``up_to``.
+        """Reap the tombstones with an index of at most ``up_to``.
 
-        They count no more; what is returned removes them by and by.
+        They are ignored immediately, and the returned generator removes them in slices.
         """
         self._reaped = max(self._reaped, up_to)
-        return self._stones.sweep(up_to)
+        return self._tombstones.sweep(up_to)
 
     def end_session(self, index: int, session: Session) -> list[str]:
-        """Release or delete the keys of an ended session; return them."""
+        """Release or delete the keys of an invalidated session, and return them."""
         keys = list(self.held.get(session.id, ()))
         for key in keys:
             if session.behavior == "delete":
@@ -261,16 +275,16 @@ class KVTable:
         return keys
 
     def load(self, entry: DirEntry) -> None:
-        """Put a restored entry."""
+        """Insert a KV entry from a snapshot."""
         name = by_bytes(entry.key)
-        self._plain = self._plain and name.isascii()
+        self._all_ascii = self._all_ascii and name.isascii()
         self.rows.load(name, Row(entry))
         if entry.session:
             self._set_held(entry.session, entry.key, True)
 
     def load_tombstone(self, key: str, index: int) -> None:
-        """Put a restored tombstone."""
-        self._stones.load(by_bytes(key), index)
+        """Insert a tombstone from a snapshot."""
+        self._tombstones.load(by_bytes(key), index)
 
     # -- primitives ------------------------------------------------------
 
@@ -282,9 +296,9 @@ class KVTable:
         session: str,
         lock_index: int | None = None,
     ) -> DirEntry:
-        """Store an entry unless nothing differs, and tell its watchers.
+        """Store an entry and touch its watch cells, unless it is unchanged.
 
-        ``row`` is what its key has now.
+        ``row`` is the key's current row.
         """
         key = entry.key
         name = by_bytes(key)
@@ -302,9 +316,9 @@ class KVTable:
                 return old
             created = old.create_index
             if old.session != session:
-                self._hold(old.session, key, False)
+                self._track_lock(old.session, key, False)
         if session and (row is None or row.record.session != session):
-            self._hold(session, key, True)
+            self._track_lock(session, key, True)
         stored = DirEntry(
             lock_index=lock_index,
             key=key,
@@ -316,11 +330,11 @@ class KVTable:
         )
         journal = self._journal
         if journal.undo is not None:
-            journal.undo.append(lambda: self._put_back(name, row))
+            journal.undo.append(lambda: self._restore_row(name, row))
             journal.set_index("kvs", index)
         else:
             journal.indexes["kvs"] = index
-        self._plain = self._plain and name.isascii()
+        self._all_ascii = self._all_ascii and name.isascii()
         self.rows.put(name, Row(stored))
         journal.news.append(("", row and row.record, stored))
         journal.watch.touch_key(name)
@@ -331,18 +345,18 @@ class KVTable:
         row = self.rows.remove(name)
         self._journal.news.append(("", row.record, None))
         if row.record.session:
-            self._hold(row.record.session, key, False)
+            self._track_lock(row.record.session, key, False)
         if self._journal.undo is not None:
-            self._journal.undo.append(lambda: self._put_back(name, row))
+            self._journal.undo.append(lambda: self._restore_row(name, row))
         self._journal.watch.touch_key(name)
 
-    def _put_back(self, name: str, row: Row | None) -> None:
+    def _restore_row(self, name: str, row: Row | None) -> None:
         if row is None:
             self.rows.remove(name)
         else:
             self.rows.put(name, row)
 
-    def _hold(self, session: str, key: str, held: bool) -> None:
+    def _track_lock(self, session: str, key: str, held: bool) -> None:
         if not session:
             return
         if self._journal.undo is not None:
@@ -350,7 +364,7 @@ class KVTable:
         self._set_held(session, key, held)
 
     def _set_held(self, session: str, key: str, held: bool) -> None:
-        self._locks += 1 if held else -1
+        self._lock_count += 1 if held else -1
         if held:
             self.held.setdefault(session, {})[key] = None
             return
@@ -359,21 +373,21 @@ class KVTable:
         if not keys:
             del self.held[session]
 
-    def _bury(self, index: int, key: str) -> None:
+    def _add_tombstone(self, index: int, key: str) -> None:
         name = by_bytes(key)
-        old = self._stones.get(name)
+        old = self._tombstones.get(name)
         if self._journal.undo is not None:
-            self._journal.undo.append(lambda: self._dig_up(name, old))
-        self._stones.put(name, index)
+            self._journal.undo.append(lambda: self._restore_tombstone(name, old))
+        self._tombstones.put(name, index)
         self._journal.set_index("tombstones", index)
 
-    def _dig_up(self, name: str, old: int | None) -> None:
+    def _restore_tombstone(self, name: str, old: int | None) -> None:
         if old is None:
-            self._stones.remove(name)
+            self._tombstones.remove(name)
         else:
-            self._stones.put(name, old)
+            self._tombstones.put(name, old)
 
-    def _moved(self, index: int) -> None:
+    def _bump_index(self, index: int) -> None:
         self._journal.set_index("kvs", index)
 
 

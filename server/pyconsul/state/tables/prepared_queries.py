@@ -1,4 +1,4 @@
-"""Prepared queries; index ``prepared-queries``."""
+"""The prepared query table, whose index is named ``prepared-queries``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pyconsul.types.prepared_queries import PreparedQuery, PreparedQueryRequest
 
 
 class PreparedQueryTable(Table[PreparedQuery]):
-    """Queries by id, by name (templates too) and templates by prefix (lower case)."""
+    """Stores prepared queries by ID, lowercase name, template prefix and session."""
 
     __slots__ = ("_has_session",)
 
@@ -43,8 +43,8 @@ class PreparedQueryTable(Table[PreparedQuery]):
             raise CommandError("missing query ID")
         self._check_name(query)
         if query.session and not self._has_session(query.session):
-            if why := malformed(query.session):
-                raise CommandError(f"invalid session: index error: {why}")
+            if reason := malformed(query.session):
+                raise CommandError(f"invalid session: index error: {reason}")
             raise CommandError(f'invalid session "{query.session}"')
         if query.template.type:
             query_templates.check(query)
@@ -52,32 +52,32 @@ class PreparedQueryTable(Table[PreparedQuery]):
     def _check_name(self, query: PreparedQuery) -> None:
         name = query.name.lower()
         if not name:
-            if query.template.type and self._others("template", "", query):
+            if query.template.type and self._is_taken("template", "", query):
                 raise CommandError("a query template with an empty name already exists")
             return
-        if self._others("name", name, query):
+        if self._is_taken("name", name, query):
             raise CommandError(f"name '{query.name}' aliases an existing query name")
         # Queries are looked up by id or name: a name must not hide another's id.
         if name in self.rows and name != query.id:
             raise CommandError(f"name '{query.name}' aliases an existing query ID")
 
-    def _others(self, index: str, value: str, query: PreparedQuery) -> bool:
-        return any(held.id != query.id for held in self.where(index, value))
+    def _is_taken(self, index: str, value: str, query: PreparedQuery) -> bool:
+        return any(other.id != query.id for other in self.where(index, value))
 
     def session_gone(self, index: int, session_id: str) -> None:
-        """Remove the queries that are bound to an ended session."""
+        """Delete the queries that are bound to an invalidated session."""
         for query in self.where("session", session_id):
             self.delete(index, query.id)
 
     def get(self, key: str) -> Read:
-        """Return a list of none or one; raises ``ConsulError`` for a bad id."""
-        if why := malformed(key):
-            raise ConsulError(f"failed prepared query lookup: index error: {why}")
+        """Read a query as a list of at most one; a malformed ID is an error."""
+        if reason := malformed(key):
+            raise ConsulError(f"failed prepared query lookup: index error: {reason}")
         found = self.find(key)
         return self.answer([found] if found is not None else [])
 
     def resolve(self, wanted: str, segment: str = "") -> PreparedQuery | None:
-        """Return the query of an id or a name, rendered; raises ``ConsulError``."""
+        """Find a query by ID or name and render a template; raises ``ConsulError``."""
         found = None if malformed(wanted) else self.find(wanted)
         if found is not None:
             if found.template.type:

@@ -1,7 +1,8 @@
-"""Templates of prepared queries: ``${name.suffix}`` and its kin.
+"""Prepared query templates, with variables such as ``${name.suffix}``.
 
-Texts are parsed into literals and variables; nothing is evaluated. ``${match(N)}``
-is a group of the template's ``Regexp``, empty when there is none.
+Strings are parsed into literals and variables, and no code is evaluated.
+``${match(N)}`` is capture group N of the template's ``Regexp``, or empty if that group
+does not exist.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ _MATCH = re.compile(r"match\(\s*([0-9]+)\s*\)")
 _DIGITS_MAX = 4
 
 Part = tuple[bool, str]
-"""A literal (``False``) or the expression between the braces."""
+"""A template part: ``(False, literal)`` or ``(True, expression)``."""
 
 
 class TemplateError(ValueError):
-    """The text is no template."""
+    """A string has invalid template syntax or an unknown variable."""
 
 
 def parse(text: str) -> list[Part]:
-    """Return the parts of a text; raises ``TemplateError``."""
+    """Split a template string into literals and variables; raises ``TemplateError``."""
     parts: list[Part] = []
     literal = ""
     at = 0
@@ -60,15 +61,15 @@ def check(query: PreparedQuery) -> None:
     """Raise ``CommandError`` unless the query's template can be used."""
     template = query.template
     if template.type != NAME_PREFIX:
-        raise _refused(f"Bad Template.Type '{template.type}'")
+        raise _compile_error(f"Bad Template.Type '{template.type}'")
     if template.regexp:
         try:
             compile_regex(template.regexp)
         except NoEngineError:
-            # Other servers can read it, and all have to store the same.
+            # Other servers may support this regex, and all must store the same state.
             pass
         except RegexError as error:
-            raise _refused(f"Bad Regexp: {error}") from None
+            raise _compile_error(f"Bad Regexp: {error}") from None
     map_texts(query.service, _checked)
 
 
@@ -76,18 +77,20 @@ def _checked(where: str, text: str) -> str:
     try:
         parse(text)
     except TemplateError as error:
-        raise _refused(f"Bad format '{text}' in Service{where}: {error}") from None
+        raise _compile_error(
+            f"Bad format '{text}' in Service{where}: {error}"
+        ) from None
     return text
 
 
-def _refused(why: str) -> CommandError:
-    return CommandError(f"failed compiling template: {why}")
+def _compile_error(reason: str) -> CommandError:
+    return CommandError(f"failed compiling template: {reason}")
 
 
 def render(query: PreparedQuery, name: str, segment: str = "") -> PreparedQuery:
-    """Return the query that a template makes of a name; raises ``ConsulError``.
+    """Render a query template for a requested name; raises ``ConsulError``.
 
-    ``segment`` is the asking agent's.
+    ``segment`` is the requesting agent's network segment.
     """
     values = {
         "name.full": name,
@@ -125,7 +128,7 @@ def _groups(pattern: str, name: str) -> list[str]:
 
 
 def map_texts(service: ServiceQuery, change: Callable[[str, str], str]) -> ServiceQuery:
-    """Return the service with ``change(where, text)`` of each templated text."""
+    """Return a copy with ``change(where, text)`` applied to each templated string."""
 
     def listed(where: str, texts: list[str] | None) -> list[str] | None:
         if texts is None:

@@ -1,4 +1,4 @@
-"""The session table; what ends a session and what its end does."""
+"""The session table, including session invalidation and the release of locks."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import HealthCheck, Session
 
-_UUID = re.compile(r"[0-9a-fA-F-]{36}")  # Consul leaves the dashes to the writer
+_UUID = re.compile(r"[0-9a-fA-F-]{36}")  # Consul does not check dash positions.
 
 
 class CatalogLookup(Protocol):
-    """What sessions ask of the catalog."""
+    """The catalog lookups that validate a new session."""
 
     def has_node(self, name: str) -> bool:
-        """Tell whether the node is registered."""
+        """Return whether the node is registered."""
         ...
 
     def get_check(self, node: str, check_id: str) -> HealthCheck | None:
@@ -50,17 +50,19 @@ class SessionTable(Table[Session]):
     def look_up(self, session_id: str) -> Session | None:
         """Return a session; raises ``CommandError`` for a malformed id."""
         session = self.find(session_id)
-        if session is None and (why := malformed(session_id)):
-            raise CommandError(f"failed session lookup: index error: {why}")
+        if session is None and (reason := malformed(session_id)):
+            raise CommandError(f"failed session lookup: index error: {reason}")
         return session
 
     def get(self, key: str) -> Read:
-        """Return a list of none or one."""
+        """Read a session as a list of at most one; a malformed ID is an error."""
         found = self.look_up(key)
         return self.answer([found] if found is not None else [])
 
     def apply(self, index: int, body: Any) -> object:
-        """Apply a command: return the id of what it created, else ``True``."""
+        """Apply a session command; return the new ID for a create, otherwise
+        ``True``.
+        """
         request = from_plain(body, SessionRequest)
         if request.op == "create":
             return self._create(index, request.session)
@@ -70,10 +72,10 @@ class SessionTable(Table[Session]):
         return True
 
     def destroy(self, index: int, session_id: str) -> None:
-        """End a session; an unknown one is no error."""
+        """Invalidate a session; an unknown ID is ignored."""
         session = self.look_up(session_id)
         if session is not None:
-            self._end(index, session)
+            self._invalidate(index, session)
 
     def _create(self, index: int, session: Session) -> str:
         if not session.id:
@@ -92,22 +94,22 @@ class SessionTable(Table[Session]):
         return self.put(index, replace(session, behavior=behavior)).id
 
     def node_gone(self, index: int, node: str) -> None:
-        """End every session of a node."""
+        """Invalidate all sessions of a deregistered node."""
         for session in self.of_node(node):
-            self._end(index, session)
+            self._invalidate(index, session)
 
     def check_failed(self, index: int, node: str, check_id: str) -> None:
-        """A check is critical or gone: end the sessions that depend on it."""
+        """Invalidate the sessions that depend on a critical or deregistered check."""
         failed = check_id.lower()
         for session in self.of_node(node):
             if any(failed == one.lower() for one in check_ids(session)):
-                self._end(index, session)
+                self._invalidate(index, session)
 
     def of_node(self, node: str) -> list[Session]:
         """Return a node's sessions, by id."""
         return self.where("node", node.lower())
 
-    def _end(self, index: int, session: Session) -> None:
+    def _invalidate(self, index: int, session: Session) -> None:
         self.delete(index, session.id)
         self.journal.ended.append((session, self._release(index, session)))
 
@@ -120,7 +122,7 @@ def check_ids(session: Session) -> list[str]:
 
 
 def malformed(uuid: str) -> str:
-    """Say why a text is no UUID; empty when it is one."""
+    """Return the reason why a string is not a UUID, or ``""`` if it is valid."""
     if _UUID.fullmatch(uuid):
         return ""
     if len(uuid) != 36:

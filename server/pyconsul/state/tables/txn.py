@@ -1,8 +1,7 @@
-"""Transactions: operations in order, all or none.
+"""Transactions, which apply their operations in order and atomically.
 
-``run`` collects results and errors; undoing a failed transaction is the
-caller's, by the journal. A ``KV`` result of a verb that is no read carries no
-value, as in Consul.
+``run`` collects results and errors, and the caller rolls back a failed transaction
+through the journal. As in Consul, the ``KV`` result of a write has no value.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _KV_READS = frozenset(
 
 
 def is_read(op: TxnOp) -> bool:
-    """Tell whether an operation only reads (and so needs no Raft entry)."""
+    """Return whether an operation is read-only and so needs no Raft entry."""
     if op.kv is not None:
         return op.kv.verb in _KV_READS
     for part in (op.node, op.service, op.check):
@@ -42,7 +41,7 @@ def is_read(op: TxnOp) -> bool:
 
 
 class Transactions:
-    """Runs operations on the tables."""
+    """Executes transaction operations against the tables."""
 
     __slots__ = ("_catalog", "_change_intention", "_kv", "_sessions")
 
@@ -59,30 +58,30 @@ class Transactions:
         self._change_intention = change_intention
 
     def run(self, index: int, ops: Sequence[TxnOp]) -> TxnResponse:
-        """Run operations; with errors there are no results."""
+        """Run the operations in order; if any fails, return only the errors."""
         results: list[TxnResult] = []
         errors: list[TxnError] = []
         for number, op in enumerate(ops):
             try:
-                results += self._one(index, op)
+                results += self._run_op(index, op)
             except CommandError as error:
                 errors.append(TxnError(op_index=number, what=str(error)))
         return TxnResponse(results=[] if errors else results, errors=errors)
 
     def read(self, ops: Sequence[TxnOp]) -> TxnResponse:
-        """Run reading operations; a writing verb is refused as unknown."""
+        """Run read-only operations; a write verb is rejected as unknown."""
         results: list[TxnResult] = []
         errors: list[TxnError] = []
         for number, op in enumerate(ops):
             try:
                 if not is_read(op):
                     raise _unknown(op)
-                results += self._one(0, op)
+                results += self._run_op(0, op)
             except CommandError as error:
                 errors.append(TxnError(op_index=number, what=str(error)))
         return TxnResponse(results=[] if errors else results, errors=errors)
 
-    def _one(self, index: int, op: TxnOp) -> Iterable[TxnResult]:
+    def _run_op(self, index: int, op: TxnOp) -> Iterable[TxnResult]:
         if op.kv is not None:
             return self._key_value(index, op.kv)
         if op.node is not None:
@@ -110,13 +109,13 @@ class Transactions:
             return _kv(self._kv.set(index, entry))
         if verb == "cas":
             stored = self._kv.cas(index, entry)
-            why = f'failed to set key "{key}", index is stale'
+            failure = f'failed to set key "{key}", index is stale'
         elif verb == "lock":
             stored = self._kv.lock(index, entry)
-            why = f'failed to lock key "{key}", lock is already held'
+            failure = f'failed to lock key "{key}", lock is already held'
         elif verb == "unlock":
             stored = self._kv.unlock(index, entry)
-            why = (
+            failure = (
                 f'failed to unlock key "{key}", '
                 "lock isn't held, or is held by another session"
             )
@@ -124,7 +123,7 @@ class Transactions:
             self._kv_delete(index, verb, entry)
             return ()
         if stored is None:
-            raise CommandError(why)
+            raise CommandError(failure)
         return _kv(stored)
 
     def _kv_delete(self, index: int, verb: str, entry: DirEntry) -> None:
@@ -156,18 +155,18 @@ class Transactions:
                     "check-index": f'failed to check index, key "{key}" doesn\'t exist',
                 }.get(verb, f'failed to check session, key "{key}" doesn\'t exist')
             )
-        held: DirEntry = row.record
-        if verb == "check-index" and held.modify_index != wanted.modify_index:
+        current: DirEntry = row.record
+        if verb == "check-index" and current.modify_index != wanted.modify_index:
             raise CommandError(
                 f'failed index check for key "{key}", current modify index '
-                f"{held.modify_index} != {wanted.modify_index}"
+                f"{current.modify_index} != {wanted.modify_index}"
             )
-        if verb == "check-session" and held.session != wanted.session:
+        if verb == "check-session" and current.session != wanted.session:
             raise CommandError(
                 f'failed session check for key "{key}", current session '
-                f'"{held.session}" != "{wanted.session}"'
+                f'"{current.session}" != "{wanted.session}"'
             )
-        return [TxnResult(kv=held)] if verb.startswith("get") else _kv(held)
+        return [TxnResult(kv=current)] if verb.startswith("get") else _kv(current)
 
     # -- catalog ---------------------------------------------------------
 
@@ -176,42 +175,42 @@ class Transactions:
         if node.id and verb == "get":
             entry = catalog.by_id.get(node.id.lower())
         else:
-            # Observed in Consul 1.8: what writes goes by the name alone.
+            # As observed in Consul 1.8, writes find the node by name only.
             entry = catalog.nodes.get(node.node.lower())
-        held: Node | None = entry.node if entry is not None else None
-        stale = not _matches(held, node.modify_index)
+        current: Node | None = entry.node if entry is not None else None
+        stale = not _matches(current, node.modify_index)
         if verb == "get":
-            if held is None:
+            if current is None:
                 raise CommandError(f'node "{node.node}" doesn\'t exist')
-            return [TxnResult(node=held)]
+            return [TxnResult(node=current)]
         if verb == "set" or (verb == "cas" and not stale):
             return [TxnResult(node=catalog.set_node(index, node))]
         if verb == "cas":
             raise CommandError(f'failed to set node "{node.node}", index is stale')
-        if verb == "delete-cas" and (stale or held is None):
+        if verb == "delete-cas" and (stale or current is None):
             raise CommandError(f'failed to delete node "{node.node}", index is stale')
         if verb not in ("delete", "delete-cas"):
             raise CommandError(f'unknown Node verb "{verb}"')
-        if held is not None:
-            catalog.delete_node(index, held.node)
+        if current is not None:
+            catalog.delete_node(index, current.node)
         return ()
 
     def _service(self, index: int, op: TxnServiceOp) -> Iterable[TxnResult]:
         catalog, service, verb = self._catalog, op.service, op.verb
         service_id = service.id or service.service
         where = f'service "{service_id}" on node "{op.node}"'
-        held = catalog.get_service(op.node, service_id)
-        stale = not _matches(held, service.modify_index)
+        current = catalog.get_service(op.node, service_id)
+        stale = not _matches(current, service.modify_index)
         if verb == "get":
-            if held is None:
+            if current is None:
                 raise CommandError(f"{where} doesn't exist")
-            return [TxnResult(service=held)]
+            return [TxnResult(service=current)]
         if verb == "set" or (verb == "cas" and not stale):
             stored = catalog.set_service(index, op.node, service)
             return [TxnResult(service=stored)]
         if verb == "cas":
             raise CommandError(f"failed to set {where}, index is stale")
-        if verb == "delete-cas" and (stale or held is None):
+        if verb == "delete-cas" and (stale or current is None):
             raise CommandError(f"failed to delete {where}, index is stale")
         if verb not in ("delete", "delete-cas"):
             raise CommandError(f'unknown Service verb "{verb}"')
@@ -222,19 +221,19 @@ class Transactions:
         catalog, check, verb = self._catalog, op.check, op.verb
         check_id = check.check_id or check.name
         where = f'check "{check_id}" on node "{check.node}"'
-        held = catalog.get_check(check.node, check_id)
-        stale = not _matches(held, check.modify_index)
+        current = catalog.get_check(check.node, check_id)
+        stale = not _matches(current, check.modify_index)
         if verb == "get":
-            if held is None:
+            if current is None:
                 raise CommandError(f"{where} doesn't exist")
-            return [TxnResult(check=held)]
+            return [TxnResult(check=current)]
         if verb == "set" or (verb == "cas" and not stale):
             if not check.check_id:
                 check = msgspec.structs.replace(check, check_id=check_id)
             return [TxnResult(check=catalog.set_check(index, check))]
         if verb == "cas":
             raise CommandError(f"failed to set {where}, index is stale")
-        if verb == "delete-cas" and (stale or held is None):
+        if verb == "delete-cas" and (stale or current is None):
             raise CommandError(f"failed to delete {where}, index is stale")
         if verb not in ("delete", "delete-cas"):
             raise CommandError(f'unknown Check verb "{verb}"')
@@ -242,9 +241,9 @@ class Transactions:
         return ()
 
 
-def _matches(held: object, index: int) -> bool:
-    """Tell whether an object is as old as a ``cas`` says (0: absent)."""
-    return getattr(held, "modify_index", 0) == index
+def _matches(current: object, index: int) -> bool:
+    """Return whether a record's modify index equals ``index``, with 0 for absent."""
+    return getattr(current, "modify_index", 0) == index
 
 
 def _kv(entry: DirEntry) -> list[TxnResult]:
