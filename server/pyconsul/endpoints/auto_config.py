@@ -1,7 +1,7 @@
-"""``AutoConfig``: what an agent needs to join, for who shows a token (JWT) for it.
+"""The ``AutoConfig`` endpoint, which configures a new agent that presents a JWT.
 
-Whoever has signed the token vouches for the node's name; the assertions of the
-settings compare both.
+The JWT's issuer attests the node name. The configured claim assertions compare the
+JWT's claims with the requested node and segment.
 """
 
 from __future__ import annotations
@@ -28,35 +28,35 @@ from pyconsul.types.messages import Reply
 
 _log = logging.getLogger("server.auto_config")
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
-"""Of nodes and segments. They become part of expressions, so quotes cannot be."""
+"""Valid node and segment names. They are put into expressions, so quotes are banned."""
 
 
 def check(options: AutoConfigOptions) -> None:
-    """Raise ``ConsulError`` unless tokens can be judged."""
+    """Validate the auto-config authorization settings; raises ``ConsulError``."""
     if not options.enabled:
         return
     try:
         example_of(ACLAuthMethod(type="jwt", config=dict(options.method)))
         for text in options.assertions:
-            selector(fill(text, _asked("node", "segment")), "jwt")
+            selector(fill(text, _assertion_variables("node", "segment")), "jwt")
     except ConsulError as error:
         where = "auto_config.authorization.static"
         raise ConsulError(f"{where} has invalid configuration: {error}") from None
 
 
-def _asked(node: str, segment: str) -> Facts:
-    """Return what assertions may ask for: names without a group."""
+def _assertion_variables(node: str, segment: str) -> Facts:
+    """Return the ``${node}`` and ``${segment}`` variables for claim assertions."""
     return {"node": {"": node}, "segment": {"": segment}}
 
 
 def initial_configuration(
     server: CAContext, args: AutoConfigRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``AutoConfig.InitialConfiguration``: ``AutoConfigResponse``."""
-    return asyncio.get_running_loop().create_task(_answer(server, args))
+    """``AutoConfig.InitialConfiguration``: return a new agent's settings and token."""
+    return asyncio.get_running_loop().create_task(_configure_agent(server, args))
 
 
-async def _answer(server: CAContext, args: AutoConfigRequest) -> Reply:
+async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
     options, datacenter = server.options.auto_config, server.options.datacenter
     if not options.enabled:
         raise ConsulError("AutoConfig is disabled")
@@ -70,19 +70,23 @@ async def _answer(server: CAContext, args: AutoConfigRequest) -> Reply:
     if args.segment and not _NAME.fullmatch(args.segment):
         raise BadRequestError(f"invalid segment name {args.segment!r}")
     try:
-        await _judge(server, args)
+        await _authorize(server, args)
     except ConsulError as error:
-        _log.warning('new agent refused: node=%s error="%s"', args.node, error)
+        _log.warning(
+            'auto-config request rejected: node=%s error="%s"', args.node, error
+        )
         raise
     identity = ACLNodeIdentity(node_name=args.node, datacenter=datacenter)
     config = options.settings()
     config |= {"NodeName": args.node, "SegmentName": args.segment}
     if server.options.acl.enabled:
-        token = await _new_token(server, args.node, identity, who=_of(server, identity))
+        token = await _new_token(
+            server, args.node, identity, who=_node_authorizer(server, identity)
+        )
         config["ACL"]["Tokens"] = {"Agent": token}
     certificate = None
     if args.csr:
-        by = _of(server, identity)
+        by = _node_authorizer(server, identity)
         certificate = await server.signing.sign(args.csr, by, agents_only=True)
     response = AutoConfigResponse(
         config=config,
@@ -93,27 +97,27 @@ async def _answer(server: CAContext, args: AutoConfigRequest) -> Reply:
     return Reply(response)
 
 
-async def _judge(server: CAContext, args: AutoConfigRequest) -> None:
-    """Raise ``PermissionDeniedError`` unless the token is for this node."""
+async def _authorize(server: CAContext, args: AutoConfigRequest) -> None:
+    """Validate the request's JWT and check the claim assertions for its node."""
     options = server.options.auto_config
     method = ACLAuthMethod(name="auto_config", type="jwt", config=dict(options.method))
     found = identify(method, args.jwt, server.key_sets)
     facts = await found if isinstance(found, Future) else found
-    asked = _asked(args.node, args.segment)
+    variables = _assertion_variables(args.node, args.segment)
     for text in options.assertions:
-        if not selector(fill(text, asked), "jwt")(facts):
+        if not selector(fill(text, variables), "jwt")(facts):
             raise PermissionDeniedError("Permission denied: Failed JWT claim assertion")
 
 
-def _of(server: CAContext, identity: ACLNodeIdentity) -> Authorizer:
-    """Return the rights of the node: its certificate can have no other name."""
+def _node_authorizer(server: CAContext, identity: ACLNodeIdentity) -> Authorizer:
+    """Return an authorizer that allows a certificate for this node name only."""
     return Authorizer(node_rules(identity, server.options.datacenter), opens=False)
 
 
 async def _new_token(
     server: CAContext, node: str, identity: ACLNodeIdentity, *, who: Authorizer
 ) -> str:
-    """Return the secret of a new token for the agent of a node."""
+    """Create a local token with the node's identity and return its secret."""
     token = ACLToken(
         accessor_id=str(uuid.uuid4()),
         secret_id=str(uuid.uuid4()),

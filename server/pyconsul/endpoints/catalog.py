@@ -1,4 +1,4 @@
-"""Catalog: nodes and services."""
+"""The ``Catalog`` endpoints, which register, deregister and list nodes and services."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ from pyconsul.types.service_validation import (
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}-(?:[0-9a-fA-F]{4}-){3}[0-9a-fA-F]{12}")
 NAMELESS_CHECK = "Must provide a check's ID or name"
-"""Nobody could delete such a check, which counts for the whole node."""
+"""The error for a check with no ID or name, which could never be deleted."""
 ANY_ADDRESSES = frozenset(("0.0.0.0", "::", "[::]"))
-"""What a service cannot be reached at."""
+"""Wildcard addresses, which are invalid as a service address."""
 
 
 def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
-    """Drop the rows that ``expression`` does not select; after ACL filtering."""
+    """Keep the rows that match a filter expression; call this after ACL filtering."""
     if expression:
         selects = compile_filter(expression, schema)
         read.value = [row for row in read.value if selects(row.record)]
@@ -56,7 +56,7 @@ def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
 
 
 def list_nodes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Catalog.ListNodes``: rows of ``Node``."""
+    """``Catalog.ListNodes``: return the readable nodes as ``Node`` rows."""
     read = server.state.nodes(args.node_meta_filters)
     if not who.allows_all:
         read.value = [r for r in read.value if who.node_read(r.record.node)]
@@ -64,7 +64,7 @@ def list_nodes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Rea
 
 
 def list_services(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Catalog.ListServices``: names to distinct tags."""
+    """``Catalog.ListServices``: return each readable service name with its tags."""
     read = server.state.services(args.node_meta_filters)
     if not who.allows_all:
         read.value = {n: t for n, t in read.value.items() if who.service_read(n)}
@@ -72,7 +72,7 @@ def list_services(server: Context, args: DCSpecificRequest, who: Authorizer) -> 
 
 
 def service_list(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Catalog.ServiceList``: ``list[str]``, the names, sorted."""
+    """``Catalog.ServiceList``: return the sorted names of the readable services."""
     read = list_services(server, args, who)
     read.value = sorted(read.value)
     return read
@@ -81,7 +81,7 @@ def service_list(server: Context, args: DCSpecificRequest, who: Authorizer) -> R
 def service_nodes(
     server: Context, args: ServiceSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Catalog.ServiceNodes``: rows of ``ServiceInstance``."""
+    """``Catalog.ServiceNodes``: return a service's ``ServiceInstance`` rows."""
     if args.service_address:
         read = server.state.services_at(args.service_address)
     else:
@@ -96,9 +96,9 @@ def service_nodes(
 
 
 def filter_by_acl(read: Read, args: ServiceSpecificRequest, who: Authorizer) -> Read:
-    """Drop the instances that may not be seen.
+    """Remove the service instances that the token may not read.
 
-    Proxies are seen by who may see what they stand for, too.
+    A Connect query also requires read access to the destination service.
     """
     if who.allows_all:
         return read
@@ -110,22 +110,22 @@ def filter_by_acl(read: Read, args: ServiceSpecificRequest, who: Authorizer) -> 
 
 
 def may_see_check(who: Authorizer, check: HealthCheck) -> bool:
-    """Say whether a check's node, and its service if it has one, may be read."""
+    """Return whether the token may read a check's node and, if set, its service."""
     return who.node_read(check.node) and (
         not check.service_name or who.service_read(check.service_name)
     )
 
 
 def may_see(who: Authorizer, instance: Any) -> bool:
-    """Say whether an instance's node and service may both be read."""
+    """Return whether the token may read both an instance's node and its service."""
     return who.node_read(instance.node.node) and who.service_read(
         instance.service.service
     )
 
 
 def node_services(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
-    """``Catalog.NodeServices``: a node with its services, or ``None``."""
-    # Also where there is no such node, an error in the expression is told.
+    """``Catalog.NodeServices``: return a node with its services, or ``None``."""
+    # An invalid filter is reported even if the node does not exist.
     selects = compile_filter(args.filter, NODE_SERVICE) if args.filter else None
     read = server.state.node_services(args.node)
     found = read.value
@@ -146,14 +146,14 @@ def node_services(server: Context, args: NodeSpecificRequest, who: Authorizer) -
 def list_datacenters(
     server: ClusterContext, args: EmptyRequest, who: Authorizer
 ) -> Reply:
-    """``Catalog.ListDatacenters``: the names known, the nearest first."""
+    """``Catalog.ListDatacenters``: return the known datacenters, nearest first."""
     return Reply(known_datacenters(server))
 
 
 def register(
     server: Context, args: RegisterRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Catalog.Register``: a node, and with it a service and checks."""
+    """``Catalog.Register``: register a node, optionally with a service and checks."""
     request = normalise(args)
     if not who.allows_all:
         _authorize_register(server, request, who)
@@ -161,7 +161,7 @@ def register(
 
 
 def normalise(args: RegisterRequest) -> RegisterRequest:
-    """Return the request with defaults filled in; raises ``ConsulError``."""
+    """Validate a registration and fill in its defaults; raises ``ConsulError``."""
     if not args.node:
         raise ConsulError("Must provide node")
     problem = node_problem(args.node, args.id)
@@ -174,7 +174,7 @@ def normalise(args: RegisterRequest) -> RegisterRequest:
     if args.check is not None:
         checks.append(args.check)
     checks = [_normalise_check(args, check) for check in checks]
-    # A single check travels as such, as Consul writes it.
+    # Like Consul, put a single check in ``Check`` instead of ``Checks``.
     single = checks[0] if len(checks) == 1 else None
     return replace(
         args,
@@ -185,7 +185,7 @@ def normalise(args: RegisterRequest) -> RegisterRequest:
 
 
 def node_problem(name: str, node_id: str) -> str:
-    """Return what is wrong with a node that is to be stored, or ``""``."""
+    """Return the validation error for a node's name and ID, or an empty string."""
     if not name:
         return "Must provide node"
     if node_id and not _UUID.fullmatch(node_id):
@@ -220,10 +220,10 @@ def _normalise_service(service: NodeService) -> NodeService:
 
 
 def with_defaults(service: NodeService) -> NodeService:
-    """Return a service with an id and with weights that can be used."""
+    """Return the service with a default ID and valid weights filled in."""
     weights = service.weights
     if weights is None or weights_problem(weights):
-        # The catalog does not refuse weights that cannot be; it forgets them.
+        # The catalog replaces invalid weights with the defaults instead of failing.
         weights = Weights()
     return replace(service, id=service.id or service.service, weights=weights)
 
@@ -241,7 +241,7 @@ def _normalise_check(args: RegisterRequest, check: HealthCheck) -> HealthCheck:
 
 
 def check_type(definition: HealthCheckDefinition) -> str:
-    """Return the type a definition stands for; empty when it has none."""
+    """Infer a check's type from its definition, or return an empty string."""
     if definition.http:
         return "http"
     if definition.tcp:
@@ -310,7 +310,7 @@ def _authorize_check(
 def deregister(
     server: Context, args: DeregisterRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Catalog.Deregister``: a service, a check, or the node with everything."""
+    """``Catalog.Deregister``: remove a service, a check, or a whole node."""
     if not args.node:
         raise ConsulError("Must provide node")
     if not who.allows_all:

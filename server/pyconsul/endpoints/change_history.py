@@ -1,7 +1,8 @@
-"""What changed lately, and since when a check is as it is: in memory only.
+"""An in-memory history of recent changes and of each check's last status change.
 
-Consul keeps no times, and a check's index moves with its output. So each server notes
-the time when it applies a change. What was in its log before it started has none.
+Consul stores no timestamps, and a check's index also changes with its output. So each
+server records the time at which it applies a change. Entries that were already in its
+log at startup have no time.
 """
 
 from __future__ import annotations
@@ -17,22 +18,22 @@ from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 from pyconsul_client.limits import Limit
 
 CHANGES = 500
-"""Changes that a server remembers, as many of keys again; the oldest go first."""
+"""The number of recent changes to keep, and separately the number of changed keys."""
 
 SINCE = Limit(20_000, "remembered_checks")
-"""Checks of which a server knows since when they are as they are; the oldest go."""
+"""Checks whose last status change time a server remembers; the oldest are dropped."""
 
 _SIDECAR = "connect-proxy"
 
 
 class History:
-    """What a server remembers of the changes that it applied."""
+    """The recent changes that this server has applied, with their times."""
 
     def __init__(self, state: StateStore, now: Callable[[], int]) -> None:
         self._state = state
         self._now = now
-        self._old: int | None = None
-        """The last index of the log at the start; nothing is known of what is older."""
+        self._startup_index: int | None = None
+        """The last log index at startup; entries up to this index are not recorded."""
         self._leader = ""
         self._waiting = CellIndex()
         self.cell = Cell(self._waiting, "changes")
@@ -41,19 +42,19 @@ class History:
         self.since: dict[str, int] = {}
         self._changes: deque[Change] = deque(maxlen=CHANGES)
         self._keys: dict[str, Change] = {}
-        """By key: one that is written all the time does not hide the others."""
+        """The last change of each key, so that one busy key cannot evict the others."""
 
     def changes(self) -> list[Change]:
-        """Return all, the latest first."""
+        """Return all recorded changes, newest first."""
         found = [*self._changes, *self._keys.values()]
         return sorted(found, key=lambda change: -change.at)
 
-    # -- what happens
+    # -- recording
 
     def leads(self, address: str, last_index: int) -> None:
-        """Take note of the leader; the first shows where the old log ends."""
-        if self._old is None:
-            self._old = last_index
+        """Record a leader change; the first call also marks the end of the old log."""
+        if self._startup_index is None:
+            self._startup_index = last_index
         if address and address != self._leader:
             known, self._leader = self._leader, address
             if known:
@@ -63,12 +64,14 @@ class History:
                 self._fire()
 
     def take(self, index: int, news: Sequence[News]) -> None:
-        """Take note of what a command changed."""
-        if self._old is None or index <= self._old:
+        """Record the changes made by the command at ``index``."""
+        if self._startup_index is None or index <= self._startup_index:
             return
         self.index = index
         now = self._now()
-        gone = {old.node for _, old, new in news if new is None and type(old) is Node}
+        deleted_nodes = {
+            old.node for _, old, new in news if new is None and type(old) is Node
+        }
         for node, old, new in news:
             one = new or old
             if type(one) is DirEntry:
@@ -80,7 +83,11 @@ class History:
                 self._changes.append(
                     Change(at=now, kind="node", state=state, name=one.node)
                 )
-            elif type(one) is NodeService and one.kind != _SIDECAR and node not in gone:
+            elif (
+                type(one) is NodeService
+                and one.kind != _SIDECAR
+                and node not in deleted_nodes
+            ):
                 state = "registered" if old is None else "removed"
                 change = Change(
                     at=now,

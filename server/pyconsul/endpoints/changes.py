@@ -1,4 +1,4 @@
-"""``Internal.Changes``: what the asked server remembers, as far as a token may read."""
+"""``Internal.Changes``: this server's change history, filtered by ACL."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pyconsul.types.messages import DCSpecificRequest
 
 
 def changes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Internal.Changes``: ``Changes``, the latest first."""
+    """``Internal.Changes``: return the readable recent changes, newest first."""
     history = server.history
     found, since = history.changes(), history.since
     if not who.allows_all:
-        found = [change for change in found if _may_see(who, change)]
+        found = [change for change in found if _can_read(who, change)]
         since = {
             name: at
             for name, at in since.items()
@@ -24,7 +24,7 @@ def changes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
     return Read(value, history.index, (history.cell,))
 
 
-def _may_see(who: Authorizer, change: Change) -> bool:
+def _can_read(who: Authorizer, change: Change) -> bool:
     if change.kind in ("key", "lock"):
         return who.key_read(change.name)
     if change.kind == "leader":

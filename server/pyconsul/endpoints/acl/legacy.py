@@ -1,7 +1,8 @@
-"""Tokens of before Consul 1.4, which have rules of their own, by the calls of then.
+"""The legacy (pre-1.4) ACL endpoints, for tokens that embed their own rules.
 
-There the secret is all that a token is known by: who has it may read and ask for it.
-The leader gives them accessors later, so that today's calls and logs can name them.
+These endpoints identify a token only by its secret, and anyone with the secret can read
+it. The leader later assigns an accessor ID, so that the current API and the logs can
+refer to the token.
 """
 
 from __future__ import annotations
@@ -46,8 +47,10 @@ _COMMAND = 4
 ACCESSOR_AFTER_S = 10.0
 
 
-def _old_form(token: ACLToken | None) -> list[ACL]:
-    """Return a token in the form of then, or nothing if that cannot say what it may."""
+def _legacy_form(token: ACLToken | None) -> list[ACL]:
+    """Return a token in legacy form as a list, which is empty if it has no such
+    form.
+    """
     if token is None:
         return []
     kind = token.type
@@ -68,24 +71,24 @@ def _old_form(token: ACLToken | None) -> list[ACL]:
 
 
 def read(server: Context, args: ACLSpecificRequest, who: Authorizer) -> Read:
-    """``ACL.Get``: ``list[ACL]`` with one or none; the secret is the right to it."""
+    """``ACL.Get``: return at most one legacy token; knowing the secret is enough."""
     check_enabled(server)
-    found = _old_form(find_secret(server, args.acl) if args.acl else None)
+    found = _legacy_form(find_secret(server, args.acl) if args.acl else None)
     return server.state.table(TOKENS).answer(found)
 
 
 def list_tokens(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``ACL.List``: ``list[ACL]`` by secret."""
+    """``ACL.List``: return all legacy tokens, sorted by secret."""
     check_read(server, who)
-    check_write(server, who)  # it shows secrets
+    check_write(server, who)  # The result contains secrets.
     table = server.state.table(TOKENS)
     tokens = [from_plain(record, ACLToken) for record in table.all()]
-    found = [acl for one in tokens if not is_over(one) for acl in _old_form(one)]
+    found = [acl for one in tokens if not is_over(one) for acl in _legacy_form(one)]
     return table.answer(sorted(found, key=lambda acl: acl.id))
 
 
 def write(server: Context, args: ACLRequest, who: Authorizer) -> Future[Reply]:
-    """``ACL.Apply``: the secret of the token that is written or deleted."""
+    """``ACL.Apply``: write or delete a legacy token and return its secret."""
     check_write(server, who)
     given = args.acl
     if args.op == "set":
@@ -103,12 +106,15 @@ def write(server: Context, args: ACLRequest, who: Authorizer) -> Future[Reply]:
 
 
 def give_accessors(server: Context, secrets: Iterable[str] | None = None) -> None:
-    """Give accessors to the tokens that have none, all or some; only leaders do."""
+    """Assign accessor IDs to the legacy tokens that lack one, on the leader only.
+
+    ``secrets`` limits this to the given tokens.
+    """
     if not server.log.is_leader:
         return
     table = server.state.table(TOKENS)
     found = table.all() if secrets is None else map(table.find, secrets)
-    tokens = [from_plain(one, ACLToken) for one in found if _is_nameless(one)]
+    tokens = [from_plain(one, ACLToken) for one in found if _lacks_accessor(one)]
     if not tokens:
         return
     records: list[Plain] = []
@@ -118,17 +124,17 @@ def give_accessors(server: Context, secrets: Iterable[str] | None = None) -> Non
             token = replace(token, policies=[ACLTokenPolicyLink(id=MANAGEMENT_ID)])
         hashed = hash_of(token, "description", "rules", "type")
         records.append(to_plain(replace(token, hash=hashed)))
-    # What changes or goes meanwhile stays so.
+    # CAS skips the tokens that are changed or deleted concurrently.
     body = {"Tokens": records, "CAS": True}
     server.log.propose(commands.encode_plain(TOKENS.number, body))
 
 
-def _is_nameless(record: Plain | None) -> bool:
+def _lacks_accessor(record: Plain | None) -> bool:
     return record is not None and not record.get("AccessorID")
 
 
 def _check(server: Context, given: ACL) -> None:
-    """Raise ``ConsulError`` unless a token may be written like this."""
+    """Validate a legacy token before it is written; raises ``ConsulError``."""
     if given.type not in (CLIENT, MANAGEMENT):
         raise ConsulError("Invalid ACL Type")
     held = server.state.table(TOKENS).where("SecretID", given.id)

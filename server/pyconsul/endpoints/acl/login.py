@@ -1,4 +1,4 @@
-"""Login and logout: a token for whom an auth method vouches, until it is over."""
+"""ACL login and logout, which exchange an auth method credential for a token."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from pyconsul.types.messages import Reply
 def login(
     server: Context, args: ACLLoginRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.Login``: a new ``ACLToken`` with all that the rules give."""
+    """``ACL.Login``: validate a bearer token and create a token from binding rules."""
     check_enabled(server)
     auth = args.auth or ACLLoginParams()
     method = find_method(server, auth.auth_method)
@@ -51,26 +51,26 @@ def login(
             f'ACL not found: auth method "{auth.auth_method}" not found'
         )
 
-    def admit(facts: Facts) -> Future[Reply]:
+    def on_identified(facts: Facts) -> Future[Reply]:
         if find_method(server, method.name) != method:
-            # It has changed while somebody else was asked.
+            # The auth method changed during the external validation request.
             raise AclNotFoundError
-        return _admit(server, method, auth, facts, who)
+        return _issue_token(server, method, auth, facts, who)
 
-    # Files that tokens come from end with a line.
+    # Bearer tokens read from files often end with a newline.
     bearer = auth.bearer_token.strip()
-    return then(identify(method, bearer, server.key_sets), admit)
+    return then(identify(method, bearer, server.key_sets), on_identified)
 
 
-def _admit(
+def _issue_token(
     server: Context,
     method: ACLAuthMethod,
     auth: ACLLoginParams,
     facts: Facts,
     who: Authorizer,
 ) -> Future[Reply]:
-    """Write the token of somebody who is known."""
-    token = _bound(server, method, facts)
+    """Create and store the token for an authenticated identity."""
+    token = _apply_binding_rules(server, method, facts)
     if not (token.service_identities or token.node_identities or token.roles):
         raise PermissionDeniedError
     now = time.time_ns()
@@ -87,19 +87,21 @@ def _admit(
     )
 
     def stored(reply: Reply) -> Reply:
-        # Whoever logs in has no other right to see a secret.
+        # The caller lacks acl:write, so ``store`` redacted the new secret.
         return Reply(replace(reply.value, secret_id=token.secret_id))
 
     return then(store(server, token, who), stored)
 
 
-def _bound(server: Context, method: ACLAuthMethod, facts: Facts) -> ACLToken:
-    """Return a token with what the rules of a method give."""
+def _apply_binding_rules(
+    server: Context, method: ACLAuthMethod, facts: Facts
+) -> ACLToken:
+    """Return a token with the roles and identities of the matching binding rules."""
     roles: list[ACLTokenRoleLink] = []
     services: list[ACLServiceIdentity] = []
     nodes: list[ACLNodeIdentity] = []
-    # In names, a claim that is absent is empty; for selectors it is not there.
-    texts: Facts = {
+    # An absent claim is an empty string in bind names, but is undefined in selectors.
+    variables: Facts = {
         group: {**dict.fromkeys(names, ""), **facts.get(group, {})}
         for group, names in example_of(method).items()
     }
@@ -107,7 +109,7 @@ def _bound(server: Context, method: ACLAuthMethod, facts: Facts) -> ACLToken:
         rule = from_plain(record, ACLBindingRule)
         if not selector(rule.selector, method.type)(facts):
             continue
-        name, is_valid = bound_name(rule.bind_type, rule.bind_name, texts)
+        name, is_valid = bound_name(rule.bind_type, rule.bind_name, variables)
         if not is_valid:
             raise ConsulError(
                 f'computed "{rule.bind_type}" bind name for bind target is invalid: '
@@ -134,7 +136,7 @@ def _description(auth: ACLLoginParams) -> str:
 
 
 def logout(server: Context, args: ACLLogoutRequest, who: Authorizer) -> Future[Reply]:
-    """``ACL.Logout``: ``True``; the token of the request is gone then."""
+    """``ACL.Logout``: delete the request's own token, which must come from a login."""
     check_enabled(server)
     token = find_secret(server, args.token) if args.token else None
     if token is None:

@@ -1,4 +1,4 @@
-"""Policies and roles: rights that tokens have in common."""
+"""The endpoints that manage ACL policies and roles."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ POLICY_NAME_MAX, _ROLE_NAME_MAX = 128, 256
 
 
 def read_policy(server: Context, args: ACLPolicyGetRequest, who: Authorizer) -> Read:
-    """``ACL.PolicyRead``: ``ACLPolicy`` or ``None``."""
+    """``ACL.PolicyRead``: return a policy by ID or name, or ``None``."""
     check_read(server, who)
     table = server.state.table(POLICIES)
     if args.policy_id:
@@ -73,7 +73,7 @@ def read_policy(server: Context, args: ACLPolicyGetRequest, who: Authorizer) -> 
 def read_policies(
     server: Context, args: ACLPolicyBatchGetRequest, who: Authorizer
 ) -> Read:
-    """``ACL.PolicyBatchRead``: ``list[ACLPolicy]``, those that there are."""
+    """``ACL.PolicyBatchRead``: return the requested policies, skipping unknown IDs."""
     check_read(server, who)
     return _policies(server, args.policy_ids or ())
 
@@ -81,7 +81,10 @@ def read_policies(
 def resolve_policies(
     server: Context, args: ACLPolicyBatchGetRequest, who: Authorizer
 ) -> Read:
-    """``ACL.PolicyResolve``: those of the asking token, for agents that judge by it."""
+    """``ACL.PolicyResolve``: return the requested policies of the caller's own token.
+
+    Agents use this to resolve a token without needing ``acl:read``.
+    """
     check_enabled(server)
     token = find_secret(server, args.token)
     if token is None:
@@ -100,7 +103,7 @@ def _policies(server: Context, ids: Iterable[str]) -> Read:
 
 
 def list_policies(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``ACL.PolicyList``: ``list[ACLPolicyListStub]`` by id."""
+    """``ACL.PolicyList``: return stubs of all policies, sorted by ID."""
     check_read(server, who)
     table = server.state.table(POLICIES)
     return table.answer([from_plain(one, ACLPolicyListStub) for one in table.all()])
@@ -109,7 +112,7 @@ def list_policies(server: Context, args: DCSpecificRequest, who: Authorizer) -> 
 def write_policy(
     server: Context, args: ACLPolicySetRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.PolicySet``: the ``ACLPolicy`` as it is then."""
+    """``ACL.PolicySet``: create or update a policy and return it."""
     check_write(server, who)
     given, table = args.policy, server.state.table(POLICIES)
     check_name(given.name, "Policy", POLICY_NAME_MAX)
@@ -123,7 +126,7 @@ def write_policy(
     same = table.where("Name", given.name.lower())
     if same and same[0]["ID"] != given.id:
         raise ConsulError(
-            f"Invalid Policy: {_taken('Policy', given.name, new=not given.id)}"
+            f"Invalid Policy: {_name_taken_error('Policy', given.name, new=not given.id)}"
         )
     parse(given.rules)
     policy = replace(given, id=given.id or str(uuid.uuid4()))
@@ -137,7 +140,7 @@ def write_policy(
 
 
 def _check_management(given: ACLPolicy, held: Plain) -> None:
-    """Raise ``ConsulError`` unless it allows everything everywhere, as before."""
+    """Reject changes to the global-management policy's rules or datacenters."""
     before, changed = from_plain(held, ACLPolicy), ""
     if given.rules != before.rules:
         changed = "Rules for"
@@ -150,8 +153,8 @@ def _check_management(given: ACLPolicy, held: Plain) -> None:
         )
 
 
-def _taken(what: str, name: str, *, new: bool) -> str:
-    """Return that a name is taken; Consul writes it in two ways."""
+def _name_taken_error(what: str, name: str, *, new: bool) -> str:
+    """Return the duplicate name error, which Consul words differently for updates."""
     if new:
         return f'A {what} with Name "{name}" already exists'
     return f'A {what.lower()} with name "{name}" already exists'
@@ -160,7 +163,7 @@ def _taken(what: str, name: str, *, new: bool) -> str:
 def delete_policy(
     server: Context, args: ACLPolicyDeleteRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.PolicyDelete``: its name; a policy that is not there is no error."""
+    """``ACL.PolicyDelete``: delete a policy, if it exists, and return its name."""
     check_write(server, who)
     check_id(args.policy_id, "policy")
     if args.policy_id == MANAGEMENT_ID:
@@ -181,7 +184,7 @@ def _role(server: Context, record: Plain) -> ACLRole:
 
 
 def read_role(server: Context, args: ACLRoleGetRequest, who: Authorizer) -> Read:
-    """``ACL.RoleRead``: ``ACLRole`` or ``None``."""
+    """``ACL.RoleRead``: return a role by ID or name, or ``None``."""
     check_read(server, who)
     table = server.state.table(ROLES)
     if args.role_id:
@@ -193,7 +196,7 @@ def read_role(server: Context, args: ACLRoleGetRequest, who: Authorizer) -> Read
 
 
 def read_roles(server: Context, args: ACLRoleBatchGetRequest, who: Authorizer) -> Read:
-    """``ACL.RoleBatchRead``: ``list[ACLRole]``, those that there are."""
+    """``ACL.RoleBatchRead``: return the requested roles, skipping unknown IDs."""
     check_read(server, who)
     return _roles(server, args.role_ids or ())
 
@@ -201,7 +204,10 @@ def read_roles(server: Context, args: ACLRoleBatchGetRequest, who: Authorizer) -
 def resolve_roles(
     server: Context, args: ACLRoleBatchGetRequest, who: Authorizer
 ) -> Read:
-    """``ACL.RoleResolve``: those of the asking token, for agents that judge by it."""
+    """``ACL.RoleResolve``: return the requested roles of the caller's own token.
+
+    Agents use this to resolve a token without needing ``acl:read``.
+    """
     check_enabled(server)
     token = find_secret(server, args.token)
     if token is None:
@@ -217,7 +223,7 @@ def _roles(server: Context, ids: Iterable[str]) -> Read:
 
 
 def list_roles(server: Context, args: ACLRoleListRequest, who: Authorizer) -> Read:
-    """``ACL.RoleList``: ``list[ACLRole]`` by id."""
+    """``ACL.RoleList``: return the roles by ID, optionally filtered by policy."""
     check_read(server, who)
     if args.policy:
         check_id(args.policy, "role")
@@ -235,7 +241,7 @@ def list_roles(server: Context, args: ACLRoleListRequest, who: Authorizer) -> Re
 def write_role(
     server: Context, args: ACLRoleSetRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.RoleSet``: the ``ACLRole`` as it is then."""
+    """``ACL.RoleSet``: create or update a role and return it."""
     check_write(server, who)
     given, table = args.role, server.state.table(ROLES)
     check_name(given.name, "Role", _ROLE_NAME_MAX)
@@ -246,7 +252,7 @@ def write_role(
     same = table.where("Name", given.name.lower())
     if same and same[0]["ID"] != given.id:
         raise ConsulError(
-            f"Invalid Role: {_taken('Role', given.name, new=not given.id)}"
+            f"Invalid Role: {_name_taken_error('Role', given.name, new=not given.id)}"
         )
     role = replace(
         given,
@@ -275,7 +281,7 @@ def write_role(
 def delete_role(
     server: Context, args: ACLRoleDeleteRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.RoleDelete``: its name; a role that is not there is no error."""
+    """``ACL.RoleDelete``: delete a role, if it exists, and return its name."""
     check_write(server, who)
     check_id(args.role_id, "role")
     held = server.state.table(ROLES).find(args.role_id) or {}

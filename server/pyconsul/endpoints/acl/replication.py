@@ -1,7 +1,8 @@
-"""Copies of the primary datacenter's policies, roles and global tokens.
+"""Replicate ACL policies, roles and global tokens from the primary datacenter.
 
-Lists tell by a hash what has changed; only that is read. Local tokens, auth methods
-and their rules belong to the datacenter where they were made, and are never copied.
+The hashes in a listing show which records changed, and only those are fetched. Local
+tokens, auth methods and binding rules belong to one datacenter and are never
+replicated.
 """
 
 from __future__ import annotations
@@ -39,30 +40,35 @@ from pyconsul.types.messages import DCSpecificRequest
 
 R = TypeVar("R", ACLPolicy, ACLRole, ACLToken)
 BATCH: Final = 200
-"""Records that are read, and written, together: some milliseconds of work."""
+"""Records per read and per write, which takes a few milliseconds."""
 
 
-class _Listed(Protocol):
-    """A record of a list."""
+class _ListEntry(Protocol):
+    """An entry in a listing from the primary datacenter."""
 
     @property
     def hash(self) -> bytes:
-        """Changes with what is in the record."""
+        """The content hash of the record."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class _Writer:
-    """Commands for records of a kind; the fields are those of the two requests."""
+class _CommandBuilder:
+    """Builds the Raft commands that replicate one type of ACL record.
+
+    ``records`` and ``keys`` are the list fields of the write and delete commands.
+    """
 
     kind: Schema[Plain]
     records: str
     keys: str
     more: tuple[str, ...] = ()
-    """Fields of the request that are true."""
+    """Boolean fields to set in the write command."""
 
-    def changed(self, state: StateStore, theirs: dict[str, _Listed]) -> list[str]:
-        """Return the keys of records that are not here, or not like this."""
+    def changed(self, state: StateStore, theirs: dict[str, _ListEntry]) -> list[str]:
+        """Return the keys of the primary's records that are missing or differ
+        locally.
+        """
         table = state.table(self.kind)
         held = {key: table.find(key) or {} for key in theirs}
         return [
@@ -71,21 +77,25 @@ class _Writer:
             if not one.hash or raw_bytes(held[key].get("Hash")) != one.hash
         ]
 
-    def deletions(self, state: StateStore, theirs: dict[str, _Listed]) -> list[bytes]:
-        """Return what deletes the records that are gone there."""
+    def deletions(
+        self, state: StateStore, theirs: dict[str, _ListEntry]
+    ) -> list[bytes]:
+        """Return the commands that delete global records that the primary no longer
+        has.
+        """
         gone = [
             key
             for record in state.table(self.kind).all()
             if not record.get("Local") and (key := self.kind.key(record)) not in theirs
         ]
         return [
-            commands.encode_plain(self.kind.number + 1, {self.keys: some})
-            for some in _batches(gone)
+            commands.encode_plain(self.kind.number + 1, {self.keys: batch})
+            for batch in _batches(gone)
         ]
 
     def write(self, records: Iterable[R]) -> bytes:
-        """Return what writes some records."""
-        plain = [to_plain(_by_id(one)) for one in records]
+        """Return the command that stores these records."""
+        plain = [to_plain(_without_link_names(one)) for one in records]
         more = dict.fromkeys(self.more, True)
         return commands.encode_plain(self.kind.number, {self.records: plain, **more})
 
@@ -95,17 +105,17 @@ def _batches(items: Sequence[Any]) -> Iterable[list[Any]]:
 
 
 class PolicyReplicator:
-    """``replication.Replicator``: policies."""
+    """The ``Replicator`` for ACL policies."""
 
     name = "ACL policies"
     question = "ACL.PolicyList", DCSpecificRequest()
-    _writer = _Writer(POLICIES, "Policies", "PolicyIDs")
+    _writer = _CommandBuilder(POLICIES, "Policies", "PolicyIDs")
 
     async def changes(
         self, state: StateStore, theirs: list[ACLPolicyListStub], ask: Ask
     ) -> Sequence[bytes]:
-        """See ``Replicator``."""
-        listed: dict[str, _Listed] = {one.id: one for one in theirs}
+        """Return the commands that make the local policies match the primary's."""
+        listed: dict[str, _ListEntry] = {one.id: one for one in theirs}
         changes = self._writer.deletions(state, listed)
         for ids in _batches(self._writer.changed(state, listed)):
             args = ACLPolicyBatchGetRequest(policy_ids=ids)
@@ -114,50 +124,51 @@ class PolicyReplicator:
 
 
 class RoleReplicator:
-    """``replication.Replicator``: roles, which a list has whole."""
+    """The ``Replicator`` for ACL roles, whose listing has the complete records."""
 
     name = "ACL roles"
     question = "ACL.RoleList", ACLRoleListRequest()
-    _writer = _Writer(ROLES, "Roles", "RoleIDs", ("AllowMissingLinks",))
+    _writer = _CommandBuilder(ROLES, "Roles", "RoleIDs", ("AllowMissingLinks",))
 
     async def changes(
         self, state: StateStore, theirs: list[ACLRole], ask: Ask
     ) -> Sequence[bytes]:
-        """See ``Replicator``."""
-        listed: dict[str, _Listed] = {one.id: one for one in theirs}
+        """Return the commands that make the local roles match the primary's."""
+        listed: dict[str, _ListEntry] = {one.id: one for one in theirs}
         changed = set(self._writer.changed(state, listed))
         changes = self._writer.deletions(state, listed)
-        for some in _batches([one for one in theirs if one.id in changed]):
-            changes.append(self._writer.write(some))
+        for batch in _batches([one for one in theirs if one.id in changed]):
+            changes.append(self._writer.write(batch))
             await asyncio.sleep(0)
         return changes
 
 
 class TokenReplicator:
-    """``replication.Replicator``: global tokens, the anonymous one last.
+    """The ``Replicator`` for global ACL tokens.
 
-    So its presence tells that all others are here (``all_are_here``).
+    The anonymous token is written last, so its presence shows that the initial
+    replication is complete (see ``all_are_here``).
     """
 
     name = "ACL tokens"
     question = "ACL.TokenList", ACLTokenListRequest(include_global=True)
-    _writer = _Writer(
+    _writer = _CommandBuilder(
         TOKENS, "Tokens", "TokenIDs", ("AllowMissingLinks", "FromReplication")
     )
 
     async def changes(
         self, state: StateStore, theirs: list[ACLTokenListStub], ask: Ask
     ) -> Sequence[bytes]:
-        """See ``Replicator``."""
-        # Those of before 1.4 have no accessor: their secret is all they are known by.
+        """Return the commands that make the local global tokens match the primary's."""
+        # Legacy (pre-1.4) tokens have no accessor ID and are keyed by their secret.
         old = {one.secret_id for one in theirs if not one.accessor_id}
-        listed: dict[str, _Listed] = {
+        listed: dict[str, _ListEntry] = {
             one.accessor_id or one.secret_id: one for one in theirs
         }
         changed = self._writer.changed(state, listed)
         changes = self._writer.deletions(state, listed)
         for secret in old.intersection(changed):
-            changes.append(self._writer.write(await _old_token(secret, ask)))
+            changes.append(self._writer.write(await _fetch_legacy_token(secret, ask)))
         keys = [key for key in changed if key not in old]
         keys.sort(key=lambda key: key == ANONYMOUS_ID)
         for ids in _batches(keys):
@@ -172,7 +183,7 @@ class TokenReplicator:
         return changes
 
 
-async def _old_token(secret: str, ask: Ask) -> list[ACLToken]:
+async def _fetch_legacy_token(secret: str, ask: Ask) -> list[ACLToken]:
     args = ACLTokenGetRequest(token_id=secret, token_id_type="secret")
     answer: TokenAnswer = await ask("ACL.TokenRead", args)
     _check_secrets(redacted=answer.redacted)
@@ -182,13 +193,13 @@ async def _old_token(secret: str, ask: Ask) -> list[ACLToken]:
 def _check_secrets(*, redacted: bool) -> None:
     if redacted:
         raise ConsulError(
-            "tokens came without their secrets: the replication token needs "
-            'acl = "write"'
+            "the primary datacenter returned tokens without their secrets: the "
+            'replication token needs acl = "write"'
         )
 
 
-def _by_id(record: R) -> R:
-    """Return a record as it is stored: links have no names."""
+def _without_link_names(record: R) -> R:
+    """Return a record in its stored form, in which links have no names."""
     changes: dict[str, Any] = {}
     for field in ("policies", "roles"):
         if links := getattr(record, field, None):
@@ -197,5 +208,5 @@ def _by_id(record: R) -> R:
 
 
 def all_are_here(state: StateStore) -> bool:
-    """Tell whether the global tokens have been copied once."""
+    """Return whether the initial replication of global tokens is complete."""
     return state.table(TOKENS).find(ANONYMOUS_ID) is not None

@@ -1,4 +1,4 @@
-"""``ACL.ReplicationStatus``: how far the copies of the primary's ACLs are."""
+"""``ACL.ReplicationStatus``: the progress of ACL replication from the primary."""
 
 from __future__ import annotations
 
@@ -20,23 +20,28 @@ from pyconsul.types.messages import DCSpecificRequest
 from pyconsul.types.operator import ReplicatedCopy
 
 
-class Copying(Context, Protocol):
-    """A server that may copy from the primary datacenter."""
+class ReplicatingContext(Context, Protocol):
+    """A server context that can replicate from the primary datacenter."""
 
     replication: Replication
 
 
-def status(server: Copying, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``ACL.ReplicationStatus``: all zero in the primary datacenter; never blocks."""
+def status(
+    server: ReplicatingContext, args: DCSpecificRequest, who: Authorizer
+) -> Read:
+    """``ACL.ReplicationStatus``: report replication progress, without blocking.
+
+    In the primary datacenter, all fields are zero.
+    """
     check_enabled(server)
     options = server.options
     if options.primary_datacenter in ("", options.datacenter):
         return Read(ACLReplicationStatus(), 1, ())
     found = server.replication.progress
     kinds = (PolicyReplicator, RoleReplicator, TokenReplicator)
-    copies = [found.get(kind.name, ReplicatedCopy()) for kind in kinds]
-    policies, roles, tokens = copies
-    last = max(copies, key=lambda copy: copy.last_error)
+    statuses = [found.get(kind.name, ReplicatedCopy()) for kind in kinds]
+    policies, roles, tokens = statuses
+    last = max(statuses, key=lambda copy: copy.last_error)
     return Read(
         ACLReplicationStatus(
             enabled=True,
@@ -46,7 +51,7 @@ def status(server: Copying, args: DCSpecificRequest, who: Authorizer) -> Read:
             replicated_index=policies.index,
             replicated_role_index=roles.index,
             replicated_token_index=tokens.index,
-            last_success=Time(max(copy.last_success for copy in copies)),
+            last_success=Time(max(copy.last_success for copy in statuses)),
             last_error=Time(last.last_error),
             last_error_message=last.error,
         ),

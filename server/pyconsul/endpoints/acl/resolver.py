@@ -1,4 +1,4 @@
-"""The rights of tokens by a server's own state."""
+"""Resolve ACL tokens from a server's own state store."""
 
 from __future__ import annotations
 
@@ -24,35 +24,35 @@ from pyconsul.types.gomsgpack import Plain, from_plain
 T = TypeVar("T", bound=Struct)
 
 ANONYMOUS: Final = "anonymous"
-"""The secret of the token that requests without one have."""
+"""The secret ID of the anonymous token, used by requests without a token."""
 ANONYMOUS_ID: Final = "00000000-0000-0000-0000-000000000002"
-_KEPT_MAX: Final = 10_000
-"""Tokens whose rights are kept; past it all are found anew."""
+_CACHE_MAX: Final = 10_000
+"""Maximum number of cached tokens. A full cache is cleared."""
 
 
 def rights_cells(state: StateStore) -> tuple[Cell, ...]:
-    """Return the cells that fire when anybody's rights may change."""
+    """Return the watch cells that fire when any token's permissions may change."""
     kinds = (TOKENS, POLICIES, ROLES)
     return tuple(c for kind in kinds for c in state.table(kind).answer(None).cells)
 
 
 def accessor_of(state: StateStore, secret: str) -> str:
-    """Return the public id of a token, for logs; empty where it is not known."""
+    """Return a token's accessor ID for logging, or ``""`` for an unknown secret."""
     found = state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
     return str(found[0]["AccessorID"]) if found else ""
 
 
 @dataclass(slots=True)
-class _Kept:
-    """The rights of a token until it or anything it refers to changes."""
+class _CacheEntry:
+    """A token's authorizer, cached until any token, policy or role changes."""
 
     rights: Authorizer
-    ends_at: float
-    """When the token is over, in seconds since 1970."""
+    expires_at: float
+    """The token's expiration as a Unix time in seconds."""
 
 
 def holder_of(state: StateStore, token: ACLToken, datacenter: str) -> TokenRules:
-    """Return a token with what it refers to in a server's state."""
+    """Collect a token's policies, roles and identities from the state store."""
 
     def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
         found = state.table(kind).find(key)
@@ -67,13 +67,11 @@ def holder_of(state: StateStore, token: ACLToken, datacenter: str) -> TokenRules
 
 
 class TokenResolver:
-    """Resolves tokens by a server's own state.
+    """Resolves ACL tokens from a server's own state store.
 
-    Secrets are found by their hash, never compared one after the other, so that the
-    time of an answer tells nothing of them.
-
-    Tokens that may do the same share one ``Authorizer``, so that what is kept for
-    one of them serves all.
+    Secrets are found by hash lookup and are never compared one by one, so response
+    times reveal nothing about them. Tokens with equal permissions share one
+    ``Authorizer``, and with it the caches that are keyed by authorizer.
     """
 
     def __init__(
@@ -84,33 +82,36 @@ class TokenResolver:
         opens: bool,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """``opens`` is whether the default policy allows."""
+        """``opens`` is true if the default ACL policy is ``allow``."""
         self.known: Mapping[str, Authorizer] = {}
-        """Rights of tokens that only this server has. One that is stored, too, as
-        the first token often serves for everything, has the rights stored."""
+        """Authorizers of tokens that are configured only on this server.
+
+        If the same secret is also a stored token, as the bootstrap token often is, the
+        stored token's permissions apply.
+        """
         self.ask: Callable[[str], Future[Authorizer] | None] = lambda token: None
-        """Asks others for a token that is not known here."""
+        """Looks up a locally unknown token on another server."""
         self._state = state
         self._datacenter = datacenter
-        self._opens = opens
+        self._default_allow = opens
         self._now = now
         self._version: tuple[object, int] = (None, 0)
-        self._tokens: dict[str, _Kept] = {}
-        self._rights: dict[tuple[object, ...], Authorizer] = {}
+        self._tokens: dict[str, _CacheEntry] = {}
+        self._authorizers: dict[tuple[object, ...], Authorizer] = {}
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """See ``Resolver``: this server's state has all tokens but the newest."""
+        """Start a remote lookup if the token is unknown, because it may be very new."""
         return None if not token or self.has(token) else self.ask(token)
 
     def has(self, token: str) -> bool:
-        """Tell whether a token is known here."""
+        """Return whether this server can resolve the token locally."""
         return token in self._tokens or token in self.known or self._is_stored(token)
 
     def _is_stored(self, token: str) -> bool:
         return bool(self._state.table(TOKENS).where("SecretID", token))
 
     def resolve(self, token: str) -> Authorizer:
-        """Return what a token may do."""
+        """Return a token's authorizer; raises ``AclNotFoundError`` if it is invalid."""
         version = (
             self._state.table(TOKENS),
             self._state.table_index(TOKENS.name, POLICIES.name, ROLES.name),
@@ -122,21 +123,21 @@ class TokenResolver:
         if known is not None and not self._is_stored(token):
             return known
         token = token or ANONYMOUS
-        kept = self._tokens.get(token)
-        if kept is None:
-            if len(self._tokens) >= _KEPT_MAX:
+        entry = self._tokens.get(token)
+        if entry is None:
+            if len(self._tokens) >= _CACHE_MAX:
                 self._tokens.clear()
-            kept = self._tokens[token] = self._find(token)
-        if kept.ends_at <= self._now():
+            entry = self._tokens[token] = self._find(token)
+        if entry.expires_at <= self._now():
             raise AclNotFoundError
-        return kept.rights
+        return entry.rights
 
     def lasts(self, token: str) -> bool:
-        """Tell whether a token has its rights until something is written."""
-        kept = self._tokens.get(token or ANONYMOUS)
-        return token in self.known if kept is None else kept.ends_at == inf
+        """Return whether a resolved token has no expiration time."""
+        entry = self._tokens.get(token or ANONYMOUS)
+        return token in self.known if entry is None else entry.expires_at == inf
 
-    def _find(self, secret: str) -> _Kept:
+    def _find(self, secret: str) -> _CacheEntry:
         found = self._state.table(TOKENS).where("SecretID", secret)
         if found:
             token = from_plain(found[0], ACLToken)
@@ -145,9 +146,9 @@ class TokenResolver:
         else:
             raise AclNotFoundError
         end = token.expiration_time
-        return _Kept(self.rights_of(token), end / 1e9 if end else inf)
+        return _CacheEntry(self.rights_of(token), end / 1e9 if end else inf)
 
     def rights_of(self, token: ACLToken) -> Authorizer:
-        """Return what a token's policies, roles and identities allow together."""
+        """Return the authorizer for a token's policies, roles and identities."""
         holder = holder_of(self._state, token, self._datacenter)
-        return holder.shared_rights(self._rights, opens=self._opens)
+        return holder.shared_rights(self._authorizers, opens=self._default_allow)

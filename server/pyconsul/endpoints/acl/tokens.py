@@ -1,4 +1,4 @@
-"""Tokens: who holds a secret may do what its policies, roles and identities say."""
+"""The endpoints that create, read, update, clone and delete ACL tokens."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ from pyconsul.types.messages import Reply
 
 TTL_MIN, TTL_MAX = 60 * SECOND, 24 * 3600 * SECOND
 _BATCH: Final = 50
-"""Tokens listed at once."""
+"""Tokens converted per slice of a listing."""
 _HASHED = (
     "accessor_id",
     "secret_id",
@@ -73,32 +73,32 @@ _HASHED = (
 
 
 def is_over(token: ACLToken) -> bool:
-    """Tell whether a token's time is over; then it counts as none."""
+    """Return whether a token has expired; an expired token is treated as deleted."""
     return token.expiration_time is not None and token.expiration_time <= time.time_ns()
 
 
 def find_token(server: Context, accessor_id: str) -> ACLToken | None:
-    """Return a token by its accessor, unless its time is over."""
+    """Return the unexpired token with this accessor ID, or ``None``."""
     record = server.state.table(TOKENS).find(accessor_id)
     token = None if record is None else from_plain(record, ACLToken)
     return None if token is None or is_over(token) else token
 
 
 def find_secret(server: Context, secret: str) -> ACLToken | None:
-    """Return a token by its secret, unless its time is over."""
+    """Return the unexpired token with this secret ID, or ``None``."""
     found = server.state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
     token = from_plain(found[0], ACLToken) if found else None
     return None if token is None or is_over(token) else token
 
 
-def _shown(server: Context, token: ACLToken, who: Authorizer) -> ACLToken:
-    """Return a token with the names of what it links to, as ``who`` may see it."""
+def _for_response(server: Context, token: ACLToken, who: Authorizer) -> ACLToken:
+    """Return a token with link names, hiding its secret without ``acl:write``."""
     return replace(
         token,
         secret_id=token.secret_id if who.acl_write() else HIDDEN,
         policies=named_policies(server, token.policies),
         roles=named_roles(server, token.roles),
-        # The command that writes rules of before 1.4 brings none.
+        # The legacy token command stores no hash.
         hash=token.hash or hash_of(token, *_HASHED, "rules"),
     )
 
@@ -107,20 +107,20 @@ def _shown(server: Context, token: ACLToken, who: Authorizer) -> ACLToken:
 
 
 def read(server: Context, args: ACLTokenGetRequest, who: Authorizer) -> Read:
-    """``ACL.TokenRead``: ``TokenAnswer``; by its secret anybody may read a token."""
+    """``ACL.TokenRead``: return a token; a lookup by secret needs no permission."""
     check_enabled(server)
     table = server.state.table(TOKENS)
     if args.token_id_type == "secret":
         token = find_secret(server, args.token_id)
         if token is not None:
-            shown = _shown(server, token, who)
+            shown = _for_response(server, token, who)
             token = replace(shown, secret_id=token.secret_id)
     else:
         if not who.acl_read():
             raise PermissionDeniedError
         check_id(args.token_id, "token")
         token = find_token(server, args.token_id)
-        token = None if token is None else _shown(server, token, who)
+        token = None if token is None else _for_response(server, token, who)
     redacted = token is not None and token.secret_id == HIDDEN
     return table.answer(
         TokenAnswer(
@@ -132,13 +132,13 @@ def read(server: Context, args: ACLTokenGetRequest, who: Authorizer) -> Read:
 
 
 def read_batch(server: Context, args: ACLTokenBatchGetRequest, who: Authorizer) -> Read:
-    """``ACL.TokenBatchRead``: ``TokenBatchAnswer``, for who copies tokens."""
+    """``ACL.TokenBatchRead``: return tokens by accessor ID, for replication."""
     check_enabled(server)
     if not who.acl_read():
         raise PermissionDeniedError
     wanted = args.accessor_ids or ()
     found = [find_token(server, one) for one in wanted]
-    tokens = [_shown(server, one, who) for one in found if one is not None]
+    tokens = [_for_response(server, one, who) for one in found if one is not None]
     return server.state.table(TOKENS).answer(
         TokenBatchAnswer(
             tokens=tokens,
@@ -149,13 +149,14 @@ def read_batch(server: Context, args: ACLTokenBatchGetRequest, who: Authorizer) 
 
 
 def list_tokens(server: Context, args: ACLTokenListRequest, who: Authorizer) -> Read:
-    """``ACL.TokenList``: ``list[ACLTokenListStub]`` by accessor."""
+    """``ACL.TokenList``: return stubs of the matching tokens, sorted by accessor ID."""
     check_enabled(server)
     if not who.acl_read():
         raise PermissionDeniedError
     found = list(_selected(server, args))
     listing = _stubs(server, found, who)
-    # Other datacenters ask after each change: a long list must not hold up the rest.
+    # Secondary datacenters list tokens after every change, so a long list is built in
+    # slices to avoid blocking the event loop.
     stubs = LazyValue(listing) if len(found) > _BATCH else run_to_end(listing)
     return server.state.table(TOKENS).answer(stubs)
 
@@ -166,7 +167,9 @@ def _stubs(
     stubs: list[ACLTokenListStub] = []
     for at in range(0, len(records), _BATCH):
         tokens = [from_plain(one, ACLToken) for one in records[at : at + _BATCH]]
-        stubs += [_stub(_shown(server, one, who)) for one in tokens if not is_over(one)]
+        stubs += [
+            _stub(_for_response(server, one, who)) for one in tokens if not is_over(one)
+        ]
         yield
     return stubs
 
@@ -183,14 +186,14 @@ def _selected(server: Context, args: ACLTokenListRequest) -> Iterator[Plain]:
     for record in records:
         if not both and bool(record.get("Local")) != args.include_local:
             continue
-        if args.policy and not _links(record, "Policies", args.policy):
+        if args.policy and not _links_to(record, "Policies", args.policy):
             continue
-        if args.role and not _links(record, "Roles", args.role):
+        if args.role and not _links_to(record, "Roles", args.role):
             continue
         yield record
 
 
-def _links(record: Plain, field: str, wanted: str) -> bool:
+def _links_to(record: Plain, field: str, wanted: str) -> bool:
     return any(link["ID"] == wanted for link in record.get(field) or ())
 
 
@@ -206,7 +209,7 @@ def _stub(token: ACLToken) -> ACLTokenListStub:
 def write(
     server: Context, args: ACLTokenSetRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.TokenSet``: the ``ACLToken`` as it is then."""
+    """``ACL.TokenSet``: create or update a token and return it."""
     check_enabled(server)
     if not who.acl_write():
         raise PermissionDeniedError
@@ -215,18 +218,18 @@ def write(
         _check_accessor(given.accessor_id)
     held = find_token(server, given.accessor_id) if given.accessor_id else None
     if args.create or not given.accessor_id:
-        token = _made(server, given)
+        token = _new_token(server, given)
     elif held is None:
         raise ConsulError(f'Cannot find token "{given.accessor_id}"')
     else:
-        token = _changed(given, held)
+        token = _updated_token(given, held)
     return store(server, token, who)
 
 
 def clone(
     server: Context, args: ACLTokenSetRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.TokenClone``: a new ``ACLToken`` that may do the same."""
+    """``ACL.TokenClone``: create a new token with the same permissions."""
     check_enabled(server)
     if not who.acl_write():
         raise PermissionDeniedError
@@ -250,7 +253,7 @@ def clone(
 def delete(
     server: Context, args: ACLTokenDeleteRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ACL.TokenDelete``: the accessor; a token that is not there is no error."""
+    """``ACL.TokenDelete``: delete a token, if it exists, and return its accessor ID."""
     check_enabled(server)
     if not who.acl_write():
         raise PermissionDeniedError
@@ -268,7 +271,7 @@ def delete(
 
 
 def store(server: Context, token: ACLToken, who: Authorizer) -> Future[Reply]:
-    """Write a token whose links and identities are still to be checked."""
+    """Validate a token's links and identities, then write it through Raft."""
     _check_links("policy", token.policies)
     _check_links("role", token.roles)
     token = replace(
@@ -286,7 +289,7 @@ def store(server: Context, token: ACLToken, who: Authorizer) -> Future[Reply]:
     def stored(result: object) -> Reply:
         record = server.state.table(TOKENS).find(token.accessor_id)
         now = token if record is None else from_plain(record, ACLToken)
-        return Reply(_shown(server, now, who))
+        return Reply(_for_response(server, now, who))
 
     return then_shielded(written, stored)
 
@@ -310,8 +313,8 @@ def _check_accessor(accessor: str) -> None:
         raise ConsulError(f"Failed acl token lookup by accessor: {error}") from None
 
 
-def _made(server: Context, given: ACLToken) -> ACLToken:
-    """Return a new token with what is missing."""
+def _new_token(server: Context, given: ACLToken) -> ACLToken:
+    """Validate a new token and fill in its IDs and timestamps."""
     if given.rules or given.type:
         raise ConsulError("Rules cannot be specified for this token")
     if given.auth_method:
@@ -335,13 +338,13 @@ def _made(server: Context, given: ACLToken) -> ACLToken:
         accessor_id=accessor,
         secret_id=secret,
         create_time=Time(now),
-        expiration_time=_end(given, now),
+        expiration_time=_expiration_time(given, now),
         expiration_ttl=0,
     )
 
 
-def _end(given: ACLToken, now: int) -> Time | None:
-    """Return when a new token is over."""
+def _expiration_time(given: ACLToken, now: int) -> Time | None:
+    """Validate a new token's TTL or expiration time, and return when it expires."""
     ttl, end = given.expiration_ttl, given.expiration_time
     if ttl and end:
         raise ConsulError("Token Expiration TTL and Expiration Time cannot both be set")
@@ -367,8 +370,10 @@ def _end(given: ACLToken, now: int) -> Time | None:
     return Time(now + ttl)
 
 
-def _changed(given: ACLToken, held: ACLToken) -> ACLToken:
-    """Return the held token with what of it may change."""
+def _updated_token(given: ACLToken, held: ACLToken) -> ACLToken:
+    """Return the stored token with the requested changes, rejecting immutable
+    fields.
+    """
     accessor = held.accessor_id
     if given.rules:
         raise ConsulError("Rules cannot be specified for this token")
@@ -390,7 +395,7 @@ def _changed(given: ACLToken, held: ACLToken) -> ACLToken:
         roles=given.roles,
         service_identities=given.service_identities,
         node_identities=given.node_identities,
-        # One of before 1.4 becomes one of today.
+        # An update converts a legacy token to the current format.
         type="",
         rules="",
     )

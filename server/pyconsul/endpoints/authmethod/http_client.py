@@ -1,4 +1,4 @@
-"""Requests to the servers that vouch for logins: issuers of tokens, Kubernetes."""
+"""The HTTP client that auth methods use to call JWT issuers and Kubernetes."""
 
 from __future__ import annotations
 
@@ -19,15 +19,16 @@ SIZE_MAX: Final = 1 << 20
 REASON_MAX: Final = 500
 
 
-class _Refusal(msgspec.Struct):
+class _ErrorStatus(msgspec.Struct):
     kind: str
     message: str
 
 
-def check_url(field: str, url: str, authority: str) -> None:
-    """Raise ``ConsulError`` unless a server can be asked by this URL.
+def check_url(field: str, url: str, ca_pem: str) -> None:
+    """Raise ``ConsulError`` unless the URL and the CA certificates are valid.
 
-    ``authority`` has the certificates it is trusted by; without any the system's are.
+    ``ca_pem`` holds the trusted CA certificates as PEM; if empty, the system's CAs
+    apply.
     """
     try:
         parts = urlsplit(url)
@@ -36,34 +37,35 @@ def check_url(field: str, url: str, authority: str) -> None:
     except ValueError:
         is_url = False
     if not is_url:
-        raise ConsulError(f'{field} "{url}" is no URL: write https://HOST/PATH')
-    if authority:
+        raise ConsulError(
+            f'{field} "{url}" is not a valid URL: expected https://HOST/PATH'
+        )
+    if ca_pem:
         try:
-            ssl.create_default_context(cadata=authority)
+            ssl.create_default_context(cadata=ca_pem)
         except (ssl.SSLError, ValueError):
             raise ConsulError(
-                f"the CA certificate for {field} is no certificate in PEM"
+                f"the CA certificate for {field} is not a valid PEM certificate"
             ) from None
 
 
-def _client(authority: str) -> AsyncClient:
+def _client(ca_pem: str) -> AsyncClient:
     import httpx
 
-    trusted = ssl.create_default_context(cadata=authority or None)
+    trusted = ssl.create_default_context(cadata=ca_pem or None)
     return httpx.AsyncClient(verify=trusted, trust_env=False, timeout=TIME_LIMIT_S)
 
 
 async def fetch_json(
-    url: str, authority: str, *, secret: str = "", body: object = None
+    url: str, ca_pem: str, *, secret: str = "", body: object = None
 ) -> dict[str, Any]:
-    """Return the JSON object that a server answers; a ``body`` is posted.
+    """Fetch a JSON object with GET, or with POST if ``body`` is given.
 
-    Redirects are followed only if no bearer token is sent.
-
-    Raises ``ConsulError`` with the URL and the reason.
+    Redirects are followed only if no bearer token is sent. Raises ``ConsulError`` with
+    the URL and the reason.
     """
-    # Loading the library and the system's certificates takes long.
-    client = await asyncio.to_thread(_client, authority)
+    # Importing httpx and loading the system's certificates is slow.
+    client = await asyncio.to_thread(_client, ca_pem)
     import httpx
 
     headers = {"Accept-Encoding": "identity"}
@@ -79,30 +81,32 @@ async def fetch_json(
                 method, url, headers=headers, json=body, follow_redirects=not secret
             ) as response,
         ):
-            ways = {one.url.scheme for one in (*response.history, response)}
-            if url.startswith("https:") and ways != {"https"}:
-                raise ConsulError(f"{url} leads to {response.url}, which has no TLS")
+            schemes = {one.url.scheme for one in (*response.history, response)}
+            if url.startswith("https:") and schemes != {"https"}:
+                raise ConsulError(
+                    f"{url} redirects to {response.url} through a URL without TLS"
+                )
             async for piece in response.aiter_raw():
                 data += piece
                 if len(data) > SIZE_MAX:
-                    raise ConsulError(f"{url} answers with more than {SIZE_MAX} bytes")
+                    raise ConsulError(f"{url} returned more than {SIZE_MAX} bytes")
             if response.status_code not in (200, 201):
                 raise ConsulError(
-                    f"{url} answers with status {response.status_code}{_reason(data)}"
+                    f"{url} returned status {response.status_code}{_reason(data)}"
                 )
         return msgspec.json.decode(data, type=dict[str, Any])
     except (TimeoutError, httpx.TimeoutException):
-        raise ConsulError(f"{url} does not answer in {TIME_LIMIT_S}s") from None
+        raise ConsulError(f"{url} did not respond within {TIME_LIMIT_S}s") from None
     except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise ConsulError(f"{url} cannot be asked: {error}") from None
+        raise ConsulError(f"request to {url} failed: {error}") from None
     except msgspec.DecodeError as error:
-        raise ConsulError(f"{url} answers with no JSON object: {error}") from None
+        raise ConsulError(f"{url} did not return a JSON object: {error}") from None
 
 
 def _reason(data: bytearray) -> str:
-    """Return why Kubernetes refuses, such as a right that an account lacks."""
+    """Return the message of a Kubernetes error response as a suffix, or ``""``."""
     try:
-        refusal = msgspec.json.decode(data, type=_Refusal)
+        status = msgspec.json.decode(data, type=_ErrorStatus)
     except msgspec.DecodeError:
         return ""
-    return f": {refusal.message[:REASON_MAX]}" if refusal.kind == "Status" else ""
+    return f": {status.message[:REASON_MAX]}" if status.kind == "Status" else ""

@@ -1,4 +1,4 @@
-"""The public keys that issuers of tokens publish, kept a while."""
+"""A cache of the public keys (JWKS) that JWT issuers publish."""
 
 from __future__ import annotations
 
@@ -15,15 +15,14 @@ if TYPE_CHECKING:
 
 KEPT_S: Final = 300
 RETRY_S: Final = 10
-"""How old keys must be to be asked for anew when none of them fits."""
+"""The minimum age in seconds of cached keys before an unknown key refreshes them."""
 
 
 class JwksCache:
-    """Asks each issuer once for all logins that come together."""
+    """Caches each issuer's keys; concurrent logins share one fetch."""
 
     def __init__(self) -> None:
-        """There are none yet."""
-        self._kept: dict[tuple[str, ...], tuple[float, Task[Any]]] = {}
+        self._cache: dict[tuple[str, ...], tuple[float, Task[Any]]] = {}
 
     async def find(
         self, config: JwtConfig, max_age_s: float = KEPT_S
@@ -37,38 +36,40 @@ class JwksCache:
         )
         loop = asyncio.get_running_loop()
         now = loop.time()
-        asked_at, task = self._kept.get(source, (now, None))
+        fetched_at, task = self._cache.get(source, (now, None))
         if task is None or (
             task.done()
-            and (now - asked_at >= max_age_s or task.cancelled() or task.exception())
+            and (now - fetched_at >= max_age_s or task.cancelled() or task.exception())
         ):
-            self._kept = {
-                key: kept for key, kept in self._kept.items() if now - kept[0] < KEPT_S
+            self._cache = {
+                key: entry
+                for key, entry in self._cache.items()
+                if now - entry[0] < KEPT_S
             }
-            task = loop.create_task(_published(config))
-            self._kept[source] = now, task
+            task = loop.create_task(_fetch_keys(config))
+            self._cache[source] = now, task
         return await asyncio.shield(task)
 
 
-async def _published(config: JwtConfig) -> list[AllowedPublicKeys]:
-    url, authority = config.jwks_url, config.jwks_ca_cert
+async def _fetch_keys(config: JwtConfig) -> list[AllowedPublicKeys]:
+    url, ca_pem = config.jwks_url, config.jwks_ca_cert
     if config.discovery_url:
-        authority = config.discovery_ca_cert
+        ca_pem = config.discovery_ca_cert
         base = config.discovery_url.rstrip("/")
-        told = await fetch_json(f"{base}/.well-known/openid-configuration", authority)
-        if told.get("issuer") != config.discovery_url:
+        discovery = await fetch_json(f"{base}/.well-known/openid-configuration", ca_pem)
+        if discovery.get("issuer") != config.discovery_url:
             raise ConsulError(
-                f"OIDCDiscoveryURL is {config.discovery_url}, but the issuer there "
-                f"calls itself {told.get('issuer')}"
+                f"OIDCDiscoveryURL is {config.discovery_url}, but its discovery "
+                f"document has the issuer {discovery.get('issuer')}"
             )
-        url = str(told.get("jwks_uri"))
+        url = str(discovery.get("jwks_uri"))
         check_url("jwks_uri", url, "")
         if base.startswith("https:") and not url.startswith("https:"):
-            # Who can change what is read there could sign any token.
+            # An attacker who can replace the keys in transit could forge any token.
             raise ConsulError(
-                f"{base} names keys at {url}: by https alone they could be believed"
+                f"{base} publishes its keys at {url}, but jwks_uri must use https"
             )
-    found = await fetch_json(url, authority)
+    found = await fetch_json(url, ca_pem)
     try:
         return await asyncio.to_thread(read_key_set, found)
     except ConsulError as error:

@@ -1,4 +1,4 @@
-"""Auth methods of type ``kubernetes``: whose service account a token is."""
+"""The ``kubernetes`` auth method, which identifies a token's service account."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from pyconsul.types.errors import ConsulError
 T = TypeVar("T")
 _API: Final = "authentication.k8s.io/v1"
 _NAME: Final = "consul.hashicorp.com/service-name"
-"""The annotation of an account whose service has another name."""
+"""The service account annotation that overrides the service name."""
 
 
 class AccountConfig(msgspec.Struct, frozen=True):
-    """The ``Config`` of such a method; the token is the one that we ask with."""
+    """The ``Config`` of a ``kubernetes`` method; ``token`` authenticates API calls."""
 
     host: str = msgspec.field(name="Host", default="")
     ca_cert: str = msgspec.field(name="CACert", default="")
@@ -50,7 +50,7 @@ class _Account(msgspec.Struct, frozen=True):
 
 
 def read_config(given: Mapping[str, Any] | None) -> AccountConfig:
-    """Return the configuration of a method; raises ``ConsulError`` if it is wrong."""
+    """Parse and validate a ``kubernetes`` method's config; raises ``ConsulError``."""
     config = method_config.read(given, AccountConfig)
     if not config.host:
         raise ConsulError("Config.Host is required")
@@ -61,25 +61,29 @@ def read_config(given: Mapping[str, Any] | None) -> AccountConfig:
 
 
 def facts_of(namespace: str, name: str, uid: str) -> Facts:
-    """Return what selectors and names of rules may ask for."""
+    """Return a service account's identity attributes for binding rules."""
     return {"serviceaccount": {"namespace": namespace, "name": name, "uid": uid}}
 
 
 async def identify(config: AccountConfig, token: str) -> Facts:
-    """Return whose token this is, by Kubernetes' word; raises ``ConsulError``."""
+    """Identify a token through the Kubernetes TokenReview API; raises
+    ``ConsulError``.
+    """
     if not token:
         raise ConsulError("missing jwt")
     host = config.host.rstrip("/")
-    question = {"apiVersion": _API, "kind": "TokenReview", "spec": {"token": token}}
+    review = {"apiVersion": _API, "kind": "TokenReview", "spec": {"token": token}}
     url = f"{host}/apis/{_API}/tokenreviews"
-    asked = await fetch_json(url, config.ca_cert, secret=config.token, body=question)
-    status = _read(asked, _Review, url).status
+    reviewed = await fetch_json(url, config.ca_cert, secret=config.token, body=review)
+    status = _read(reviewed, _Review, url).status
     if status.error or not status.authenticated:
         reason = status.error or "service account jwt not valid"
         raise ConsulError(f"lookup failed: {reason}")
     parts = status.user.username.split(":")
     if len(parts) != 4 or parts[:2] != ["system", "serviceaccount"]:
-        raise ConsulError("lookup failed: the token is not of a service account")
+        raise ConsulError(
+            "lookup failed: the token does not belong to a service account"
+        )
     namespace, name = parts[2:]
     url = f"{host}/api/v1/namespaces/{namespace}/serviceaccounts/{name}"
     found = await fetch_json(url, config.ca_cert, secret=config.token)
@@ -87,8 +91,8 @@ async def identify(config: AccountConfig, token: str) -> Facts:
     return facts_of(namespace, annotations.get(_NAME) or name, status.user.uid)
 
 
-def _read(answer: dict[str, Any], kind: type[T], url: str) -> T:
+def _read(response: dict[str, Any], kind: type[T], url: str) -> T:
     try:
-        return msgspec.convert(answer, kind)
+        return msgspec.convert(response, kind)
     except msgspec.ValidationError as error:
-        raise ConsulError(f"{url} answers with something else: {error}") from None
+        raise ConsulError(f"{url} returned an unexpected response: {error}") from None

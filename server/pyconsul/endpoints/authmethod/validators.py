@@ -1,4 +1,4 @@
-"""Whom a login is by: one way for each type of auth method."""
+"""Validate auth method configurations and bearer tokens, by auth method type."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ TYPES = frozenset(("jwt", "kubernetes"))
 
 
 def example_of(method: ACLAuthMethod) -> Facts:
-    """Return what a method tells of those whom it knows all about.
+    """Validate a method's config and return a sample identity with all attributes.
 
-    Raises ``ConsulError`` if its configuration is wrong.
+    Raises ``ConsulError`` if the configuration is invalid.
     """
     if method.type == "kubernetes":
         kubernetes.read_config(method.config)
@@ -37,16 +37,20 @@ def example_of(method: ACLAuthMethod) -> Facts:
 
 
 def reach(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | None:
-    """Return what fails with ``ConsulError`` if the issuer gives no keys, if asked."""
+    """Start checking that a JWT method's issuer serves its keys.
+
+    The future fails with ``ConsulError`` otherwise. Returns ``None`` if the method has
+    no remote keys.
+    """
     if method.type != "jwt":
         return None
     config = jwts.read_config(method.config)
     if config.public_keys:
         return None
-    return asyncio.ensure_future(_reach(config, key_sets))
+    return asyncio.ensure_future(_fetch_issuer_keys(config, key_sets))
 
 
-async def _reach(config: jwts.JwtConfig, key_sets: JwksCache) -> None:
+async def _fetch_issuer_keys(config: jwts.JwtConfig, key_sets: JwksCache) -> None:
     try:
         await key_sets.find(config)
     except ConsulError as error:
@@ -59,7 +63,7 @@ async def _reach(config: jwts.JwtConfig, key_sets: JwksCache) -> None:
 def identify(
     method: ACLAuthMethod, token: str, key_sets: JwksCache
 ) -> Facts | Future[Facts]:
-    """Return what a method tells of who has this token; raises ``ConsulError``."""
+    """Validate a bearer token and return its identity; raises ``ConsulError``."""
     if method.type == "kubernetes":
         config = kubernetes.read_config(method.config)
         return asyncio.ensure_future(kubernetes.identify(config, token))
@@ -68,17 +72,19 @@ def identify(
         return jwts.identify(
             token, jwts.read_keys(config.public_keys), config, time.time_ns() / 1e9
         )
-    return asyncio.ensure_future(_by_issuer(config, token, key_sets))
+    return asyncio.ensure_future(_identify_with_issuer_keys(config, token, key_sets))
 
 
-async def _by_issuer(config: jwts.JwtConfig, token: str, key_sets: JwksCache) -> Facts:
+async def _identify_with_issuer_keys(
+    config: jwts.JwtConfig, token: str, key_sets: JwksCache
+) -> Facts:
     if config.discovery_url:
-        # Its keys speak for it alone, whatever ``BoundIssuer`` says.
+        # Discovered keys are valid only for that issuer, whatever ``BoundIssuer`` says.
         config = replace(config, issuer=config.discovery_url)
     keys = await key_sets.find(config)
     try:
         return jwts.identify(token, keys, config, time.time_ns() / 1e9)
     except jwts.UnknownKeyError:
-        # The issuer may have a new one.
+        # The issuer may have rotated its keys.
         keys = await key_sets.find(config, RETRY_S)
         return jwts.identify(token, keys, config, time.time_ns() / 1e9)

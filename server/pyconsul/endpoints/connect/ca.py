@@ -1,4 +1,4 @@
-"""``ConnectCA``: the mesh's certificate authority."""
+"""The ``ConnectCA`` and ``AutoEncrypt`` endpoints of the service mesh CA."""
 
 from __future__ import annotations
 
@@ -31,23 +31,23 @@ from pyconsul_client.options import authorities
 
 
 class CAContext(Context, Protocol):
-    """A ``Context`` with an authority."""
+    """A server context with a CA manager and a leaf certificate signer."""
 
     authority: CAManager
     signing: LeafSigner
 
 
 def roots(server: CAContext, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``ConnectCA.Roots``: ``CARoots``, for anyone; no keys."""
+    """``ConnectCA.Roots``: return the CA roots without keys; no ACL is required."""
     server.authority.check_enabled()
     found = known_roots(server.authority)
     if not found.roots and not server.authority.is_primary:
         raise ConsulError("CA has not finished initializing")
-    return server.state.table(CA_ROOTS).answer(found)
+    return server.state.table(CA_ROOTS).issue(found)
 
 
 def known_roots(authority: CAManager) -> CARoots:
-    """Return the roots there are, without keys."""
+    """Return the stored CA roots with their signing keys removed."""
     found = [replace(root, signing_key="") for root in authority.roots()]
     config = authority.config()
     return CARoots(
@@ -58,29 +58,31 @@ def known_roots(authority: CAManager) -> CARoots:
 
 
 def configuration(server: CAContext, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``ConnectCA.ConfigurationGet``: ``CAConfiguration``, without its key."""
+    """``ConnectCA.ConfigurationGet``: return the CA config without its private key."""
     server.authority.check_enabled()
     if not who.operator_write():
         raise PermissionDeniedError
     found = server.authority.config() or CAConfiguration()
     shown = replace(found, config=without_key(found.config or {}))
-    return server.state.table(CA_CONFIG).answer(shown)
+    return server.state.table(CA_CONFIG).issue(shown)
 
 
 def configure(
     server: CAContext, args: CARequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ConnectCA.ConfigurationSet``: ``None`` once it is in force."""
+    """``ConnectCA.ConfigurationSet``: apply a CA config, rotating the root if
+    needed.
+    """
     server.authority.check_enabled()
     if not who.operator_write():
         raise PermissionDeniedError
     change = server.authority.configure(args.config or CAConfiguration())
-    # A change that has begun is brought to its end, whether or not its client waits.
+    # A started change runs to completion even if the client disconnects.
     return then_shielded(asyncio.get_running_loop().create_task(change), Reply)
 
 
 def sign(server: CAContext, args: CASignRequest, who: Authorizer) -> Future[Reply]:
-    """``ConnectCA.Sign``: ``IssuedCert``."""
+    """``ConnectCA.Sign``: issue a leaf certificate for a signing request."""
     signed = asyncio.get_running_loop().create_task(server.signing.sign(args.csr, who))
     return then(signed, Reply)
 
@@ -88,10 +90,12 @@ def sign(server: CAContext, args: CASignRequest, who: Authorizer) -> Future[Repl
 def sign_intermediate(
     server: CAContext, args: CASignRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``ConnectCA.SignIntermediate``: PEM, for the authority of another datacenter."""
+    """``ConnectCA.SignIntermediate``: issue a secondary datacenter's CA cert as PEM."""
     server.authority.check_enabled()
     if not server.authority.is_primary:
-        raise ConsulError("only the primary datacenter signs authorities")
+        raise ConsulError(
+            "only the primary datacenter can sign intermediate CA certificates"
+        )
     if not who.operator_write():
         raise PermissionDeniedError
     signed = asyncio.get_running_loop().create_task(
@@ -103,15 +107,16 @@ def sign_intermediate(
 def sign_agent(
     server: CAContext, args: CASignRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``AutoEncrypt.Sign``: ``SignedResponse``, for agents without a certificate.
+    """``AutoEncrypt.Sign``: issue a TLS certificate to a client agent.
 
-    They ask by TLS, but cannot prove yet who they are: a token has to.
+    The agent connects over TLS but has no client certificate yet, so it authenticates
+    with an ACL token.
     """
     options = server.options.connect
     if not options.signs_agents:
-        raise ConsulError("this server has no auto_encrypt.allow_tls")
+        raise ConsulError("auto_encrypt.allow_tls is not enabled on this server")
 
-    async def answer() -> Reply:
+    async def issue() -> Reply:
         issued = await server.signing.sign(args.csr, who, agents_only=True)
         trusted = await trusted_authorities(options)
         response = SignedResponse(
@@ -122,16 +127,18 @@ def sign_agent(
         )
         return Reply(response)
 
-    return asyncio.get_running_loop().create_task(answer())
+    return asyncio.get_running_loop().create_task(issue())
 
 
 async def trusted_authorities(options: ConnectOptions) -> list[str]:
-    """Return the authorities of servers, as PEM; raises ``ConsulError``."""
-    return await asyncio.to_thread(_authorities, options)
+    """Return the CAs of the servers' TLS certificates as PEM; raises
+    ``ConsulError``.
+    """
+    return await asyncio.to_thread(_read_ca_files, options)
 
 
-def _authorities(options: ConnectOptions) -> list[str]:
-    """Return the authorities of servers, as their files are now."""
+def _read_ca_files(options: ConnectOptions) -> list[str]:
+    """Read the current CA certificates from ``ca_file`` and ``ca_path``."""
     found: list[str] = []
     try:
         if options.ca_file:
@@ -139,7 +146,9 @@ def _authorities(options: ConnectOptions) -> list[str]:
         if options.ca_path:
             found.append(authorities(options.ca_path))
     except (OSError, ValueError) as error:
-        raise ConsulError(f"the servers' authorities cannot be read: {error}") from None
+        raise ConsulError(
+            f"failed to read the servers' CA certificates: {error}"
+        ) from None
     return found
 
 

@@ -1,8 +1,8 @@
-"""The leader's certificate authority: what it keeps in the log, and its changes.
+"""The leader's service mesh CA: initialization, root rotation and renewal.
 
-Roots, settings and the private key are Consul's own records, so that a cluster that
-came from Consul goes on with the root it has, and one that goes back does, too.
-Keys are made in a thread: those of RSA take seconds.
+The roots, configuration and private key use Consul's record formats, so a cluster keeps
+its root when it migrates from or back to Consul. Keys are generated in a thread,
+because RSA keys take seconds.
 """
 
 from __future__ import annotations
@@ -48,68 +48,72 @@ _COMMAND = 13
 _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 _PRUNING_S = 3600.0
 _DAY = 24 * HOUR
-_SOON = 30 * _DAY
+_EXPIRY_WARNING = 30 * _DAY
 _ROOT_NAME = "Consul CA Primary Cert"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signer:
-    """The certificate that signs others at the moment, with its key."""
+    """The certificate and private key that currently sign leaf certificates."""
 
     trust_domain: str
     settings: Settings
     certificate: str
     private_key: str
     chain: str
-    """Certificates between those it signs and the roots that others may know."""
+    """The intermediate certificates that link a leaf to the trusted roots, as PEM."""
 
 
 class CrossSignError(ConsulError):
-    """The old root cannot sign the new one."""
+    """The old CA root cannot cross-sign the new root."""
 
 
 class CAManager:
-    """A duty of the leader: there is a root, and it changes when it is asked to."""
+    """A leader routine that initializes the CA and manages its roots and config."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
-        self._duties: list[Task[None]] = []
-        self._told = 0
+        self._tasks: list[Task[None]] = []
+        self._warned_at = 0
         self._configured = asyncio.Event()
-        self._changing = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
 
-    # -- what is there
+    # -- current state
 
     def check_enabled(self) -> None:
-        """Raise ``ConnectDisabledError`` unless the mesh is on."""
+        """Raise ``ConnectDisabledError`` unless Connect is enabled."""
         if not self._server.options.connect.enabled:
             raise ConnectDisabledError
 
     @property
     def is_primary(self) -> bool:
-        """Whether the root is this datacenter's to make."""
+        """Whether this is the primary datacenter, which owns the CA root."""
         options = self._server.options
         return options.primary_datacenter in ("", options.datacenter)
 
     def config(self) -> CAConfiguration | None:
-        """Return the stored configuration, ``None`` before there is any."""
+        """Return the stored CA configuration, or ``None`` before initialization."""
         found = self._server.state.table(CA_CONFIG).all()
         return from_plain(found[0], CAConfiguration) if found else None
 
     def roots(self) -> list[CARoot]:
-        """Return the roots, by id."""
+        """Return the stored CA roots, sorted by ID."""
         found = self._server.state.table(CA_ROOTS).all()
         return [from_plain(root, CARoot) for root in found]
 
     def signer(self) -> Signer:
-        """Return what signs; raises ``ConsulError`` before there is anything."""
+        """Return the active signing key and certificate; raises ``ConsulError`` if
+        none.
+        """
         self.check_enabled()
         config, active = self.config(), self.active()
         if config is None:
             raise ConsulError("CA has not finished initializing")
         state = self._state_of(active)
         if state is None:
-            raise ConsulError(f"the key of the active root is not here: {active.id}")
+            raise ConsulError(
+                f"no private key is stored for the active CA root {active.id}"
+            )
         return Signer(
             trust_domain=trust_domain(config.cluster_id),
             settings=settings_of(config),
@@ -119,7 +123,7 @@ class CAManager:
         )
 
     def active(self) -> CARoot:
-        """Return the root below which we sign; raises ``ConsulError`` before it is."""
+        """Return the active CA root; raises ``ConsulError`` before initialization."""
         found = self._active()
         if found is None:
             raise ConsulError("CA has not finished initializing")
@@ -129,7 +133,10 @@ class CAManager:
         return next((root for root in self.roots() if root.active), None)
 
     def _state_of(self, active: CARoot) -> CAProviderState | None:
-        """Return what signs for a root; with Consul's servers that may be in Vault."""
+        """Return the stored signing state for a root, or ``None``.
+
+        After a migration from Consul, the key may exist only in Vault.
+        """
         known = active.root_cert, *(active.intermediate_certs or ())
         for state in self.states():
             certificate = state.intermediate_cert or state.root_cert
@@ -138,28 +145,30 @@ class CAManager:
         return None
 
     async def next_serial(self) -> int:
-        """Return a serial number that no certificate has."""
+        """Allocate a unique certificate serial number through Raft."""
         return int(str(await self._propose("increment-provider-serial")))
 
-    # -- the duty
+    # -- leader routine
 
     def start(self) -> None:
-        """Make a root unless there is one, and keep what signs below it valid."""
+        """Start the tasks that initialize and maintain the CA in the primary
+        datacenter.
+        """
         self.stop()
         if self._server.options.connect.enabled and self.is_primary:
             loop = asyncio.get_running_loop()
-            self._duties = [
-                loop.create_task(self._keep()),
-                loop.create_task(self._stay_welcome()),
+            self._tasks = [
+                loop.create_task(self._maintain()),
+                loop.create_task(self._renew_provider_token()),
             ]
 
     def stop(self) -> None:
-        """Another server leads, or this one ends."""
-        for duty in self._duties:
-            duty.cancel()
-        self._duties = []
+        """Cancel the CA maintenance tasks."""
+        for task in self._tasks:
+            task.cancel()
+        self._tasks = []
 
-    async def _keep(self) -> None:
+    async def _maintain(self) -> None:
         pause_s = _RETRY_S
         if self.config() is None:
             _warn(self._server.options.connect.ca_config)
@@ -171,7 +180,7 @@ class CAManager:
                 await self.renew()
                 self.tell_end()
             except (ConsulError, ValueError) as error:
-                _log.warning('failed to look after the authority: error="%s"', error)
+                _log.warning('CA maintenance failed: error="%s"', error)
                 active = self._active()
                 signs = active is not None and self._state_of(active) is not None
                 await asyncio.sleep(_PRUNING_S if signs else pause_s)
@@ -180,19 +189,19 @@ class CAManager:
                 await asyncio.sleep(_PRUNING_S)
 
     def tell_end(self) -> None:
-        """Say once a day that the root ends soon, and with it all that it signed.
+        """Log a warning, at most daily, if the root expires within 30 days.
 
-        Of Vault, Consul 1.8 gets one for 32 days.
+        Consul 1.8 creates Vault roots that are valid for only 32 days.
         """
         now, active = time.time_ns(), self.active()
         left = active.not_after - now
-        if left < _SOON and now - self._told >= _DAY:
-            self._told = now
-            text = "the root ends soon, set up another: root=%s days=%d"
+        if left < _EXPIRY_WARNING and now - self._warned_at >= _DAY:
+            self._warned_at = now
+            text = "the CA root expires soon, rotate it: root=%s days=%d"
             _log.warning(text, active.id, left // _DAY)
 
-    async def _stay_welcome(self) -> None:
-        """Renew the token of who has the root's key, before it ends."""
+    async def _renew_provider_token(self) -> None:
+        """Keep renewing the external CA provider's token before it expires."""
         while True:
             wait_s, self._configured = _PRUNING_S, asyncio.Event()
             try:
@@ -200,33 +209,36 @@ class CAManager:
                     left_s = await asyncio.to_thread(provider.renew_token)
                     wait_s = min(max(left_s, _RETRY_S), _PRUNING_S)
             except (ConsulError, ValueError) as error:
-                _log.warning('failed to renew the access: error="%s"', error)
+                _log.warning('failed to renew the CA provider token: error="%s"', error)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._configured.wait(), wait_s)
 
     async def make_first(self) -> None:
-        """Make the first root; raises ``ConsulError`` or ``ValueError``."""
-        async with self._changing:
+        """Create and store the first CA root; raises ``ConsulError`` or
+        ``ValueError``.
+        """
+        async with self._change_lock:
             config = self.initial_config()
             if self.config() is None:
-                # Discovery chains have its name, and a root takes a while to make. The
-                # rest is kept with the root: else a mistake in the files would stay.
+                # Store the cluster ID first, because discovery chains need it and
+                # creating a root is slow. The other settings are stored with the root,
+                # so that an error in the config files is not persisted.
                 named = CAConfiguration(
                     cluster_id=config.cluster_id, provider=BUILT_IN, config={}
                 )
                 await self._propose("set-config", config=named)
             held = self.config() or config
-            # By the index of the old one: else servers of Consul refuse it.
+            # Consul's servers reject the write unless it has the stored modify index.
             config = replace(
                 config, cluster_id=held.cluster_id, modify_index=held.modify_index
             )
-            root, state = await self._made(config, settings_of(config))
+            root, state = await self._create_root(config, settings_of(config))
             await self._propose("set-provider-state", provider_state=state)
             await self._replace_roots([root], config)
         _log.info("initialized the certificate authority: root=%s", root.id)
 
     def initial_config(self) -> CAConfiguration:
-        """Return what the configuration of the agent says."""
+        """Return the CA configuration from the agent's config files."""
         given = self._server.options.connect
         config = from_file(given.ca_config)
         cluster = next((config[k] for k in _CLUSTER_ID if config.get(k)), None)
@@ -237,25 +249,25 @@ class CAManager:
         )
 
     def provider(self) -> Provider | None:
-        """Return who has the key of the root, ``None``: we do."""
+        """Return the external CA provider, or ``None`` for the built-in CA."""
         config = self.config()
         return None if config is None else provider_of(config)
 
-    async def _made(
+    async def _create_root(
         self, config: CAConfiguration, settings: Settings
     ) -> tuple[CARoot, CAProviderState]:
-        """Return the root of a configuration, and what signs for it."""
+        """Create or fetch the root for a configuration, with its signing state."""
         provider = provider_of(config)
         if provider is not None:
             return await asyncio.to_thread(
-                _signed_elsewhere, provider, config.cluster_id, settings
+                _root_from_provider, provider, config.cluster_id, settings
             )
         issuer = await self._issuer(config, settings)
         root = await asyncio.to_thread(_root_of, issuer.certificate, config.cluster_id)
-        return root, _held(issuer, settings)
+        return root, _provider_state(issuer, settings)
 
     async def _issuer(self, config: CAConfiguration, settings: Settings) -> Issuer:
-        """Return the root that was brought along, or a new one."""
+        """Return the root and key from the configuration, or generate new ones."""
         serial = 0 if settings.root_cert else await self.next_serial()
         domain = trust_domain(config.cluster_id)
         return await asyncio.to_thread(_make_issuer, domain, settings, serial)
@@ -263,13 +275,16 @@ class CAManager:
     # -- changes
 
     async def configure(self, given: CAConfiguration) -> None:
-        """Take a configuration; raises ``ConsulError``."""
+        """Apply a new CA configuration, rotating the root if necessary.
+
+        Raises ``ConsulError``.
+        """
         if not self.is_primary:
             primary = self._server.options.primary_datacenter
             raise ConsulError(
-                f'the authority is configured in the primary datacenter, "{primary}"'
+                f'the CA must be configured in the primary datacenter, "{primary}"'
             )
-        async with self._changing:
+        async with self._change_lock:
             held = self.config()
             if held is None or self._active() is None:
                 raise ConsulError('CA is already in state "INITIALIZING"')
@@ -291,27 +306,31 @@ class CAManager:
                 await self._propose("set-config", config=wanted)
             else:
                 is_forced = given.force_without_cross_signing
-                await self._change_root(wanted, settings, is_vouched=not is_forced)
+                await self._change_root(
+                    wanted, settings, should_cross_sign=not is_forced
+                )
             self._configured.set()
 
     async def _change_root(
-        self, config: CAConfiguration, settings: Settings, *, is_vouched: bool
+        self, config: CAConfiguration, settings: Settings, *, should_cross_sign: bool
     ) -> None:
-        """Make another root the active one, vouched for by the old one.
+        """Activate the root for ``config``, optionally cross-signed by the old root.
 
-        It may be the same: then it is what signs below it that changes.
+        If the root stays the same, only the intermediate signing certificate changes.
         """
         now, active = time.time_ns(), self.active()
         try:
-            root, new = await self._made(config, settings)
-            vouching: list[str] = []
+            root, new = await self._create_root(config, settings)
+            cross_signed: list[str] = []
             if active.id == root.id:
-                vouching = await asyncio.to_thread(_vouching, active, now)
-            elif is_vouched:
-                vouching = [await self._cross_signed(root)]
+                cross_signed = await asyncio.to_thread(
+                    _valid_cross_certificates, active, now
+                )
+            elif should_cross_sign:
+                cross_signed = [await self._cross_signed(root)]
         except ValueError as error:
             raise ConsulError(str(error)) from None
-        chain = [*(root.intermediate_certs or ()), *vouching]
+        chain = [*(root.intermediate_certs or ()), *cross_signed]
         root = replace(root, intermediate_certs=chain or None)
         earlier = [
             replace(one, active=False, rotated_out_at=Time(now)) if one.active else one
@@ -323,11 +342,11 @@ class CAManager:
         for state in self.states():
             if state.id != new.id:
                 await self._propose("delete-provider-state", provider_state=state)
-        what = "another root" if root.id != active.id else "another certificate"
-        _log.info("%s signs: root=%s", what, root.id)
+        what = "root" if root.id != active.id else "signing certificate"
+        _log.info("rotated the CA %s: root=%s", what, root.id)
 
     async def _cross_signed(self, new: CARoot) -> str:
-        """Return a root as signed by the one that is active."""
+        """Return the new root's certificate, cross-signed by the active root."""
         if (provider := self.provider()) is None:
             by, serial = self.signer(), await self.next_serial()
             return await asyncio.to_thread(_cross_sign, by, new.root_cert, serial)
@@ -336,46 +355,49 @@ class CAManager:
             return await asyncio.to_thread(provider.cross_sign, old, new.root_cert)
         except ValueError as error:
             raise CrossSignError(
-                f"the old root does not vouch for the new one: {error}; "
-                "ForceWithoutCrossSigning does without"
+                f"the old CA root cannot cross-sign the new root: {error}; set "
+                "ForceWithoutCrossSigning to rotate without cross-signing"
             ) from None
 
     async def prune(self) -> None:
-        """Remove the roots of which no certificate can be valid any more."""
-        async with self._changing:
+        """Remove the inactive roots whose leaf certificates have all expired."""
+        async with self._change_lock:
             config, roots = self.config(), self.roots()
             if config is None:
                 return
-            # Twice: the time to live may have been longer a while ago.
+            # Use twice the leaf TTL, because the TTL may have been longer earlier.
             since = time.time_ns() - 2 * settings_of(config).leaf_ttl
             left = [one for one in roots if one.active or one.rotated_out_at > since]
             if len(left) < len(roots):
                 await self._replace_roots(left, config)
 
     async def renew(self) -> None:
-        """Have our certificate signed again once half of its time is over.
+        """Renew the provider-signed intermediate certificate at half of its lifetime.
 
-        A cluster that comes from Consul, where Vault itself signs, has none yet.
+        A cluster migrated from Consul, where Vault signs leaves itself, has none and
+        gets one.
         """
-        async with self._changing:
+        async with self._change_lock:
             config = self.config()
             if config is None or self.provider() is None:
                 return
             state = self._state_of(self.active())
             if state is not None:
-                ends = await asyncio.to_thread(_half_of, state.intermediate_cert)
+                ends = await asyncio.to_thread(_half_life, state.intermediate_cert)
                 if time.time_ns() < ends:
                     return
             settings = settings_of(config)
             try:
-                await self._change_root(config, settings, is_vouched=True)
+                await self._change_root(config, settings, should_cross_sign=True)
             except CrossSignError as error:
-                # Vault has another root now, and time makes it no better.
+                # Vault's root was replaced, so a retry would fail again.
                 _log.warning("%s", error)
-                await self._change_root(config, settings, is_vouched=False)
+                await self._change_root(config, settings, should_cross_sign=False)
 
     def states(self) -> list[CAProviderState]:
-        """Return the keys that sign, or did."""
+        """Return the stored provider states, which hold current and old signing
+        keys.
+        """
         found = self._server.state.table(CA_PROVIDER_STATES).all()
         return [from_plain(state, CAProviderState) for state in found]
 
@@ -384,10 +406,10 @@ class CAManager:
     ) -> None:
         done = await self._server.log.propose(self.roots_command(roots, config))
         if done is not True:
-            raise ConsulError("the roots have changed meanwhile: try again")
+            raise ConsulError("the CA roots were changed concurrently, try again")
 
     def roots_command(self, roots: list[CARoot], config: CAConfiguration) -> bytes:
-        """Return what replaces the roots that there are now."""
+        """Return the check-and-set command that replaces the roots and the config."""
         index = self._server.state.table_index(CA_ROOTS.name)
         index = 0 if index == 1 else index
         return command("set-roots-config", index=index, roots=roots, config=config)
@@ -397,7 +419,7 @@ class CAManager:
 
 
 def command(op: str, **fields: Any) -> bytes:
-    """Return the log's command for a change of the authority."""
+    """Encode a Raft command that changes the CA state."""
     return commands.encode_plain(_COMMAND, to_plain(CARequest(op=op, **fields)))
 
 
@@ -410,7 +432,7 @@ def _warn(given: Mapping[str, Any] | None) -> None:
 
 
 def settings_of(config: CAConfiguration) -> Settings:
-    """Return a configuration's settings; raises ``ConsulError``."""
+    """Validate a CA configuration and return its settings; raises ``ConsulError``."""
     if config.provider not in (BUILT_IN, VAULT):
         raise ConsulError(
             f'could not initialize provider: unknown CA provider "{config.provider}"'
@@ -423,23 +445,23 @@ def settings_of(config: CAConfiguration) -> Settings:
 
 
 def _provider_id(settings: Settings) -> str:
-    """Return the id of the provider's state, as Consul finds it."""
+    """Return the ID under which Consul looks up the built-in provider's state."""
     text = f"{settings.private_key},{settings.root_cert},true"
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def _is_same(wanted: CAConfiguration, held: CAConfiguration) -> bool:
-    """Tell whether the root stays, and how it is asked."""
+    """Return whether a new configuration keeps the same root and provider access."""
     if wanted.provider != held.provider:
         return False
     new, old = provider_of(wanted), provider_of(held)
     if new is None or old is None:
         return _provider_id(settings_of(wanted)) == _provider_id(settings_of(held))
-    # By force, Vault is looked at again: it may have lost the root.
+    # A forced update checks Vault again, because it may have lost the root.
     return new.identity == old.identity and not wanted.force_without_cross_signing
 
 
-def _held(issuer: Issuer, settings: Settings) -> CAProviderState:
+def _provider_state(issuer: Issuer, settings: Settings) -> CAProviderState:
     return CAProviderState(
         id=":".join(_pairs(_provider_id(settings))),
         private_key=issuer.private_key,
@@ -451,7 +473,7 @@ def _pairs(digits: str) -> list[str]:
     return [digits[at : at + 2] for at in range(0, len(digits), 2)]
 
 
-# -- in threads
+# -- functions that run in worker threads
 
 
 def _make_issuer(domain: str, settings: Settings, serial: int) -> Issuer:
@@ -469,15 +491,15 @@ def _cross_sign(old: Signer, new: str, serial: int) -> str:
     return certificates.cross_sign(by, new, serial, time.time_ns())
 
 
-def _half_of(certificate: str) -> int:
+def _half_life(certificate: str) -> int:
     from pyconsul.mesh import certificates
 
     facts = certificates.facts_of(certificate)
     return (facts.not_before + facts.not_after) // 2
 
 
-def _vouching(root: CARoot, now: int) -> list[str]:
-    """Return the certificates by which earlier roots vouch for one, and still do."""
+def _valid_cross_certificates(root: CARoot, now: int) -> list[str]:
+    """Return the unexpired certificates in which older roots cross-signed this root."""
     from pyconsul.mesh import certificates
 
     found = [(one, certificates.facts_of(one)) for one in root.intermediate_certs or ()]
@@ -488,7 +510,7 @@ def _vouching(root: CARoot, now: int) -> list[str]:
     ]
 
 
-def _signed_elsewhere(
+def _root_from_provider(
     provider: Provider, cluster_id: str, settings: Settings
 ) -> tuple[CARoot, CAProviderState]:
     from pyconsul.mesh import certificates
@@ -513,7 +535,7 @@ def _root_of(certificate: str, cluster_id: str) -> CARoot:
     return CARoot(
         id=facts.id,
         name=_ROOT_NAME,
-        # Those of other authorities are longer than the record's field.
+        # Serial numbers from external CAs can exceed the record's 64-bit field.
         serial_number=facts.serial_number & (1 << 64) - 1,
         signing_key_id=facts.key_id,
         external_trust_domain=cluster_id,

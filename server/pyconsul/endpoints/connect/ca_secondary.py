@@ -1,8 +1,9 @@
-"""The authority of a datacenter that is not the primary one.
+"""The service mesh CA of a secondary datacenter.
 
-Its roots are copies of the primary's, so that services of all datacenters trust each
-other. The key that signs here is its own: the active root vouches for it, and has only
-to be asked again when it changes, or when half of that certificate's time is over.
+The roots are replicated from the primary, so services in all datacenters trust each
+other. The secondary has its own signing key, with an intermediate certificate from the
+active root. That certificate is requested again only when the root changes or half of
+its lifetime has passed.
 """
 
 from __future__ import annotations
@@ -26,30 +27,32 @@ from pyconsul.types.messages import DCSpecificRequest
 
 
 class CAReplicator:
-    """``replication.Replicator``: roots, and a certificate that signs below them."""
+    """The ``Replicator`` for the CA roots and this datacenter's intermediate CA."""
 
     name = "authority"
     question = "ConnectCA.Roots", DCSpecificRequest()
 
     def __init__(self, authority: CAManager) -> None:
-        self._authority = authority
+        self._ca = authority
 
     async def changes(
         self, state: StateStore, theirs: CARoots, ask: Ask
     ) -> Sequence[bytes]:
-        """See ``Replicator``."""
+        """Return the commands that update the roots and renew the intermediate if
+        due.
+        """
         active = next((root for root in theirs.roots or () if root.active), None)
         if active is None:
-            raise ConsulError("the primary datacenter has no root yet")
-        authority = self._authority
+            raise ConsulError("the primary datacenter has no CA root yet")
+        authority = self._ca
         config = authority.config() or authority.initial_config()
         config = replace(config, cluster_id=cluster_of(theirs.trust_domain))
         states = authority.states()
-        own = next((one for one in states if _still_signs(one, active)), None)
+        own = next((one for one in states if _is_current(one, active)), None)
         changes: list[bytes] = []
         if own is None:
             settings = settings_of(config)
-            own = await _signed(active, theirs.trust_domain, settings, ask)
+            own = await _new_intermediate(active, theirs.trust_domain, settings, ask)
             changes.append(command("set-provider-state", provider_state=own))
         roots = [
             replace(
@@ -77,8 +80,10 @@ class CAReplicator:
         return changes
 
 
-def _still_signs(held: CAProviderState, active: CARoot) -> bool:
-    """Tell whether a key is vouched for by the active root, and for long enough."""
+def _is_current(held: CAProviderState, active: CARoot) -> bool:
+    """Return whether an intermediate is from the active root and not due for
+    renewal.
+    """
     from pyconsul.mesh import certificates
 
     if held.root_cert != active.root_cert or not held.intermediate_cert:
@@ -87,22 +92,22 @@ def _still_signs(held: CAProviderState, active: CARoot) -> bool:
     return time.time_ns() < (facts.not_before + facts.not_after) // 2
 
 
-async def _signed(
+async def _new_intermediate(
     active: CARoot, trust_domain: str, settings: Settings, ask: Ask
 ) -> CAProviderState:
-    """Return a new key with the certificate that the primary datacenter gives it."""
-    key, csr = await asyncio.to_thread(_ask_for_authority, settings, trust_domain)
-    answer: Any = await ask("ConnectCA.SignIntermediate", CASignRequest(csr=csr))
-    digits = hashlib.sha256(str(answer).encode()).hexdigest()
+    """Generate a key and have the primary datacenter sign its intermediate CA."""
+    key, csr = await asyncio.to_thread(_create_intermediate_csr, settings, trust_domain)
+    certificate: Any = await ask("ConnectCA.SignIntermediate", CASignRequest(csr=csr))
+    digits = hashlib.sha256(str(certificate).encode()).hexdigest()
     return CAProviderState(
         id=":".join(digits[at : at + 2] for at in range(0, len(digits), 2)),
         private_key=key,
         root_cert=active.root_cert,
-        intermediate_cert=str(answer),
+        intermediate_cert=str(certificate),
     )
 
 
-def _ask_for_authority(settings: Settings, trust_domain: str) -> tuple[str, str]:
+def _create_intermediate_csr(settings: Settings, trust_domain: str) -> tuple[str, str]:
     from pyconsul.mesh import certificates
 
     return certificates.ask_for_authority(settings, trust_domain)

@@ -1,4 +1,4 @@
-"""Certificates of services and agents, which the leader signs with its active root."""
+"""Issue leaf certificates for services and agents with the leader's active CA."""
 
 from __future__ import annotations
 
@@ -30,64 +30,71 @@ if TYPE_CHECKING:
 
 _LEAF_COMMAND = 21
 WAITING_MAX = Limit(512, "certificates_waiting")
-"""Certificates that wait to be signed, `CSRMaxPerSecond` in a second; a 429."""
+"""Certificate requests queued by the `CSRMaxPerSecond` rate limit; additional requests
+get status 429.
+"""
 
 
 class LeafSigner:
-    """What the leader signs, as fast as the authority's settings say."""
+    """Signs certificate requests on the leader, within the CA's rate limit."""
 
     def __init__(self, server: Context, authority: CAManager) -> None:
         self._server = server
-        self._authority = authority
+        self._ca = authority
         self._waiting = 0
         self._next_at = 0.0
 
     async def sign(
         self, csr: str, who: Authorizer, *, agents_only: bool = False
     ) -> IssuedCert:
-        """Return a certificate for who a request names; raises ``ConsulError``."""
-        signer = self._authority.signer()
+        """Authorize a CSR and issue its leaf certificate; raises ``ConsulError``."""
+        signer = self._ca.signer()
         try:
             request = await asyncio.to_thread(_read_request, csr)
             name = self._name_of(request, signer.trust_domain)
         except ValueError as error:
             raise ConsulError(str(error)) from None
         if agents_only and not isinstance(name, AgentName):
-            raise ConsulError("only agents get certificates this way")
-        if not _may_have(who, name):
+            raise ConsulError(
+                "auto-encrypt and auto-config issue only agent certificates"
+            )
+        if not _is_authorized(who, name):
             raise PermissionDeniedError
-        await self._turn(signer.settings.csr_per_second)
-        serial = await self._authority.next_serial()
+        await self._throttle(signer.settings.csr_per_second)
+        serial = await self._ca.next_serial()
         leaf = await asyncio.to_thread(_sign, signer, request, name, serial)
-        index = await self._note_issue()
+        index = await self._allocate_index()
         return structs.replace(leaf, create_index=index, modify_index=index)
 
     async def sign_authority(self, csr: str) -> str:
-        """Return the certificate of another datacenter's authority."""
-        signer = self._authority.signer()
-        provider = self._authority.provider()
-        serial = 0 if provider else await self._authority.next_serial()
+        """Sign the intermediate CA certificate of a secondary datacenter."""
+        signer = self._ca.signer()
+        provider = self._ca.provider()
+        serial = 0 if provider else await self._ca.next_serial()
         try:
-            if provider is not None:  # ours may sign no authorities
+            if provider is not None:  # The local intermediate may not sign other CAs.
                 uris = (await asyncio.to_thread(_read_request, csr)).uris
                 if uris != (f"spiffe://{signer.trust_domain}",):
-                    raise ConsulError(f"an authority of ours has other names: {uris}")
-                root, ttl = self._authority.active(), signer.settings.intermediate_ttl
+                    raise ConsulError(
+                        "the intermediate CSR must have the trust domain as its only "
+                        f"URI, not {uris}"
+                    )
+                root, ttl = self._ca.active(), signer.settings.intermediate_ttl
                 return await asyncio.to_thread(
                     provider.sign, root.root_cert, csr, signer.trust_domain, ttl
                 )
-            return await asyncio.to_thread(_sign_authority, signer, csr, serial)
+            return await asyncio.to_thread(_sign_intermediate, signer, csr, serial)
         except ValueError as error:
             raise ConsulError(str(error)) from None
 
     def _name_of(self, request: SigningRequest, domain: str) -> Name:
-        """Return whom a request names; raises ``SpiffeError`` unless it is ours."""
+        """Validate and return the SPIFFE ID of a CSR; raises ``SpiffeError``."""
         if len(request.uris) != 1:
             problem = "the certificate signing request must have one URI, not"
             raise SpiffeError(f"{problem} {len(request.uris)}")
         name = read_name(request.uris[0])
         if isinstance(name, AgentName):
-            # It cannot know the domain before it has its first certificate.
+            # An agent does not know the trust domain before its first certificate.
             name = replace(name, trust_domain=domain)
         if name.trust_domain.lower() != domain:
             raise SpiffeError(
@@ -96,7 +103,7 @@ class LeafSigner:
             )
         datacenter = self._server.options.datacenter
         for one in request.dns_names:
-            # Who has it could answer in the place of a server.
+            # A certificate with this name could impersonate a server.
             if one.lower().split(".")[:2] in (
                 ["server", datacenter],
                 ["*", datacenter],
@@ -109,14 +116,14 @@ class LeafSigner:
             )
         return name
 
-    def _note_issue(self) -> Future[int]:
-        """Return the index that the certificate has from now on."""
+    def _allocate_index(self) -> Future[int]:
+        """Write a Raft entry and return its index, which the certificate carries."""
         body = {"Datacenter": self._server.options.datacenter, "Op": "increment-index"}
         done = self._server.log.propose(commands.encode_plain(_LEAF_COMMAND, body))
         return then(done, lambda index: int(str(index)))
 
-    async def _turn(self, per_second: float) -> None:
-        """Wait until the next certificate may be signed."""
+    async def _throttle(self, per_second: float) -> None:
+        """Wait until the rate limit allows the next certificate to be signed."""
         if not per_second:
             return
         now = self._server.now()
@@ -133,13 +140,13 @@ class LeafSigner:
             self._waiting -= 1
 
 
-def _may_have(who: Authorizer, name: Name) -> bool:
+def _is_authorized(who: Authorizer, name: Name) -> bool:
     if isinstance(name, ServiceName):
         return who.service_write(name.service)
     return who.node_write(name.node)
 
 
-# -- in threads: the first call loads the library, and RSA takes its time
+# -- in worker threads, because the first import and RSA are slow
 
 
 def _read_request(csr: str) -> SigningRequest:
@@ -148,7 +155,7 @@ def _read_request(csr: str) -> SigningRequest:
     return certificates.read_request(csr)
 
 
-def _sign_authority(signer: Signer, csr: str, serial: int) -> str:
+def _sign_intermediate(signer: Signer, csr: str, serial: int) -> str:
     from pyconsul.mesh import certificates
 
     issuer = certificates.Issuer(

@@ -1,9 +1,9 @@
-"""Vault as the authority: the root's key stays there.
+"""The Vault CA provider, which keeps the root's private key in Vault.
 
-It signs an intermediate for each datacenter, whose leader signs certificates with that.
-So a service never waits for Vault, and Vault may be away for months.
-
-Observed: the PKI secrets engine of Vault 2.0, its HTTP API.
+Vault signs an intermediate certificate for each datacenter, and that datacenter's
+leader signs leaf certificates with it. So services never wait for Vault, and Vault can
+be unavailable for months. The behaviour was observed on the HTTP API of Vault 2.0's PKI
+secrets engine.
 """
 
 from __future__ import annotations
@@ -25,35 +25,37 @@ from pyconsul_client.options import resolve
 
 VAULT = "vault"
 _TIMEOUT_S = 20.0
-_ABSENT = 404
-_NOTHING = 204
-_SHOWN = 300
+_NOT_FOUND = 404
+_NO_CONTENT = 204
+_ERROR_LENGTH_MAX = 300
 _ISSUERS_MAX = 100
 _SHORT = 8
-"""Common names hold 64 characters only."""
+"""Trust domain characters in a common name, which is limited to 64 characters."""
 
 
 class Provider(Protocol):
-    """An authority whose root has its key elsewhere; called in threads.
+    """A CA provider that holds the root key externally.
 
-    Everything raises ``ValueError`` with a text that says what is wrong.
+    Its methods are called in worker threads and raise ``ValueError`` on failure.
     """
 
     @property
     def identity(self) -> object:
-        """Which authority it is, and how it is asked; to compare, not to show."""
+        """The provider's address and credentials, for comparison only; never log it."""
         ...
 
     def root(self, trust_domain: str, settings: Settings) -> str:
-        """Return the root's certificate; make a root where there is none."""
+        """Return the root certificate, creating a root if none exists."""
         ...
 
     def sign(self, root: str, request: str, trust_domain: str, ttl: int) -> str:
-        """Return the certificate of a datacenter's authority, signed by a root."""
+        """Sign a datacenter's intermediate CSR with ``root`` and return the
+        certificate.
+        """
         ...
 
     def cross_sign(self, root: str, certificate: str) -> str:
-        """Return another root's certificate as signed by one."""
+        """Cross-sign another root's certificate with ``root`` and return the result."""
         ...
 
     def renew_token(self) -> float:
@@ -62,11 +64,14 @@ class Provider(Protocol):
 
 
 def provider_of(config: CAConfiguration) -> Provider | None:
-    """Return who has the root's key, ``None``: we do; raises ``SettingsError``."""
+    """Return the external provider, or ``None`` for the built-in CA.
+
+    Raises ``SettingsError`` for invalid settings.
+    """
     return Vault(config.config or {}) if config.provider == VAULT else None
 
 
-_WANTED = {
+_REQUIRED = {
     "token": "a Vault token",
     "address": "a Vault address",
     "rootpkipath": "a valid path to a root PKI backend",
@@ -75,17 +80,17 @@ _FILES = ("cafile", "capath", "certfile", "keyfile")
 
 
 class Vault:
-    """The PKI engine at ``RootPKIPath`` of the Vault at ``Address``."""
+    """A ``Provider`` for the Vault PKI engine at ``Address`` and ``RootPKIPath``."""
 
     def __init__(self, config: Mapping[str, Any]) -> None:
         given = plain_names(config)
-        for name, shown in _WANTED.items():
+        for name, shown in _REQUIRED.items():
             if not isinstance(given.get(name), str) or not given[name]:
                 raise SettingsError(f"must provide {shown}")
-        names = (*_WANTED, *_FILES, "namespace", "tlsservername")
+        names = (*_REQUIRED, *_FILES, "namespace", "tlsservername")
         texts = {name: str(given.get(name) or "") for name in names}
-        trusts_all = str(given.get("tlsskipverify") or False).lower() in ("true", "1")
-        self.identity = texts, trusts_all
+        skip_verify = str(given.get("tlsskipverify") or False).lower() in ("true", "1")
+        self.identity = texts, skip_verify
         self._path = texts["rootpkipath"].strip("/")
         self._headers = {"X-Vault-Token": texts["token"]}
         if texts["namespace"]:
@@ -102,26 +107,29 @@ class Vault:
             )
         except ClientError as error:
             raise SettingsError(f"Vault: {error}") from None
-        self._options.verify = not trusts_all
+        self._options.verify = not skip_verify
 
     def root(self, trust_domain: str, settings: Settings) -> str:
-        """See ``Provider``."""
+        """Return the engine's root certificate, creating the mount and root if
+        needed.
+        """
         status, found = self._call("GET", f"{self._path}/ca/pem")
         if status == 200 and b"-----BEGIN" in found:
             return found.decode("ascii", "replace").strip() + "\n"
         mount = f"sys/mounts/{self._path}"
         ttl = f"{settings.root_ttl // SECOND}s"
         lease = {"max_lease_ttl": ttl}
-        if status == _ABSENT:
+        if status == _NOT_FOUND:
             self._call("POST", mount, type="pki", config=lease)
         else:
-            # An engine allows 32 days unless it is told otherwise. That takes a right
-            # which not everybody gives.
+            # An engine's default maximum TTL is 32 days. Raising it needs a permission
+            # that the token may lack.
             with contextlib.suppress(ValueError):
                 self._call("POST", f"{mount}/tune", **lease)
         return self._certificate(
             f"{self._path}/root/generate/internal",
-            # A name of its own: by two roots of one name nothing can be checked.
+            # Use a unique name, because two roots with the same name break
+            # verification.
             common_name=f"pri-{token_hex(4)}.vault.ca.{trust_domain[:_SHORT]}.consul",
             uri_sans=f"spiffe://{trust_domain}",
             key_type=settings.key_type,
@@ -130,7 +138,9 @@ class Vault:
         )
 
     def sign(self, root: str, request: str, trust_domain: str, ttl: int) -> str:
-        """See ``Provider``."""
+        """Have Vault sign an intermediate CSR with ``root``; ``ttl`` is in
+        nanoseconds.
+        """
         return self._certificate(
             f"{self._issuer(root)}/sign-intermediate",
             csr=request,
@@ -142,23 +152,27 @@ class Vault:
         )
 
     def cross_sign(self, root: str, certificate: str) -> str:
-        """See ``Provider``."""
+        """Have Vault cross-sign another root's certificate with ``root``."""
         from pyconsul.mesh.certificates import read_certificate
 
         path = f"{self._issuer(root)}/sign-self-issued"
         signed = self._certificate(path, certificate=certificate)
         found = read_certificate(signed)
         if found.issuer == found.subject:
-            # Vault says of such a certificate that its own key has signed it.
+            # Vault marks such a certificate as self-signed.
             name = found.subject.rfc4514_string()
-            raise ValueError(f"both are {name}, and names have to differ")
+            raise ValueError(
+                f"both roots have the subject {name}, but the names must differ"
+            )
         return signed
 
     def _issuer(self, root: str) -> str:
-        """Return the path of a root; the engine's own may be its successor."""
+        """Return the Vault path of a root, which may no longer be the default
+        issuer.
+        """
         if self._has(f"{self._path}/ca/pem", root):
             return f"{self._path}/root"
-        known = self._answer("LIST", f"{self._path}/issuers", "data").get("keys")
+        known = self._call_json("LIST", f"{self._path}/issuers", "data").get("keys")
         for name in cast("list[object]", known or [])[:_ISSUERS_MAX]:
             if self._has(f"{self._path}/issuer/{name}/pem", root):
                 return f"{self._path}/issuer/{name}"
@@ -168,32 +182,39 @@ class Vault:
         return self._call("GET", path)[1].split() == root.encode().split()
 
     def renew_token(self) -> float:
-        """See ``Provider``."""
-        token = self._answer("GET", "auth/token/lookup-self", "data")
+        """Renew the Vault token and return the seconds until the next renewal."""
+        token = self._call_json("GET", "auth/token/lookup-self", "data")
         left_s = token.get("ttl")
         if not left_s:
             return inf
         if not token.get("renewable"):
-            raise ValueError(f"the token for Vault ends in {left_s}s: set another one")
-        renewed = self._answer("POST", "auth/token/renew-self", "auth")
+            raise ValueError(
+                f"the Vault token expires in {left_s}s and is not renewable: "
+                "configure a new token"
+            )
+        renewed = self._call_json("POST", "auth/token/renew-self", "auth")
         return float(renewed.get("lease_duration") or 0) / 2
 
     def _certificate(self, path: str, **body: Any) -> str:
-        """Return what is made or signed at a path."""
-        found = self._answer("POST", path, "data", **body).get("certificate")
+        """POST to a Vault path and return the certificate from the response."""
+        found = self._call_json("POST", path, "data", **body).get("certificate")
         if not isinstance(found, str):
-            raise ValueError(f"Vault answers {path} without a certificate")
+            raise ValueError(f"Vault's response for {path} has no certificate")
         return found.strip() + "\n"
 
-    def _answer(self, method: str, path: str, part: str, **body: Any) -> dict[str, Any]:
-        """Return a part of the JSON object that is the answer."""
+    def _call_json(
+        self, method: str, path: str, part: str, **body: Any
+    ) -> dict[str, Any]:
+        """Call Vault and return the object under the key ``part`` of its JSON
+        response.
+        """
         status, found = self._call(method, path, **body)
-        if status == _ABSENT:
-            raise ValueError(f"Vault has no {path}")
-        answer = _plain_object(found).get(part)
-        if not isinstance(answer, dict):
-            raise ValueError(f"Vault answers {path} without {part!r} in JSON")
-        return cast("dict[str, Any]", answer)
+        if status == _NOT_FOUND:
+            raise ValueError(f"Vault path {path} was not found")
+        section = _plain_object(found).get(part)
+        if not isinstance(section, dict):
+            raise ValueError(f"Vault's response for {path} has no JSON object {part!r}")
+        return cast("dict[str, Any]", section)
 
     def _call(self, method: str, path: str, **body: Any) -> tuple[int, bytes]:
         try:
@@ -206,10 +227,12 @@ class Vault:
                 timeout=_TIMEOUT_S,
             )
         except ClientError as error:
-            raise ValueError(f"Vault cannot be asked: {error}") from None
-        if status >= 300 and status != _ABSENT:
-            why = _reasons(found) or headers.get("location", "")
-            raise ValueError(f"Vault refused {path}: {status} {why}"[:_SHOWN])
+            raise ValueError(f"request to Vault failed: {error}") from None
+        if status >= 300 and status != _NOT_FOUND:
+            reason = _error_messages(found) or headers.get("location", "")
+            raise ValueError(
+                f"Vault rejected {path}: {status} {reason}"[:_ERROR_LENGTH_MAX]
+            )
         return status, found
 
 
@@ -221,8 +244,8 @@ def _plain_object(data: bytes) -> dict[str, Any]:
     return cast("dict[str, Any]", found) if isinstance(found, dict) else {}
 
 
-def _reasons(data: bytes) -> str:
-    """Return the errors of an answer in one line."""
+def _error_messages(data: bytes) -> str:
+    """Return the error messages of a Vault response as one line."""
     errors = cast("list[object]", _plain_object(data).get("errors") or [])
     text = " ".join(map(str, errors))
     return " ".join((text or data.decode("utf-8", "replace")).split())

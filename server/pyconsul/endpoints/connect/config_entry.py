@@ -1,4 +1,4 @@
-"""Config entries and gateway services."""
+"""The ``ConfigEntry`` endpoints, gateway services and config entry replication."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ _WRITE_BY_SERVICE = frozenset(
 
 
 def get(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
-    """``ConfigEntry.Get``: a row of ``ConfigEntry``, or ``None``."""
+    """``ConfigEntry.Get``: return the row of a config entry, or ``None``."""
     _check_kind(args.kind)
     if not _may_read(who, args.kind, args.name):
         raise PermissionDeniedError
@@ -60,7 +60,9 @@ def get(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
 
 
 def list_entries(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
-    """``ConfigEntry.List``: rows by kind and name; no kind means every kind."""
+    """``ConfigEntry.List``: return the readable entries of one kind, or of all
+    kinds.
+    """
     if args.kind:
         _check_kind(args.kind)
     read = server.state.config_entries(args.kind)
@@ -74,9 +76,9 @@ def list_entries(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Re
 
 
 def list_all(server: Context, args: ConfigEntryListAllRequest, who: Authorizer) -> Read:
-    """``ConfigEntry.ListAll``: rows of the kinds asked for, by kind and name.
+    """``ConfigEntry.ListAll``: return the readable entries of the requested kinds.
 
-    Kinds that there are not have no entries; no kinds mean every kind.
+    Unknown kinds are ignored, and an empty list selects all kinds.
     """
     read = list_entries(server, ConfigEntryQuery(), who)
     if args.kinds:
@@ -88,7 +90,7 @@ def list_all(server: Context, args: ConfigEntryListAllRequest, who: Authorizer) 
 def gateway_services(
     server: Context, args: ServiceSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Catalog.GatewayServices``: list of ``GatewayService``."""
+    """``Catalog.GatewayServices``: return the services linked to a gateway."""
     if not who.service_read(args.service_name):
         raise PermissionDeniedError
     read = server.state.gateway_services(args.service_name)
@@ -112,7 +114,7 @@ def _may_read(who: Authorizer, kind: str, name: str) -> bool:
 
 
 class WithIntentions(Context, Protocol):
-    """A ``Context`` that knows how intentions have to be written."""
+    """A server context that knows the storage format of intentions."""
 
     intentions: IntentionMigration
 
@@ -120,7 +122,7 @@ class WithIntentions(Context, Protocol):
 def apply(
     server: WithIntentions, args: ConfigEntryRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ConfigEntry.Apply``: ``False`` when the expected index was not found."""
+    """``ConfigEntry.Apply``: write an entry; return ``False`` if a CAS check fails."""
     if args.op not in ("upsert", "upsert-cas"):
         raise ConsulError(f"invalid config entry operation type: {args.op}")
     request = replace(args, entry=normalise(args.entry))
@@ -133,7 +135,7 @@ def apply(
 
 
 def _is_stale(server: Context, entry: ConfigEntry) -> bool:
-    """Say whether a write that expects an index will not happen, whatever it says."""
+    """Return whether a check-and-set write will fail because of its index."""
     row = server.state.config_entry(entry.kind, entry.name).value
     return entry.modify_index != (row.record.modify_index if row is not None else 0)
 
@@ -141,13 +143,13 @@ def _is_stale(server: Context, entry: ConfigEntry) -> bool:
 def delete(
     server: Context, args: ConfigEntryRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``ConfigEntry.Delete``: an entry that does not exist is no error."""
+    """``ConfigEntry.Delete``: delete an entry; a missing entry is not an error."""
     entry = args.entry
     _check_kind(entry.kind)
-    # Of some kinds there is but one entry, whatever name is given.
+    # Some kinds have a single entry, whatever name is given.
     entry = replace(entry, name=FIXED_NAMES.get(entry.kind, entry.name))
     _authorize_write(entry, who)
-    server.state.check_change(entry, server.options.datacenter, gone=True)
+    server.state.check_change(entry, server.options.datacenter, deletions=True)
     return _propose(server, replace(args, op="delete", entry=entry))
 
 
@@ -157,7 +159,7 @@ def _propose(server: Context, request: ConfigEntryRequest) -> Future[Reply]:
 
 
 def _authorize_write(entry: ConfigEntry, who: Authorizer) -> None:
-    """Only service kinds are a service's business; gateways are the operators'."""
+    """Require intention, service or operator write access, depending on the kind."""
     if entry.kind == _INTENTIONS:
         allowed = who.intention_write(entry.name)
     elif entry.kind in _WRITE_BY_SERVICE:
@@ -169,7 +171,7 @@ def _authorize_write(entry: ConfigEntry, who: Authorizer) -> None:
 
 
 def normalise(entry: ConfigEntry) -> ConfigEntry:
-    """Return the entry with defaults filled in; raises ``ConsulError``."""
+    """Validate a config entry and fill in its defaults; raises ``ConsulError``."""
     if entry.kind not in KINDS:
         raise ConsulError(f"{_NO_SUCH_KIND}: {entry.kind}")
     name = FIXED_NAMES.get(entry.kind, entry.name)
@@ -185,16 +187,16 @@ def normalise(entry: ConfigEntry) -> ConfigEntry:
     return replace(entry, name=name, fields=fields)
 
 
-# -- copies of the primary datacenter's
+# -- replication from the primary datacenter
 
 _ORDER = ("proxy-defaults", "service-defaults", "service-resolver", "service-splitter")
-"""What other kinds build on: written first, deleted last."""
-ASKED_AT_ONCE = 64
-"""Questions to the primary about entries that seem to be gone there."""
+"""The kinds that other kinds depend on; they are written first and deleted last."""
+CONCURRENT_LOOKUPS = 64
+"""Concurrent requests to the primary that confirm an entry's deletion."""
 
 
 class ConfigEntryReplicator:
-    """``replication.Replicator``: all config entries."""
+    """The ``Replicator`` for config entries."""
 
     name = ENTRIES
 
@@ -206,10 +208,10 @@ class ConfigEntryReplicator:
     async def changes(
         self, state: StateStore, theirs: list[Row], ask: Ask
     ) -> list[bytes]:
-        """Return upserts, then deletions, in orders that never break a chain.
+        """Return upserts, then deletions, ordered so that no discovery chain breaks.
 
-        A list leaves out what the token may not read. So an entry goes here only
-        if the primary does not refuse to tell about it.
+        The primary's listing omits entries that the token may not read. So an entry is
+        deleted only if reading it directly from the primary is not denied.
         """
         kinds = KINDS.keys()
         if self._intentions.has_old():
@@ -231,24 +233,24 @@ class ConfigEntryReplicator:
         ]
         upserts.sort(key=lambda request: _rank(request.entry))
         missing = [entry for key, entry in held.items() if key not in wanted]
-        hidden, absent = await _sorted_out(missing, ask)
-        gone = [ConfigEntryRequest(op="delete", entry=entry) for entry in absent]
-        gone.sort(key=lambda request: _rank(request.entry), reverse=True)
-        commands = [encode_config_entry(request) for request in (*upserts, *gone)]
+        hidden, absent = await _partition_hidden(missing, ask)
+        deletions = [ConfigEntryRequest(op="delete", entry=entry) for entry in absent]
+        deletions.sort(key=lambda request: _rank(request.entry), reverse=True)
+        commands = [encode_config_entry(request) for request in (*upserts, *deletions)]
         if hidden:
             more = f" and {len(hidden) - 1} more" if len(hidden) > 1 else ""
             raise FilteredByAclError(
                 f"the replication token may not read {hidden[0].kind} "
-                f'"{hidden[0].name}"{more}; kept as copied before',
+                f'"{hidden[0].name}"{more}; keeping the last replicated version',
                 commands,
             )
         return commands
 
 
-async def _sorted_out(
+async def _partition_hidden(
     entries: list[ConfigEntry], ask: Ask
 ) -> tuple[list[ConfigEntry], list[ConfigEntry]]:
-    """Return those that the primary does not let us read, and the others."""
+    """Split entries into those that the primary denies access to, and the rest."""
 
     async def is_hidden(entry: ConfigEntry) -> bool:
         query = ConfigEntryQuery(kind=entry.kind, name=entry.name)
@@ -257,18 +259,18 @@ async def _sorted_out(
         except PermissionDeniedError:
             return True
         except ConsulError as error:
-            # An earlier version knows fewer kinds, and has none of the others.
+            # An older primary supports fewer kinds, so it cannot have this entry.
             if _NO_SUCH_KIND not in str(error):
                 raise
         return False
 
     hidden: list[ConfigEntry] = []
     others: list[ConfigEntry] = []
-    for at in range(0, len(entries), ASKED_AT_ONCE):
-        some = entries[at : at + ASKED_AT_ONCE]
-        answers = await asyncio.gather(*map(is_hidden, some))
-        for entry, is_one in zip(some, answers, strict=True):
-            (hidden if is_one else others).append(entry)
+    for at in range(0, len(entries), CONCURRENT_LOOKUPS):
+        batch = entries[at : at + CONCURRENT_LOOKUPS]
+        results = await asyncio.gather(*map(is_hidden, batch))
+        for entry, denied in zip(batch, results, strict=True):
+            (hidden if denied else others).append(entry)
     return hidden, others
 
 
@@ -287,4 +289,4 @@ WRITES = {
     "ConfigEntry.Delete": delete,
 }
 OF_PRIMARY = frozenset(WRITES)
-"""Done in the primary datacenter, whichever the request names."""
+"""The methods that are always forwarded to the primary datacenter."""

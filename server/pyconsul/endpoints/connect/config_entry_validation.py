@@ -1,8 +1,8 @@
-"""What config entries may say: the checks of a write, and what they normalise.
+"""Validate and normalize a single config entry before it is written.
 
-Texts and order are Consul's. ``check`` gets all fields of an entry with their
-zero values, and raises ``ConsulError``. Whether entries fit each other is the
-state's business, not this module's.
+The error texts and their order match Consul's. ``check`` receives all fields of an
+entry, including zero values, and raises ``ConsulError``. The state store checks
+consistency between entries.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ METHODS = frozenset(
 )
 _SUBSET = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?")
 _SUBSET_LENGTH = 63
-"""Of a label of DNS, which subsets and hosts are made of."""
+"""The maximum length of a DNS label, which limits subset names and host labels."""
 _HOST_LENGTH = 255
 _HASHED = ("ring_hash", "maglev")
 _POLICIES = ("", "random", "round_robin", "least_request", *_HASHED)
@@ -40,7 +40,7 @@ _HASH_FIELDS = ("header", "cookie", "query_parameter")
 
 
 def check(kind: str, name: str, fields: Fields) -> None:
-    """Check an entry and normalise its fields; raises ``ConsulError``."""
+    """Validate an entry and normalize its fields in place; raises ``ConsulError``."""
     if kind == "service-splitter" and not fields["Splits"]:
         raise ConsulError("no splits configured")
     problems = _meta_problems(fields["Meta"] or {})
@@ -105,7 +105,7 @@ def _route_match(route: str, match: Fields) -> None:
     for key in ("PathExact", "PathPrefix"):
         if match[key] and not match[key].startswith("/"):
             raise ConsulError(f"{route} {key} doesn't start with '/': \"{match[key]}\"")
-    if _given(match, "PathExact", "PathPrefix", "PathRegex") > 1:
+    if _count_set(match, "PathExact", "PathPrefix", "PathRegex") > 1:
         raise ConsulError(
             f"{route} should only contain at most one of PathExact, PathPrefix, or"
             " PathRegex"
@@ -114,7 +114,7 @@ def _route_match(route: str, match: Fields) -> None:
         where = f"{route} Header[{at}]"
         if not header["Name"]:
             raise ConsulError(f"{where} missing required Name field")
-        if _given(header, "Present", "Exact", "Prefix", "Suffix", "Regex") != 1:
+        if _count_set(header, "Present", "Exact", "Prefix", "Suffix", "Regex") != 1:
             raise ConsulError(
                 f"{where} should only contain one of Present, Exact, Prefix, Suffix,"
                 " or Regex"
@@ -123,7 +123,7 @@ def _route_match(route: str, match: Fields) -> None:
         where = f"{route} QueryParam[{at}]"
         if not parameter["Name"]:
             raise ConsulError(f"{where} missing required Name field")
-        if _given(parameter, "Present", "Exact", "Regex") != 1:
+        if _count_set(parameter, "Present", "Exact", "Regex") != 1:
             raise ConsulError(
                 f"{where} should only contain one of Present, Exact, or Regex"
             )
@@ -142,7 +142,7 @@ def _methods(route: str, methods: list[str]) -> None:
         found.add(method)
 
 
-def _given(fields: Fields, *names: str) -> int:
+def _count_set(fields: Fields, *names: str) -> int:
     return sum(bool(fields[name]) for name in names)
 
 
@@ -162,17 +162,17 @@ def _splitter(name: str, fields: Fields) -> None:
             )
         found.add(key)
         # Hundredths, so that weights such as 33.33 add up; halves are rounded up.
-        hundredths = math.floor(_single(_single(split["Weight"]) * 100) + 0.5)
+        hundredths = math.floor(_float32(_float32(split["Weight"]) * 100) + 0.5)
         split["Weight"] = hundredths / 100
         total += hundredths
     if total != 10000:
         raise ConsulError(
-            f"the sum of all split weights must be 100, not {_single(total / 100):f}"
+            f"the sum of all split weights must be 100, not {_float32(total / 100):f}"
         )
 
 
-def _single(number: float) -> float:
-    """Return a number as the single float that Consul has of it."""
+def _float32(number: float) -> float:
+    """Round a number to the 32-bit float in which Consul stores it."""
     found: float = struct.unpack("f", struct.pack("f", number))[0]
     return found
 
@@ -329,7 +329,7 @@ def _ingress(name: str, fields: Fields) -> None:
 
 
 def _listener_problem(protocol: str, services: list[Fields], tls: bool) -> str:
-    """Return what is wrong with a listener's services and hosts, or ``""``."""
+    """Return the first error in a listener's services and hosts, or an empty string."""
     names: set[str] = set()
     declared: set[str] = set()
     for service in services:

@@ -13,14 +13,14 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 
 
 def get(server: CAContext, args: DiscoveryChainRequest, who: Authorizer) -> Read:
-    """``DiscoveryChain.Get``: a ``DiscoveryChain``, for any name."""
+    """``DiscoveryChain.Get``: compile the chain of a service, registered or not."""
     server.authority.check_enabled()
     if not args.name:
         raise ConsulError("Must provide service name")
     if not (who.allows_all or who.service_read(args.name)):
         raise PermissionDeniedError
     config = server.authority.config()
-    question = CompileRequest(
+    request = CompileRequest(
         service=args.name,
         datacenter=args.evaluate_in_datacenter or server.options.datacenter,
         here=server.options.datacenter,
@@ -29,8 +29,9 @@ def get(server: CAContext, args: DiscoveryChainRequest, who: Authorizer) -> Read
         connect_timeout=args.override_connect_timeout,
         mesh_gateway=args.override_mesh_gateway.mode,
     )
-    read = server.state.discovery_chain(question)
-    if config is None:  # the names of targets are not known yet
+    read = server.state.discovery_chain(request)
+    # Target names depend on the trust domain, which is not known yet.
+    if config is None:
         read.cells += server.state.table(CA_CONFIG).answer(None).cells
     read.value = DiscoveryChain(chain=read.value.compiled, entries=read.value.entries)
     return read

@@ -1,7 +1,7 @@
-"""Intentions: who may reach whom.
+"""The read endpoints for intentions, which control traffic between services.
 
-They are in the config entries of their destinations; those of a cluster that
-comes from before Consul 1.9 have records of their own (``intention_migration.py``).
+Intentions are stored in their destination's config entry. A cluster upgraded from
+before Consul 1.9 can still have legacy records (see ``intention_migration.py``).
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from pyconsul.types.intentions import (
 def list_intentions(
     server: Context, args: IntentionListRequest, who: Authorizer
 ) -> Read:
-    """``Intention.List``: ``Intentions``, the most precise first."""
+    """``Intention.List``: return the readable intentions in precedence order."""
     read = server.state.intentions()
     found: list[Intention] = read.value
-    found = [intention for intention in found if _may_see(who, intention)]
+    found = [intention for intention in found if _can_read(who, intention)]
     if args.legacy:
         found = [intention for intention in found if intention.id]
     if args.filter:
@@ -45,7 +45,7 @@ def list_intentions(
 
 
 def get(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
-    """``Intention.Get``: ``Intentions`` of one, by id or by both names."""
+    """``Intention.Get``: return one intention, by ID or by source and destination."""
     exact = args.exact
     if exact is None and not args.intention_id:
         raise ConsulError("Intention not specified")
@@ -59,14 +59,14 @@ def get(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
         found = [i for i in read.value if i.id == args.intention_id]
     if not found:
         raise NotFoundError("Intention not found")
-    if not all(_may_see(who, one) for one in found):
+    if not all(_can_read(who, one) for one in found):
         raise PermissionDeniedError
     read.value = Intentions(intentions=found, data_origin=_origin(server))
     return read
 
 
 def match(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
-    """``Intention.Match``: a ``list[Intention]`` for each name asked for."""
+    """``Intention.Match``: return the matching intentions for each requested name."""
     wanted = args.match
     if wanted is None or wanted.type not in ("source", "destination"):
         kind = "" if wanted is None else wanted.type
@@ -91,8 +91,13 @@ def match(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read
     return read
 
 
-def of_gateway(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
-    """``Internal.GatewayIntentions``: ``Intentions`` to a terminating gateway's."""
+def gateway_intentions(
+    server: Context, args: IntentionQueryRequest, who: Authorizer
+) -> Read:
+    """``Internal.GatewayIntentions``: list a terminating gateway's intentions.
+
+    These are the intentions whose destination is one of the gateway's linked services.
+    """
     entries = [] if args.match is None else args.match.entries or []
     if len(entries) != 1:
         raise ConsulError(f"Expected 1 gateway name, got {len(entries)}")
@@ -109,7 +114,7 @@ def of_gateway(server: Context, args: IntentionQueryRequest, who: Authorizer) ->
     found = [
         one
         for one in read.value
-        if _may_see(who, one)
+        if _can_read(who, one)
         and names
         and one.destination_name.lower() in (*names, WILDCARD)
     ]
@@ -121,10 +126,10 @@ def of_gateway(server: Context, args: IntentionQueryRequest, who: Authorizer) ->
 
 
 def check(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
-    """``Intention.Check``: whether the source may reach the destination.
+    """``Intention.Check``: return whether the source may connect to the destination.
 
-    The most precise intention decides; one that depends on the request does
-    not allow. Without any the default does: what tokens may do by default.
+    The matching intention with the highest precedence decides, and an L7 intention
+    counts as a denial. If none matches, the default ACL policy applies.
     """
     if not server.options.connect.enabled:
         raise ConnectDisabledError
@@ -144,15 +149,15 @@ def check(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read
     return read
 
 
-def _may_see(who: Authorizer, intention: Intention) -> bool:
-    """Both sides may see who is allowed to talk to whom."""
+def _can_read(who: Authorizer, intention: Intention) -> bool:
+    """Return whether the token may read the intentions of the source or destination."""
     return who.intention_read(intention.source_name) or who.intention_read(
         intention.destination_name
     )
 
 
 def check_namespace(side: str, namespace: str) -> None:
-    """Raise ``ConsulError`` for a namespace other than the one there is."""
+    """Raise ``ConsulError`` for any namespace but the default or the wildcard."""
     if namespace not in ("", NAMESPACE, WILDCARD):
         raise ConsulError(
             f'Invalid {side} namespace "{namespace}": '
@@ -161,7 +166,7 @@ def check_namespace(side: str, namespace: str) -> None:
 
 
 def _origin(server: Context) -> str:
-    """Say where intentions are kept: as before 1.9 until a leader moved them."""
+    """Return ``legacy`` until the intentions are migrated, and then ``config``."""
     return "legacy" if len(server.state.table(INTENTIONS)) else "config"
 
 
@@ -170,5 +175,5 @@ READS = {
     "Intention.Get": get,
     "Intention.List": list_intentions,
     "Intention.Match": match,
-    "Internal.GatewayIntentions": of_gateway,
+    "Internal.GatewayIntentions": gateway_intentions,
 }

@@ -1,7 +1,7 @@
-"""``Intention.Apply``: changes of who may connect to whom.
+"""``Intention.Apply``: create, update and delete intentions.
 
-By names an intention has no id. Those made by the older calls have one, until
-their destination is changed by names or by its config entry.
+An intention written by name has no ID. An intention created through the legacy API
+keeps its ID until its destination is changed by name or through the config entry.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ from pyconsul.types.messages import Reply
 from pyconsul.types.service_validation import multi_error
 
 _DESCRIPTION_MAX = 512
-"""Bytes, as Consul counts them for intentions with an id."""
+"""The maximum size in bytes, as Consul enforces it for intentions with an ID."""
 
 
 class IntentionContext(ClusterContext, Protocol):
-    """A ``Context`` with an authority and intentions."""
+    """A server context with the CA manager and the intention migration state."""
 
     authority: CAManager
     intentions: IntentionMigration
@@ -60,7 +60,7 @@ class IntentionContext(ClusterContext, Protocol):
 def apply(
     server: IntentionContext, args: IntentionRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Intention.Apply``: the id, ``""`` for changes by names."""
+    """``Intention.Apply``: change an intention; return its ID, or ``""`` by name."""
     server.authority.check_enabled()
     given = args.intention or Intention()
     check_namespace("source", given.source_ns)
@@ -89,8 +89,8 @@ def _create(
                 f"duplicate intention found: {new.source_name} => "
                 f"{new.destination_name}"
             )
-        return _write_old(server, "create", new)
-    value = _checked(server, new.destination_name, as_source(new))
+        return _write_legacy(server, "create", new)
+    value = _validated_source(server, new.destination_name, as_source(new))
     destination = NamedService(name=new.destination_name)
     mutation = IntentionMutation(destination=destination, value=value)
     return _propose(server, "create", mutation, new.id)
@@ -111,8 +111,8 @@ def _update(
     _check(given)
     new = _complete(replace(given, created_at=held.created_at))
     if server.intentions.is_old():
-        return _write_old(server, "update", new)
-    value = _checked(server, new.destination_name, as_source(new))
+        return _write_legacy(server, "update", new)
+    value = _validated_source(server, new.destination_name, as_source(new))
     return _propose(server, "update", IntentionMutation(id=new.id, value=value), new.id)
 
 
@@ -124,12 +124,12 @@ def _delete(
         raise ConsulError(f"Cannot delete non-existent intention: '{given.id}'")
     _authorize(who, held.destination_name)
     if server.intentions.is_old():
-        return _write_old(server, "delete", held)
+        return _write_legacy(server, "delete", held)
     return _propose(server, "delete", IntentionMutation(id=given.id), given.id)
 
 
 def _check(given: Intention) -> None:
-    """Check what an intention with an id says; all problems in one error."""
+    """Validate a legacy intention and report all problems in one error."""
     problems: list[str] = []
     for end in ("Source", "Destination"):
         name = given.source_name if end == "Source" else given.destination_name
@@ -140,7 +140,7 @@ def _check(given: Intention) -> None:
     if given.source_type not in ("", "consul"):
         problems.append("SourceType must be set to 'consul'")
     if given.permissions:
-        problems.append("Permissions need an intention by names, without an id")
+        problems.append("Permissions must not be set on an intention with an ID")
     elif given.action not in ("allow", "deny"):
         problems.append("Action must be set to 'allow' or 'deny'")
     if len(given.description.encode()) > _DESCRIPTION_MAX:
@@ -150,7 +150,7 @@ def _check(given: Intention) -> None:
 
 
 def _complete(given: Intention) -> Intention:
-    """Return the intention with all that its writer does not say."""
+    """Return the intention with its server-assigned fields filled in."""
     new = replace(
         given,
         source_ns=NAMESPACE,
@@ -189,8 +189,8 @@ def _upsert(
         type=given.source_type,
         description=given.description,
     )
-    value = _checked(server, given.destination_name, value)
-    return _propose(server, "upsert", _named(given, value))
+    value = _validated_source(server, given.destination_name, value)
+    return _propose(server, "upsert", _mutation_by_name(given, value))
 
 
 def _remove(
@@ -199,13 +199,15 @@ def _remove(
     _authorize(who, given.destination_name)
     held = _by_names(server, given)
     if held is None:
-        return Reply("")  # gone is gone
+        return Reply("")  # Deleting a missing intention succeeds.
     if server.intentions.is_old():
-        return _write_old(server, "delete", held)
-    return _propose(server, "delete", _named(given))
+        return _write_legacy(server, "delete", held)
+    return _propose(server, "delete", _mutation_by_name(given))
 
 
-def _named(given: Intention, value: SourceIntention | None = None) -> IntentionMutation:
+def _mutation_by_name(
+    given: Intention, value: SourceIntention | None = None
+) -> IntentionMutation:
     return IntentionMutation(
         destination=NamedService(name=given.destination_name),
         source=NamedService(name=given.source_name),
@@ -213,11 +215,11 @@ def _named(given: Intention, value: SourceIntention | None = None) -> IntentionM
     )
 
 
-# -- together
+# -- shared helpers
 
 
 def _authorize(who: Authorizer, destination: str) -> None:
-    """Who is connected to decides, not who connects."""
+    """Require write access to the destination's intentions, not the source's."""
     if not who.intention_write(destination):
         raise PermissionDeniedError
 
@@ -232,10 +234,10 @@ def _by_names(server: IntentionContext, like: Intention) -> Intention | None:
     return next((i for i in found if i.source_name == like.source_name), None)
 
 
-def _checked(
+def _validated_source(
     server: IntentionContext, destination: str, value: SourceIntention
 ) -> SourceIntention:
-    """Return a source as it will be kept; errors name its place in the entry."""
+    """Validate and normalize a source; errors give its position in the config entry."""
     row = server.state.config_entry(KIND, destination).value
     sources: list[Any] = row.record.fields["Sources"] or [] if row is not None else []
     at = find_source(sources, value.legacy_id, value.name)
@@ -253,7 +255,7 @@ def _propose(
     return then_shielded(proposed, lambda _: Reply(found))
 
 
-def _write_old(
+def _write_legacy(
     server: IntentionContext, op: str, intention: Intention
 ) -> Future[Reply]:
     request = IntentionRequest(op=op, intention=intention)
@@ -269,8 +271,8 @@ _WRITES = {
     ("upsert", False): _upsert,
     ("delete", False): _remove,
 }
-"""By operation and whether the intention is named by its id."""
+"""The handlers, keyed by operation and by whether the request has an ID."""
 
 WRITES = {"Intention.Apply": apply}
 OF_PRIMARY = frozenset(WRITES)
-"""Done in the primary datacenter, whichever the request names."""
+"""The methods that are always forwarded to the primary datacenter."""

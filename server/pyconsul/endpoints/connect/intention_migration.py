@@ -1,8 +1,8 @@
-"""Intentions as they were kept before Consul 1.9, and the way out of there.
+"""Migrate legacy (pre-1.9) intentions to ``service-intentions`` config entries.
 
-A cluster that comes from an old Consul has records of their own for them. Old
-servers stop at config entries of intentions, so while one is left, changes are
-written the old way; then the leader turns all of them into config entries.
+A cluster upgraded from an old Consul stores intentions as separate records. Pre-1.9
+servers cannot apply intention config entries, so changes use the legacy format while
+such a server remains. The leader then converts all intentions to config entries.
 """
 
 from __future__ import annotations
@@ -36,95 +36,102 @@ from pyconsul.types.intentions import (
 _log = logging.getLogger("server.intentions")
 COMMAND = 12
 _METADATA = 31
-_LOOK_S = 10.0
-"""How often it is looked whether the old servers are gone."""
+_POLL_S = 10.0
+"""Seconds between checks for whether the last pre-1.9 server has left."""
 ENTRIES = "config entries"
-"""The name of the copies that have intentions, too."""
-_KNOWS_ENTRIES = "ft_si"
-"""The tag of servers that know the config entries."""
+"""The name of the config entry replicator, which also replicates intentions."""
+_CONFIG_ENTRIES_TAG = "ft_si"
+"""The Serf tag of servers that support intention config entries."""
 
 
 class ReplicationContext(ClusterContext, Protocol):
-    """A ``Context`` that may have copies of the primary datacenter's entries."""
+    """A server context that can replicate from the primary datacenter."""
 
     replication: Replication
 
 
 class IntentionMigration:
-    """A duty of the leader: turns old intentions into config entries."""
+    """A leader routine that converts legacy intentions to config entries."""
 
     def __init__(self, server: ReplicationContext) -> None:
         self._server = server
         self._task: Task[None] | None = None
-        self._under_way: set[Future[object]] = set()
-        self._closed = False
+        self._in_flight: set[Future[object]] = set()
+        self._migrating = False
 
-    # -- for those who write
+    # -- for the write endpoints
 
     def is_old(self) -> bool:
-        """Tell whether changes have to be written the old way."""
+        """Return whether intention changes must use the legacy format."""
         return bool(len(self._server.state.table(INTENTIONS))) or self.has_old()
 
     def has_old(self) -> bool:
-        """Tell whether a server here would stop at config entries of intentions."""
-        return _has_old(self._server.cluster.lan, self._server.options.datacenter)
+        """Return whether this datacenter still has a pre-1.9 server."""
+        return _has_legacy_server(
+            self._server.cluster.lan, self._server.options.datacenter
+        )
 
     def check_entries(self) -> None:
         """Raise ``ConsulError`` if config entries of intentions cannot be written."""
         if self.is_old():
             raise ConsulError(
-                "servers older than Consul 1.9 know no service-intentions config"
-                " entries: use /v1/connect/intentions until they are replaced"
+                "servers older than Consul 1.9 do not support service-intentions "
+                "config entries: use /v1/connect/intentions until they are replaced"
             )
 
     def propose(self, request: IntentionRequest) -> Future[object]:
-        """Write an old record; not while they are being turned into entries."""
-        if self._closed:
+        """Propose a legacy intention write; raises ``TryLaterError`` during
+        migration.
+        """
+        if self._migrating:
             raise TryLaterError("intentions are being upgraded, try again")
         proposed = self._server.log.propose(command_of(request))
-        self._under_way.add(proposed)
-        proposed.add_done_callback(self._under_way.discard)
+        self._in_flight.add(proposed)
+        proposed.add_done_callback(self._in_flight.discard)
         return proposed
 
-    # -- the duty
+    # -- leader routine
 
     def start(self) -> None:
-        """Turn what is old, as soon as every server can follow."""
+        """Start the task that migrates intentions once all servers support it."""
         self.stop()
         self._task = asyncio.get_running_loop().create_task(self._convert())
 
     def stop(self) -> None:
-        """Another server leads, or this one ends."""
+        """Cancel the migration task."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        self._closed = False
+        self._migrating = False
 
     async def _convert(self) -> None:
         options = self._server.options
         primary = options.primary_datacenter or options.datacenter
-        copies = None if primary == options.datacenter else self._server.replication
-        copying = False
+        replicator = None if primary == options.datacenter else self._server.replication
+        replicating = False
         while len(self._server.state.table(INTENTIONS)):
             wan = self._server.cluster.wan
-            if self.has_old() or (wan is not None and _has_old(wan, primary)):
-                copying = False
-            elif copies is not None and not copying:
-                # Anew: these entries were left out while an old server was here.
-                copies.start()
-                copying = True
-            elif copies is None or copies.is_up_to_date(ENTRIES):
+            if self.has_old() or (wan is not None and _has_legacy_server(wan, primary)):
+                replicating = False
+            elif replicator is not None and not replicating:
+                # Restart replication, which skipped these entries while a pre-1.9
+                # server was present.
+                replicator.start()
+                replicating = True
+            elif replicator is None or replicator.is_up_to_date(ENTRIES):
                 try:
-                    await self._convert_all(writes=copies is None)
+                    await self._convert_all(writes=replicator is None)
                 except ConsulError as error:
                     _log.warning('failed to upgrade intentions: error="%s"', error)
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     async def _convert_all(self, *, writes: bool) -> None:
-        """Write the entries, then delete the old records; may be repeated."""
-        self._closed = True
+        """Write the config entries, then delete the legacy records; this is
+        idempotent.
+        """
+        self._migrating = True
         try:
-            await asyncio.gather(*self._under_way, return_exceptions=True)
+            await asyncio.gather(*self._in_flight, return_exceptions=True)
             sources: dict[str, list[Plain]] = defaultdict(list)
             found: list[Intention] = self._server.state.table(INTENTIONS).all()
             for one in found:
@@ -136,17 +143,17 @@ class IntentionMigration:
                 entry = ConfigEntry(kind=KIND, name=name, fields=fields)
                 await log.propose(encode_config_entry(ConfigEntryRequest(entry=entry)))
             await log.propose(command_of(IntentionRequest(op="delete-all")))
-            said = {"Key": "intention-format", "Value": "config-entry"}
-            body: Plain = {"Datacenter": "", "Entry": said, "Op": "upsert"}
+            marker = {"Key": "intention-format", "Value": "config-entry"}
+            body: Plain = {"Datacenter": "", "Entry": marker, "Op": "upsert"}
             await log.propose(commands.encode_plain(_METADATA, body))
         finally:
-            self._closed = False
-        _log.info("intentions are config entries now: count=%d", len(found))
+            self._migrating = False
+        _log.info("migrated intentions to config entries: count=%d", len(found))
 
 
-def _has_old(pool: Pool, datacenter: str) -> bool:
+def _has_legacy_server(pool: Pool, datacenter: str) -> bool:
     return any(
-        _KNOWS_ENTRIES not in member.tags
+        _CONFIG_ENTRIES_TAG not in member.tags
         and member.status is not Status.LEFT
         and server_of(member, datacenter) is not None
         for member in pool.members()
@@ -154,7 +161,7 @@ def _has_old(pool: Pool, datacenter: str) -> bool:
 
 
 def as_source(one: Intention) -> SourceIntention:
-    """Return an intention with an id as its destination's config entry has it."""
+    """Convert a legacy intention to a source of its destination's config entry."""
     return SourceIntention(
         name=one.source_name,
         action=one.action,
@@ -170,6 +177,6 @@ def as_source(one: Intention) -> SourceIntention:
 
 
 def command_of(request: IntentionRequest) -> bytes:
-    """Return the command of a change."""
+    """Encode an intention request as a Raft command, without its ACL token."""
     body = to_plain(replace(request, token=""))
     return commands.encode_plain(COMMAND, body)

@@ -1,7 +1,7 @@
-"""What intentions may say: the checks of a write, and what they normalise.
+"""Validate and normalize intentions before they are written.
 
-Each works on the source's fields in the config entry of its destination,
-complete with zero values, however the intention was given. Texts are Consul's.
+The checks work on a source's fields in its destination's config entry, with zero values
+filled in, whichever API submitted the intention. The error texts match Consul's.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Fields = dict[str, Any]
 _ACTIONS = ("allow", "deny")
 _PATHS = ("PathExact", "PathPrefix", "PathRegex")
 _MATCHES = ("Present", "Exact", "Prefix", "Suffix", "Regex")
-# Intentions with ids have these; who writes an entry makes intentions without.
+# Only legacy intentions have these fields, and writing a config entry clears them.
 _WITHOUT_ID: Fields = {
     "LegacyID": "",
     "LegacyMeta": None,
@@ -55,9 +55,9 @@ def check_source(where: str, source: Fields, destination: str) -> None:
             f"{where}.Action must be omitted if Permissions are specified"
         )
     if permissions and destination == WILDCARD:
-        # Not every service speaks HTTP.
+        # Not every service uses HTTP.
         raise ConsulError(
-            f"{where}.Permissions need the name of a destination, which is '*' here"
+            f"{where}.Permissions cannot be used with the wildcard destination '*'"
         )
     if not permissions:
         _check_action(where, source["Action"])
@@ -67,13 +67,13 @@ def check_source(where: str, source: Fields, destination: str) -> None:
 
 
 def refuse_partial(where: str, name: str) -> None:
-    """Raise ``ConsulError`` for a name with a wildcard that is not all of it."""
+    """Raise ``ConsulError`` for a name that contains ``*`` among other characters."""
     if WILDCARD in name and name != WILDCARD:
         raise ConsulError(partial_text(where))
 
 
 def partial_text(where: str) -> str:
-    """Return what is said of such a name."""
+    """Return the error message for a name with a partial wildcard."""
     return f"{where}: wildcard character '*' cannot be used with partial values"
 
 
