@@ -1,7 +1,8 @@
-"""What nouns and duties know of the server they are part of.
+"""The interfaces and options through which endpoints and leader routines use the
+server.
 
-``Server`` (``server.py``) is the one ``Context`` there is, and knows them all; they
-know only this file.
+``Server`` (``server.py``) is the only ``Context`` implementation and imports all
+endpoints. The endpoints import this module instead, which avoids an import cycle.
 """
 
 from __future__ import annotations
@@ -28,71 +29,82 @@ class Log(Protocol):
 
     @property
     def is_leader(self) -> bool:
-        """This server leads and holds its lease."""
+        """Whether this server is the Raft leader."""
         ...
 
     @property
     def leader_address(self) -> str:
-        """``ip:port`` of the leader, or empty."""
+        """The leader's ``ip:port``, or an empty string if no leader is known."""
         ...
 
     @property
     def configuration(self) -> Configuration:
-        """The latest membership."""
+        """The latest Raft configuration, which lists the peers."""
         ...
 
     on_leader_change: list[Callable[[bool], None]]
     on_leader_known: list[Callable[[str], None]]
-    """Called with the leader's address when another one is known."""
+    """Callbacks that receive the leader's address whenever it changes."""
 
     @property
     def has_leader_contact(self) -> bool:
-        """This server has ever led or heard a leader."""
+        """Whether this server has ever been the leader or had contact with one."""
         ...
 
     @property
     def applied_index(self) -> int:
-        """The index up to which the state has taken the log in."""
+        """The index of the last log entry applied to the state store."""
         ...
 
     def has_lease(self) -> bool:
-        """Tell whether reads may be answered without asking a quorum."""
+        """Return whether this server holds the leader lease, so reads need no
+        quorum.
+        """
         ...
 
     def peers(self) -> list[str]:
-        """Addresses of the Raft configuration."""
+        """Return the addresses of the servers in the Raft configuration."""
         ...
 
     def propose(self, command: bytes) -> Future[object]:
-        """Resolve with the command's result once committed and applied."""
+        """Append a command; the future has its result once it is committed and
+        applied.
+        """
         ...
 
     def verify_leader(self) -> Future[None]:
-        """Resolve once a quorum confirmed our leadership."""
+        """Return a future that completes when a quorum confirms this server as
+        leader.
+        """
         ...
 
     def last_contact_ms(self) -> int:
-        """Milliseconds since the leader was heard; 0 on the leader."""
+        """Return the milliseconds since the last leader contact; 0 on the leader."""
         ...
 
     def change_membership(
         self, change: Callable[[Configuration], Configuration], /
     ) -> Future[object]:
-        """Resolve once the configuration, changed by one server, is committed."""
+        """Propose a single-server membership change; the future completes on commit."""
         ...
 
     def transfer_leadership(self, target: str = "", /) -> str:
-        """Begin to hand over to a voter; return its id. Raises ``ConsulError``."""
+        """Start a leadership transfer and return the target voter's ID.
+
+        Raises ``ConsulError`` if the transfer cannot start.
+        """
         ...
 
     def stats(self) -> dict[str, str]:
-        """The ``raft`` section of ``consul info``."""
+        """Return the Raft statistics shown in the ``raft`` section of ``consul
+        info``.
+        """
         ...
 
 
 @dataclass(slots=True, frozen=True)
 class FirstToken:
-    """A token to begin with; ``name`` is that of its policy, too."""
+    """A token created at ACL bootstrap, with a policy of the same name."""
 
     name: str
     secret: str
@@ -101,63 +113,76 @@ class FirstToken:
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class AclOptions:
-    """Settings of ACLs."""
+    """The server's ACL settings."""
 
     asked: AclCacheSettings = field(default_factory=AclCacheSettings)
-    """For servers of secondary datacenters."""
+    """The token cache settings for servers in secondary datacenters."""
 
     enabled: bool = False
     opens: bool = True
-    """The default policy allows."""
+    """Whether the default ACL policy is ``allow``."""
     copies_tokens: bool = False
-    """Outside the primary datacenter: its global tokens are copied, and there are
-    local ones (``enable_token_replication``)."""
+    """Whether a secondary datacenter replicates global tokens and allows local tokens
+    (``enable_token_replication``).
+    """
     key_lists: bool = False
-    """Lists of keys need a right of their own (``enable_key_list_policy``)."""
+    """Whether listing keys requires the ``list`` permission
+    (``enable_key_list_policy``).
+    """
     initial_management: str = ""
-    """The secret of a token with every right, which the first leader makes."""
+    """The secret of the initial management token, which the first leader creates."""
     first_tokens: Sequence[FirstToken] = ()
-    """Further tokens, which are made with the first one, and never again."""
+    """Additional tokens that are created once, when the ACL system is bootstrapped."""
     reset_file: str = ""
-    """Where the operator allows a further bootstrap, by the index of the last."""
+    """The file in which an operator writes the reset index to bootstrap ACLs again."""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class ConnectOptions:
-    """Settings of the mesh."""
+    """The server's service mesh (Connect) settings."""
 
     enabled: bool = False
     provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """What the first leader gives the authority; the stored settings rule then."""
+    """The initial CA configuration; after initialization the stored one applies."""
     signs_agents: bool = False
-    """Agents get certificates for TLS (``auto_encrypt.allow_tls``)."""
+    """Whether the server issues TLS certificates to agents
+    (``auto_encrypt.allow_tls``).
+    """
     ca_file: str = ""
     ca_path: str = ""
-    """Authorities of the servers' own certificates, of which those agents hear."""
+    """With ``ca_file``, the CAs of the servers' certificates, which are sent to
+    agents.
+    """
     verify_server_hostname: bool = False
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class AutoConfigOptions:
-    """Whom new agents' settings are told, and which."""
+    """The server's auto-config settings: how to authorize agents and what to send
+    them.
+    """
 
     enabled: bool = False
     method: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """How tokens are judged, as the ``Config`` of an auth method of type ``jwt``."""
+    """The JWT validation settings, in the ``Config`` format of a ``jwt`` auth
+    method.
+    """
     assertions: tuple[str, ...] = ()
-    """Filter expressions about the claims, with ``${node}`` and ``${segment}``."""
+    """Filter expressions on the claims, which can use ``${node}`` and
+    ``${segment}``.
+    """
     settings: Callable[[], dict[str, Any]] = dict
-    """Returns ``AutoConfigResponse.config``, but for what is the agent's own."""
+    """Returns ``AutoConfigResponse.config``, without the node-specific settings."""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class ServerOptions:
-    """Settings of the endpoints; times in seconds."""
+    """The settings of a server's endpoints; times are in seconds."""
 
     datacenter: str
     primary_datacenter: str = ""
-    """Owns config entries; empty: the own."""
+    """The datacenter that owns global data; empty means this datacenter."""
     node_name: str
     node_id: str = ""
     address: str = ""
@@ -172,14 +197,14 @@ class ServerOptions:
     coordinate_period_s: float = 5.0
     rpc_hold_timeout_s: float = RPC_HOLD_TIMEOUT_S
     heartbeat_s: float = 0.15
-    """How often an idle leader is heard: no follower hears it sooner."""
+    """The interval between an idle leader's heartbeats to its followers."""
     autopilot: AutopilotConfig = DEFAULT_AUTOPILOT
-    """What the first leader writes; the stored settings rule from then on."""
+    """The initial autopilot settings; after initialization the stored ones apply."""
     request_limits: RequestLimits = NO_LIMITS
 
 
 class Context(Protocol):
-    """This server: its log, its state, its settings, its clock."""
+    """The server as endpoints see it: its Raft log, state, options and clock."""
 
     log: Log
     state: StateStore
@@ -190,5 +215,5 @@ class Context(Protocol):
     history: History
 
     def now(self) -> float:
-        """Seconds on a monotonic clock."""
+        """Return the current time in seconds on a monotonic clock."""
         ...

@@ -1,7 +1,7 @@
-"""Coordinate: where nodes are on the network.
+"""The ``Coordinate`` endpoints, which store and serve network coordinates.
 
-Updates are gathered and written in batches, so that a large cluster costs few
-log entries: the latest of each node and segment, up to ``_PER_PERIOD`` a period.
+Updates are written in batches, so a large cluster needs few log entries. Each period
+writes the latest update of each node and segment, up to ``_PER_PERIOD`` updates.
 """
 
 from __future__ import annotations
@@ -46,10 +46,11 @@ from pyconsul_client.limits import Limit
 _log = logging.getLogger("server.coordinate")
 BATCH = 128
 _PER_PERIOD = 5 * BATCH
-_ASK_S = 5.0
+_RPC_TIMEOUT_S = 5.0
 _LIMIT = Limit(1 << 16, "coordinate_updates")
-"""Nodes whose coordinates wait for the next write; those of further nodes are dropped
-until then."""
+"""Coordinate updates queued for the next batch write; updates from additional nodes are
+dropped until then.
+"""
 
 
 class _Server(ClusterContext, Protocol):
@@ -57,7 +58,7 @@ class _Server(ClusterContext, Protocol):
 
 
 class CoordinateBatches:
-    """Updates waiting for the next write, and its timer."""
+    """Queues coordinate updates on the leader and writes them in periodic batches."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
@@ -65,7 +66,7 @@ class CoordinateBatches:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, update: Coordinate) -> None:
-        """Take an update; it replaces an older one of the node and segment."""
+        """Queue an update, replacing any queued one for the same node and segment."""
         key = (update.node.lower(), update.segment)
         if key in self._waiting or not _LIMIT.is_full(len(self._waiting)):
             self._waiting[key] = update
@@ -82,17 +83,17 @@ class CoordinateBatches:
         for at in range(0, min(len(updates), _PER_PERIOD), BATCH):
             batch = updates[at : min(at + BATCH, _PER_PERIOD)]
             command = commands.encode_coordinates(batch)
-            self._server.log.propose(command).add_done_callback(_written)
+            self._server.log.propose(command).add_done_callback(_log_failure)
 
     def stop(self) -> None:
-        """Forget what waits: this server no longer leads."""
+        """Discard the queued updates and cancel the timer."""
         self._waiting.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
 
-def _written(done: Future[object]) -> None:
+def _log_failure(done: Future[object]) -> None:
     if done.cancelled():
         return
     error = done.exception()
@@ -101,7 +102,9 @@ def _written(done: Future[object]) -> None:
 
 
 def update(server: _Server, args: CoordinateUpdateRequest, who: Authorizer) -> Reply:
-    """``Coordinate.Update``: ``True`` at once, written with the next batch."""
+    """``Coordinate.Update``: queue a coordinate for the next batch and return at
+    once.
+    """
     coord = args.coord
     if coord is None:
         raise BadRequestError("Must provide Coord")
@@ -128,12 +131,12 @@ def _visible(read: Read, who: Authorizer) -> Read:
 
 
 def list_nodes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Coordinate.ListNodes``: ``list[Coordinate]`` by node, then segment."""
+    """``Coordinate.ListNodes``: return all readable coordinates, sorted by node."""
     return _visible(server.state.coordinates(), who)
 
 
 def node(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
-    """``Coordinate.Node``: ``list[Coordinate]``, one a segment."""
+    """``Coordinate.Node``: return a node's coordinates, one per network segment."""
     if not who.node_read(args.node):
         raise PermissionDeniedError
     return _visible(server.state.coordinates(args.node), who)
@@ -142,10 +145,10 @@ def node(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
 def list_datacenters(
     server: ClusterContext, args: EmptyRequest, who: Authorizer
 ) -> Reply:
-    """``Coordinate.ListDatacenters``: ``list[DatacenterMap]``, those of the WAN first.
+    """``Coordinate.ListDatacenters``: return the servers' coordinates by datacenter.
 
-    The servers that were measured, by name; a server without other datacenters is
-    alone, at the origin.
+    The WAN pool comes before the network areas, and servers are sorted by name. A
+    server without any such pool reports only itself, at the origin.
     """
     found: list[DatacenterMap] = []
     for area_id, pool in server.cluster.paths().items():
@@ -164,17 +167,19 @@ def list_datacenters(
         ]
     if not server.cluster.paths():
         options = server.options
-        alone = Coordinate(node=options.node_name, coord=origin())
-        found.append(DatacenterMap(datacenter=options.datacenter, coordinates=[alone]))
+        only_self = Coordinate(node=options.node_name, coord=origin())
+        found.append(
+            DatacenterMap(datacenter=options.datacenter, coordinates=[only_self])
+        )
     return Reply(found)
 
 
 def round_trips(
     server: ClusterContext, args: RoundTripsRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Coordinate.RoundTrips``: ``MeasuredTrips`` of a server of this datacenter.
+    """``Coordinate.RoundTrips``: return a local server's measured RTTs to a peer.
 
-    Ours alone: a server of Consul answers that it does not know the method.
+    This method is a pyconsul extension, which Consul's servers reject as unknown.
     """
     options, cluster = server.options, server.cluster
     name, _, datacenter = args.node.rpartition(".")
@@ -184,7 +189,7 @@ def round_trips(
             found = server_of(member, datacenter)
             if remote and found and found.name.lower() == name.lower():
                 address, method = found.address, "Coordinate.RoundTrips"
-                return remote.call(address, method, args, timeout_s=_ASK_S)
+                return remote.call(address, method, args, timeout_s=_RPC_TIMEOUT_S)
         raise NotFoundError(f'No server "{args.node}" in the WAN pool')
     pools = cluster.paths().values()
     trips = sorted(trip for pool in pools for trip in pool.round_trips_to(args.peer))

@@ -1,6 +1,6 @@
-"""Methods of features that are off: they say so, on any server, to anyone.
+"""Handlers for unsupported ACL methods, which fail for any caller on any server.
 
-That is what a Consul is like that has no ACLs enabled.
+They return the same error as a Consul server with ACLs disabled.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pyconsul.types.passthrough import ACL_READS, ACL_WRITES
 
 
 def without_acls(server: Context, args: Any, who: Authorizer) -> Reply:
-    """``ACL.*``: raises ``AclDisabledError``."""
+    """Reject an ACL method by raising ``AclDisabledError``."""
     raise AclDisabledError
 
 

@@ -1,4 +1,6 @@
-"""Health: checks, and instances with them."""
+"""The ``Health`` endpoints, which list checks and service instances with their
+health.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +24,14 @@ def _checks(read: Read, expression: str, who: Authorizer) -> Read:
 
 
 def node_checks(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
-    """``Health.NodeChecks``: rows of ``HealthCheck``."""
+    """``Health.NodeChecks``: return a node's checks as ``HealthCheck`` rows."""
     return _checks(server.state.node_checks(args.node), args.filter, who)
 
 
 def service_checks(
     server: Context, args: ServiceSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Health.ServiceChecks``: rows of ``HealthCheck``."""
+    """``Health.ServiceChecks``: return a service's checks as ``HealthCheck`` rows."""
     read = server.state.service_checks(args.service_name, args.node_meta_filters)
     return sort_records(server, args.source, _checks(read, args.filter, who))
 
@@ -37,7 +39,7 @@ def service_checks(
 def checks_in_state(
     server: Context, args: ChecksInStateRequest, who: Authorizer
 ) -> Read:
-    """``Health.ChecksInState``: rows of ``HealthCheck``."""
+    """``Health.ChecksInState``: return the ``HealthCheck`` rows with a given status."""
     read = server.state.checks_in_state(args.state, args.node_meta_filters)
     return sort_records(server, args.source, _checks(read, args.filter, who))
 
@@ -45,7 +47,7 @@ def checks_in_state(
 def service_nodes(
     server: Context, args: ServiceSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Health.ServiceNodes``: rows of ``CheckServiceNode``."""
+    """``Health.ServiceNodes``: return a service's ``CheckServiceNode`` rows."""
     if args.ingress:
         read = server.state.ingress_nodes(
             args.service_name, args.node_meta_filters, args.passing_only

@@ -1,4 +1,4 @@
-"""Internal: the whole catalog at once, for the UI."""
+"""The ``Internal`` endpoints: catalog dumps for the UI, user events and the keyring."""
 
 from __future__ import annotations
 
@@ -32,19 +32,21 @@ from pyconsul.types.operator import EventFireRequest, KeyringRequest, KeyringRes
 
 
 def node_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Internal.NodeDump``: ``list[NodeInfo]`` by name."""
+    """``Internal.NodeDump``: return all nodes with their services and checks."""
     return _visible(server.state.node_dump(), args.filter, who)
 
 
 def node_info(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
-    """``Internal.NodeInfo``: ``list[NodeInfo]`` of none or one."""
+    """``Internal.NodeInfo``: return one node's details, as a list of at most one."""
     return _visible(server.state.node_dump(args.node), args.filter, who)
 
 
 def _visible(read: Read, expression: str, who: Authorizer) -> Read:
     if not who.allows_all:
         read.value = [
-            _seen(info, who) for info in read.value if who.node_read(info.node)
+            _filter_node_info(info, who)
+            for info in read.value
+            if who.node_read(info.node)
         ]
     if expression:
         selects = compile_filter(expression, NODE_INFO)
@@ -52,7 +54,7 @@ def _visible(read: Read, expression: str, who: Authorizer) -> Read:
     return read
 
 
-def _seen(info: NodeInfo, who: Authorizer) -> NodeInfo:
+def _filter_node_info(info: NodeInfo, who: Authorizer) -> NodeInfo:
     return replace(
         info,
         services=[s for s in info.services if who.service_read(s.service)],
@@ -65,7 +67,7 @@ def _seen(info: NodeInfo, who: Authorizer) -> NodeInfo:
 
 
 def service_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Internal.ServiceDump``: a ``ServiceDump``."""
+    """``Internal.ServiceDump``: return all service instances and gateway links."""
     read, linked = server.state.service_dump(), server.state.all_gateway_services()
     gateways: list[GatewayService] = linked.value
     if not who.allows_all:
@@ -85,10 +87,9 @@ def service_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> R
 def gateway_service_dump(
     server: Context, args: ServiceSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Internal.GatewayServiceDump``: ``list[ServiceInfo]``.
+    """``Internal.GatewayServiceDump``: return the instances behind a gateway.
 
-    The instances of the services behind a gateway; a service without any is
-    there with what links it to the gateway alone.
+    A linked service without instances gets one entry that has only the gateway link.
     """
     if not args.service_name:
         raise ConsulError("Must provide gateway name")
@@ -123,13 +124,13 @@ EVENT_PREFIX = "consul:event:"
 def event_fire(
     server: ClusterContext, args: EventFireRequest, who: Authorizer
 ) -> Reply:
-    """``Internal.EventFire``: ``True`` once the LAN pool has the event."""
+    """``Internal.EventFire``: broadcast a user event to the LAN gossip pools."""
     if not who.event_write(args.name):
         raise PermissionDeniedError
     try:
         server.cluster.tell(EVENT_PREFIX + args.name, args.payload)
     except TooLargeError as error:
-        # A plain failure for who fires it, with Consul's words for one pool of many.
+        # Report a generic error, in Consul's multi-error format for one segment.
         raise ConsulError(
             "1 error occurred:\n\t* error broadcasting event to segment "
             f'"": {error}\n\n'
@@ -140,9 +141,10 @@ def event_fire(
 def keyring_operation(
     server: FederationContext, args: KeyringRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``Internal.KeyringOperation``: ``list[KeyringResponse]``, the WAN pool first.
+    """``Internal.KeyringOperation``: run a keyring operation in every gossip pool.
 
-    Failures are in the answers: members that refuse are no error of the call.
+    The WAN pool's result comes first. Member failures are reported in the results and
+    do not fail the call.
     """
     if args.operation == "list":
         if not who.keyring_read():
@@ -154,43 +156,43 @@ def keyring_operation(
 
 async def _on_all_pools(server: FederationContext, args: KeyringRequest) -> Reply:
     own, cluster = KeyringResponse(datacenter=server.options.datacenter), server.cluster
-    here_alone = args.local_only or args.forwarded
-    answers: list[KeyringResponse] = []
-    if cluster.wan is not None and not here_alone:
-        answers.append(await _on_pool(args, cluster.wan, replace(own, wan=True)))
+    skip_remote = args.local_only or args.forwarded
+    responses: list[KeyringResponse] = []
+    if cluster.wan is not None and not skip_remote:
+        responses.append(await _on_pool(args, cluster.wan, replace(own, wan=True)))
     for segment, pool in cluster.segments.pools.items():
-        answers.append(await _on_pool(args, pool, replace(own, segment=segment)))
-    if not here_alone:
+        responses.append(await _on_pool(args, pool, replace(own, segment=segment)))
+    if not skip_remote:
         others = known_datacenters(server, areas=False)[1:]
         there = [_on_datacenter(server, args, name) for name in others]
         for found in await asyncio.gather(*there):
-            answers += found
-    return Reply(answers)
+            responses += found
+    return Reply(responses)
 
 
 async def _on_datacenter(
     server: FederationContext, args: KeyringRequest, name: str
 ) -> list[KeyringResponse]:
-    """Ask a server of another datacenter; if none answers, that is the answer."""
+    """Run a keyring operation in another datacenter; an RPC error becomes a result."""
     request = replace(args, datacenter=name, forwarded=True)
     try:
-        answer = server.call("Internal.KeyringOperation", request)
-        reply = answer if isinstance(answer, Reply) else await answer
+        response = server.call("Internal.KeyringOperation", request)
+        reply = response if isinstance(response, Reply) else await response
     except ConsulError as error:
         return [KeyringResponse(datacenter=name, error=str(error))]
     return reply.value
 
 
 async def _on_pool(
-    args: KeyringRequest, pool: Pool, answer: KeyringResponse
+    args: KeyringRequest, pool: Pool, response: KeyringResponse
 ) -> KeyringResponse:
-    """Return the answer with what the members of a pool said."""
+    """Run a keyring operation in one pool and add its outcome to ``response``."""
     try:
         found = await pool.key_operation(args.operation, args.key, args.relay_factor)
     except ConsulError as error:
-        return replace(answer, error=str(error))
+        return replace(response, error=str(error))
     return replace(
-        answer,
+        response,
         messages=dict(found.messages),
         keys=dict(found.keys),
         primary_keys=dict(found.primary_keys),

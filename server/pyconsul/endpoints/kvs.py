@@ -1,4 +1,4 @@
-"""KVS: the key-value store."""
+"""The ``KVS`` endpoints, which read and write the key/value store."""
 
 from __future__ import annotations
 
@@ -25,76 +25,78 @@ from pyconsul.types.messages import (
     TxnRequest,
 )
 
-_BATCH = 200  # items judged at once
+_BATCH = 200  # items filtered per slice
 _OPERATIONS = frozenset(
     ("set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree")
 )
 
 
 def may_read(who: Authorizer, key: str) -> bool:
-    """Tell whether a key may be read; what the servers keep there is the operators'."""
+    """Return whether the token may read a key; internal keys need ``operator:read``."""
     return who.operator_read() if key.startswith(HIDDEN) else who.key_read(key)
 
 
 def may_write(who: Authorizer, key: str) -> bool:
-    """Tell whether a key may be written."""
+    """Return whether the token may write a key; internal keys need
+    ``operator:write``.
+    """
     return who.operator_write() if key.startswith(HIDDEN) else who.key_write(key)
 
 
-def _may_list(server: Context, prefix: str, who: Authorizer) -> None:
-    """Raise ``PermissionDeniedError`` where lists need a right of their own."""
+def _check_list(server: Context, prefix: str, who: Authorizer) -> None:
+    """Require the ``list`` permission if ``enable_key_list_policy`` is set."""
     if server.options.acl.key_lists and not who.key_list(prefix):
         raise PermissionDeniedError
 
 
 def get(server: Context, args: KeyRequest, who: Authorizer) -> Read:
-    """``KVS.Get``: the key's row, or ``None``; O(1)."""
+    """``KVS.Get``: return a key's row, or ``None``."""
     if not may_read(who, args.key):
         raise PermissionDeniedError
     return server.state.kv_get(args.key)
 
 
 def list_entries(server: Context, args: KeyRequest, who: Authorizer) -> Read:
-    """``KVS.List``: rows of the keys below ``args.key`` that may be read."""
-    _may_list(server, args.key, who)
+    """``KVS.List``: return the rows of the readable keys under a prefix."""
+    _check_list(server, args.key, who)
     read = server.state.kv_list(args.key)
     if not who.allows_all or args.key.startswith(HIDDEN):
-        _keep(read, lambda row: may_read(who, row.record.key))
+        _filter_read(read, lambda row: may_read(who, row.record.key))
     return read
 
 
 def list_keys(server: Context, args: KeyListRequest, who: Authorizer) -> Read:
-    """``KVS.ListKeys``: keys below the prefix, cut at the separator."""
-    _may_list(server, args.prefix, who)
+    """``KVS.ListKeys``: return key names under a prefix, truncated at a separator."""
+    _check_list(server, args.prefix, who)
     read = server.state.kv_keys(args.prefix, args.seperator)
     if not who.allows_all:
-        _keep(read, lambda key: may_read(who, key))
+        _filter_read(read, lambda key: may_read(who, key))
     return read
 
 
-def _keep(read: Read, chosen: Callable[[Any], bool]) -> None:
-    """Keep some of a read's items; of many by turns."""
+def _filter_read(read: Read, predicate: Callable[[Any], bool]) -> None:
+    """Filter a read's items; a long list is filtered lazily, in slices."""
     items: list[Any] | LazyValue[list[Any]] = read.value
     if not isinstance(items, LazyValue) and len(items) <= _BATCH:
-        read.value = list(filter(chosen, items))
+        read.value = list(filter(predicate, items))
     else:
-        read.value = LazyValue(_choose(items, chosen))
+        read.value = LazyValue(_filter_sliced(items, predicate))
 
 
-def _choose(
-    items: list[Any] | LazyValue[list[Any]], chosen: Callable[[Any], bool]
+def _filter_sliced(
+    items: list[Any] | LazyValue[list[Any]], predicate: Callable[[Any], bool]
 ) -> SlicedWork[list[Any]]:
     if isinstance(items, LazyValue):
         items = yield from items.work
     found: list[Any] = []
     for at in range(0, len(items), _BATCH):
-        found += filter(chosen, items[at : at + _BATCH])
+        found += filter(predicate, items[at : at + _BATCH])
         yield
     return found
 
 
 def apply(server: Context, args: KVSRequest, who: Authorizer) -> Reply | Future[Reply]:
-    """``KVS.Apply``: one write; the value says whether it took effect."""
+    """``KVS.Apply``: perform one KV write and return whether it took effect."""
     entry = args.dir_ent
     if args.op not in _OPERATIONS:
         raise ConsulError(f"unknown KVS operation: {args.op}")
@@ -109,9 +111,11 @@ def apply(server: Context, args: KVSRequest, who: Authorizer) -> Reply | Future[
     if args.op == "lock" and server.lock_delays.delays(entry.key):
         return Reply(False)
     command = commands.encode_kvs(args)
-    if args.op == "delete-tree" and (spared := preserve_hidden_keys(server, entry.key)):
+    if args.op == "delete-tree" and (
+        preserved := preserve_hidden_keys(server, entry.key)
+    ):
         tree = TxnOp(kv=TxnKVOp(verb=args.op, dir_ent=entry))
-        request = TxnRequest(datacenter=args.datacenter, ops=[tree, *spared])
+        request = TxnRequest(datacenter=args.datacenter, ops=[tree, *preserved])
         command = commands.encode_txn(request)
     proposed = server.log.propose(command)
     return then_shielded(proposed, _applied, refusal="raft apply failed: ")

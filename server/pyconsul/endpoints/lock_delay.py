@@ -1,6 +1,6 @@
-"""Lock-delay: keys of an ended session refuse new locks for a while.
+"""Lock-delay, which briefly blocks new locks on the keys of an invalidated session.
 
-Kept in the leader's memory and judged before a lock is proposed, so that
+The delays are kept in the leader's memory and checked before a lock is proposed, so
 applying commands needs no clock.
 """
 
@@ -14,7 +14,7 @@ LOCK_DELAY_MAX_S = 60.0
 
 
 class LockDelays:
-    """Deadlines by key; expired ones go when looked at or swept."""
+    """The lock-delay deadlines by key; expired entries are removed lazily."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -24,18 +24,18 @@ class LockDelays:
         return len(self._until)
 
     def add(self, session: Session, keys: Sequence[str]) -> None:
-        """A session that held ``keys`` has ended."""
+        """Start the lock-delay for the keys that an invalidated session held."""
         delay_s = min(session.lock_delay / 1e9, LOCK_DELAY_MAX_S)
         if delay_s <= 0 or not keys:
             return
         now = self._now()
-        if len(self._until) > 1024:  # a sweep keeps the table to live deadlines
+        if len(self._until) > 1024:  # Sweep expired entries to bound the size.
             self._until = {k: t for k, t in self._until.items() if t > now}
         for key in keys:
             self._until[key] = now + delay_s
 
     def delays(self, key: str) -> bool:
-        """Say whether ``key`` may not be locked now."""
+        """Return whether a lock-delay currently prevents locking ``key``."""
         until = self._until.get(key)
         if until is None:
             return False

@@ -1,4 +1,6 @@
-"""Operator: Raft peers and autopilot."""
+"""The ``Operator`` endpoints: Raft peers, autopilot, replication status and
+segments.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +29,17 @@ from pyconsul.types.operator import (
 
 _log = logging.getLogger("server.operator")
 _UNKNOWN = "(unknown)"
-_TELLS = ": Missing operator:{} permissions"
+_MISSING_PERMISSION = ": Missing operator:{} permissions"
 _PROTOCOL = "3"
 TRANSFER_S = 5.0
-"""How long another server may take to lead; it needs one election."""
+"""Seconds to wait for a leadership transfer, which needs one election."""
 
 
 def raft_configuration(
     server: ClusterContext, args: EmptyRequest, who: Authorizer
 ) -> Read:
-    """``Operator.RaftGetConfiguration``: a ``RaftConfiguration``; never blocks."""
-    _may_read(who)
+    """``Operator.RaftGetConfiguration``: return the Raft peers, without blocking."""
+    _check_read(who)
     log = server.log
     names = {row.record.id: row.record.node for row in server.state.nodes().value}
     members = server.cluster.autopilot.servers()
@@ -61,8 +63,8 @@ def raft_configuration(
 def remove_peer_by_id(
     server: Context, args: RaftRemovePeerRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``Operator.RaftRemovePeerByID``: ``True`` once it is out."""
-    _may_write(who)
+    """``Operator.RaftRemovePeerByID``: remove the Raft peer with an ID."""
+    _check_write(who)
     peer = server.log.configuration.get(args.id)
     if peer is None:
         raise ConsulError(f'id "{args.id}" was not found in the Raft configuration')
@@ -72,8 +74,8 @@ def remove_peer_by_id(
 def remove_peer_by_address(
     server: Context, args: RaftRemovePeerRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``Operator.RaftRemovePeerByAddress``: ``True`` once it is out."""
-    _may_write(who)
+    """``Operator.RaftRemovePeerByAddress``: remove the Raft peer at an address."""
+    _check_write(who)
     for peer in server.log.configuration.servers:
         if peer.address == args.address:
             return _remove(server, peer)
@@ -95,15 +97,17 @@ def _remove(server: Context, peer: Peer) -> Future[Reply]:
 def transfer_leader(
     server: Context, args: RaftTransferLeaderRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``Operator.TransferLeader``: ``True`` once this server leads no more."""
-    _may_write(who)
+    """``Operator.TransferLeader``: transfer leadership and reply after stepping
+    down.
+    """
+    _check_write(who)
     if args.id and server.log.configuration.get(args.id) is None:
         raise ConsulError(f'id "{args.id}" was not found in the Raft configuration')
     loop = asyncio.get_running_loop()
     done: Future[Reply] = loop.create_future()
 
-    def changed(leads: bool) -> None:
-        if not leads:
+    def changed(is_leader: bool) -> None:
+        if not is_leader:
             succeed(done, Reply(True))
 
     callbacks = server.log.on_leader_change
@@ -129,8 +133,8 @@ def transfer_leader(
 def autopilot_config(
     server: ClusterContext, args: DCSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Operator.AutopilotGetConfiguration``: an ``AutopilotConfig``."""
-    _may_read(who, _TELLS)
+    """``Operator.AutopilotGetConfiguration``: return the autopilot settings."""
+    _check_read(who, _MISSING_PERMISSION)
     read = server.state.autopilot_config()
     read.value = server.cluster.autopilot.config
     return read
@@ -139,8 +143,8 @@ def autopilot_config(
 def set_autopilot_config(
     server: Context, args: AutopilotSetConfigRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``Operator.AutopilotSetConfiguration``: whether it was written."""
-    _may_write(who, _TELLS)
+    """``Operator.AutopilotSetConfiguration``: store settings; return whether it did."""
+    _check_write(who, _MISSING_PERMISSION)
     written = server.log.propose(commands.encode_autopilot(args))
     return then_shielded(written, lambda result: Reply(result))
 
@@ -148,46 +152,50 @@ def set_autopilot_config(
 def server_health(
     server: ClusterContext, args: DCSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Operator.ServerHealth``: an ``AutopilotHealth``; never blocks."""
-    _may_read(who, _TELLS)
+    """``Operator.ServerHealth``: return autopilot's health report, without blocking."""
+    _check_read(who, _MISSING_PERMISSION)
     return Read(server.cluster.autopilot.health(), 1, ())
 
 
 def all_servers(
     server: ClusterContext, args: DCSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Operator.AutopilotState``; never blocks."""
-    _may_read(who, _TELLS)
+    """``Operator.AutopilotState``: return the state of all servers, without
+    blocking.
+    """
+    _check_read(who, _MISSING_PERMISSION)
     instances = [row.record for row in server.state.service_nodes("consul").value]
     health = server.cluster.autopilot.health()
     return Read(autopilot_state(health, instances), 1, ())
 
 
-class Copying(ClusterContext, Protocol):
-    """A server that may copy from the primary datacenter."""
+class ReplicatingContext(ClusterContext, Protocol):
+    """A server context that can replicate from the primary datacenter."""
 
     replication: Replication
 
 
-def replication_status(server: Copying, args: EmptyRequest, who: Authorizer) -> Read:
-    """``Operator.ReplicationStatus``; never blocks."""
-    _may_read(who)
+def replication_status(
+    server: ReplicatingContext, args: EmptyRequest, who: Authorizer
+) -> Read:
+    """``Operator.ReplicationStatus``: return replication progress, without blocking."""
+    _check_read(who)
     return Read(server.replication.status(), 1, ())
 
 
-def _may_read(who: Authorizer, more: str = "") -> None:
+def _check_read(who: Authorizer, suffix: str = "") -> None:
     if not who.operator_read():
-        raise PermissionDeniedError("Permission denied" + more.format("read"))
+        raise PermissionDeniedError("Permission denied" + suffix.format("read"))
 
 
-def _may_write(who: Authorizer, more: str = "") -> None:
+def _check_write(who: Authorizer, suffix: str = "") -> None:
     if not who.operator_write():
-        raise PermissionDeniedError("Permission denied" + more.format("write"))
+        raise PermissionDeniedError("Permission denied" + suffix.format("write"))
 
 
 def list_segments(server: ClusterContext, args: EmptyRequest, who: Authorizer) -> Reply:
-    """``Operator.ListSegments``: the names; the default segment has none."""
-    _may_read(who)
+    """``Operator.ListSegments``: return the segment names; the default is ``""``."""
+    _check_read(who)
     return Reply(sorted(server.cluster.segments.pools))
 
 

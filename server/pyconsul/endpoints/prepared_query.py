@@ -1,4 +1,4 @@
-"""PreparedQuery: stored look-ups."""
+"""The ``PreparedQuery`` endpoints, which manage and execute stored service queries."""
 
 from __future__ import annotations
 
@@ -41,43 +41,45 @@ from pyconsul.types.prepared_queries import (
 )
 from pyconsul.types.records import CheckServiceNode
 
-_REFUSAL = "raft apply failed: "
+_APPLY_ERROR_PREFIX = "raft apply failed: "
 _REDACTED = "<hidden>"
 _NEAREST = 10
-"""Within so many first results the requested node itself comes to the front."""
+"""The source node moves to the front if it is within this many first results."""
 _shuffle = Random().shuffle
 
 
 def apply(
     server: Context, args: PreparedQueryRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``PreparedQuery.Apply``: the id of the query."""
+    """``PreparedQuery.Apply``: create, update or delete a query and return its ID."""
     query = args.query
-    _may_write(query, who)
+    _check_write(query, who)
     if args.op == "create":
         if query.id:
             raise ConsulError("ID must be empty when creating a new prepared query")
-        # The id is drawn here, by the leader: applying a command draws nothing.
+        # The leader generates the ID, because applying a command must be deterministic.
         query = replace(query, id=str(uuid.uuid4()))
     elif args.op in ("update", "delete"):
-        held = _known(server, query.id)
+        held = _find_query(server, query.id)
         if held is None:
             raise ConsulError(
                 f"Cannot modify non-existent prepared query: '{query.id}'"
             )
-        _may_write(held, who)
+        _check_write(held, who)
     else:
         raise ConsulError(f"Unknown prepared query operation: {args.op}")
     if args.op != "delete":
         _check(query)
     command = commands.encode_prepared_query(replace(args, query=query))
     return then_shielded(
-        server.log.propose(command), lambda _: Reply(query.id), refusal=_REFUSAL
+        server.log.propose(command),
+        lambda _: Reply(query.id),
+        refusal=_APPLY_ERROR_PREFIX,
     )
 
 
-def _may_write(query: PreparedQuery, who: Authorizer) -> None:
-    """Raise ``PermissionDeniedError``; queries without a name are anybody's."""
+def _check_write(query: PreparedQuery, who: Authorizer) -> None:
+    """Require ``query:write`` for a named query; unnamed queries need no permission."""
     if _has_name(query) and not who.query_write(query.name):
         raise PermissionDeniedError
 
@@ -86,14 +88,14 @@ def _has_name(query: PreparedQuery) -> bool:
     return bool(query.name or query.template.type)
 
 
-def _shown(query: PreparedQuery, who: Authorizer) -> PreparedQuery:
-    """Return a query with its token hidden from who may not change tokens."""
+def _redacted(query: PreparedQuery, who: Authorizer) -> PreparedQuery:
+    """Return a query with its token redacted unless the caller has ``acl:write``."""
     if not query.token or who.acl_write():
         return query
     return replace(query, token=_REDACTED)
 
 
-def _known(server: Context, query_id: str) -> PreparedQuery | None:
+def _find_query(server: Context, query_id: str) -> PreparedQuery | None:
     try:
         found: list[PreparedQuery] = server.state.prepared_query(query_id).value
         return found[0] if found else None
@@ -105,7 +107,7 @@ def _check(query: PreparedQuery) -> None:
     if not (query.name or query.session or query.template.type):
         raise _invalid("Must be bound to a session")
     if query.token == _REDACTED:
-        # Somebody edits what a reader without rights was shown.
+        # The client submitted a definition that it read without acl:write.
         raise _invalid(
             f"Bad Token '{query.token}', it looks like a query definition "
             "with a redacted token was submitted"
@@ -131,8 +133,8 @@ def _check(query: PreparedQuery) -> None:
             raise _invalid(f"DNS TTL '{ttl}', must be at most {DNS_TTL_S_MAX}s")
 
 
-def _invalid(why: str) -> ConsulError:
-    return ConsulError(f"Invalid prepared query: {why}")
+def _invalid(reason: str) -> ConsulError:
+    return ConsulError(f"Invalid prepared query: {reason}")
 
 
 def _may_read(query: PreparedQuery, who: Authorizer) -> bool:
@@ -140,33 +142,36 @@ def _may_read(query: PreparedQuery, who: Authorizer) -> bool:
 
 
 def _readable(query: PreparedQuery, who: Authorizer) -> PreparedQuery:
-    """Return a query as it may be seen; raises ``PermissionDeniedError``."""
+    """Check read access and return the redacted query.
+
+    Raises ``PermissionDeniedError``.
+    """
     if _has_name(query) and not _may_read(query, who):
         raise PermissionDeniedError
-    return _shown(query, who)
+    return _redacted(query, who)
 
 
 def list_queries(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``PreparedQuery.List``: ``list[PreparedQuery]`` by id."""
+    """``PreparedQuery.List``: return the readable queries, sorted by ID."""
     read = server.state.prepared_queries()
     found: list[PreparedQuery] = read.value
-    read.value = [_shown(query, who) for query in found if _may_read(query, who)]
+    read.value = [_redacted(query, who) for query in found if _may_read(query, who)]
     return read
 
 
 def get(server: Context, args: PreparedQuerySpecificRequest, who: Authorizer) -> Read:
-    """``PreparedQuery.Get``: a list of none or one."""
+    """``PreparedQuery.Get``: return a query by ID, as a list of at most one."""
     read = server.state.prepared_query(args.query_id)
     read.value = [_readable(query, who) for query in read.value]
     if not read.value:
-        read.index = 1  # on the wire this is an error, which carries no index
+        read.index = 1  # On the wire this is an error, which has no index.
     return read
 
 
 def explain(
     server: Context, args: PreparedQueryExecuteRequest, who: Authorizer
 ) -> Read:
-    """``PreparedQuery.Explain``: the query a name leads to, or ``None``."""
+    """``PreparedQuery.Explain``: return the rendered query for a name, or ``None``."""
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
     return Read(None if query is None else _readable(query, who), 1, ())
 
@@ -174,36 +179,41 @@ def explain(
 def execute(
     server: FederationContext, args: PreparedQueryExecuteRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``PreparedQuery.Execute``: a ``QueryResult``, or ``None``; never blocks."""
+    """``PreparedQuery.Execute``: run a query with failover; ``None`` if it is unknown.
+
+    This is never a blocking query.
+    """
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
     if query is None:
         return Reply(None, 1)
-    nodes = _found(server, query, args.connect, who)
+    nodes = _matching_instances(server, query, args.connect, who)
     if not nodes and (
         query.service.failover.datacenters or query.service.failover.nearest_n
     ):
         here = _result(server, query, nodes, args.limit)
-        looking = look_elsewhere(server, query, args, here)
-        return then(asyncio.ensure_future(looking), lambda found: Reply(found, 1))
-    nodes = _sorted(server, _start(server, query.service, args), nodes)
+        failover_result = look_elsewhere(server, query, args, here)
+        return then(
+            asyncio.ensure_future(failover_result), lambda found: Reply(found, 1)
+        )
+    nodes = _sorted(server, _sort_origin(server, query.service, args), nodes)
     return Reply(_result(server, query, nodes, args.limit), 1)
 
 
 def execute_remote(
     server: Context, args: PreparedQueryExecuteRemoteRequest, who: Authorizer
 ) -> Read:
-    """``PreparedQuery.ExecuteRemote``: a ``QueryResult``, in no order.
+    """``PreparedQuery.ExecuteRemote``: run a query for a datacenter that fails over.
 
-    Another datacenter had no instance of its own and fails over to this one.
+    The instances are returned in random order.
     """
-    nodes = _found(server, args.query, args.connect, who)
+    nodes = _matching_instances(server, args.query, args.connect, who)
     return Read(_result(server, args.query, nodes, args.limit), 1, ())
 
 
-def _found(
+def _matching_instances(
     server: Context, query: PreparedQuery, connect: bool, who: Authorizer
 ) -> list[CheckServiceNode]:
-    """Return a query's instances, shuffled."""
+    """Return the readable instances that match a query, in random order."""
     wanted = query.service
     rows = server.state.check_service_nodes(
         wanted.service, connect=wanted.connect or connect
@@ -228,7 +238,7 @@ def _result(
 
 
 def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
-    """Tell whether an instance is healthy and as the query wants it."""
+    """Return whether an instance meets a query's health, metadata and tag filters."""
     ignored = wanted.ignore_check_ids or ()
     states = {c.status for c in found.checks if c.check_id not in ignored}
     if "critical" in states or (wanted.only_passing and states - {"passing"}):
@@ -247,10 +257,10 @@ def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
     return True
 
 
-def _start(
+def _sort_origin(
     server: Context, wanted: ServiceQuery, args: PreparedQueryExecuteRequest
 ) -> QuerySource:
-    """Return where distances begin: the request's wish, else the query's."""
+    """Return the origin for RTT sorting, from the request's or the query's ``near``."""
     source = args.source
     near = source.node or wanted.near
     if near == "_agent":
@@ -271,7 +281,9 @@ def _start(
 def _sorted(
     server: Context, source: QuerySource, nodes: list[CheckServiceNode]
 ) -> list[CheckServiceNode]:
-    """Return the nodes by distance, the source's own in front if it is near."""
+    """Sort instances by RTT, moving one on the source node to the front if it is
+    near.
+    """
     if not source.node or source.datacenter not in ("", server.options.datacenter):
         return nodes
     nodes = list(sort_items(server, source, nodes, lambda found: found.node.node))

@@ -1,4 +1,4 @@
-"""Prepared queries that look in other datacenters when nothing healthy is here."""
+"""Fail a prepared query over to other datacenters if it has no local instances."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _log = logging.getLogger("server")
 
 
 def targets(failover: QueryFailover, known: list[str]) -> Iterator[str]:
-    """Yield the datacenters to try, in order; ``known`` begins with the own.
+    """Yield the datacenters to try: the nearest ones, then the explicitly listed ones.
 
-    First the nearest, then those listed. The own one, unknown ones and those that
-    were among the nearest are left out; one that is listed twice is tried twice.
+    ``known`` starts with the local datacenter. Listed names that are local, unknown or
+    already among the nearest are skipped. A name that is listed twice is tried twice.
     """
     nearest = known[1 : 1 + failover.nearest_n]
     yield from nearest
@@ -43,10 +43,10 @@ async def look_elsewhere(
     args: PreparedQueryExecuteRequest,
     here: QueryResult,
 ) -> QueryResult:
-    """Return what the first datacenter with a healthy instance has.
+    """Return the result from the first failover datacenter with a healthy instance.
 
-    Without any: the last empty answer. Each datacenter tried counts, also one
-    that does not answer.
+    If none has one, return the last empty result. ``failovers`` counts every datacenter
+    tried, including those that failed to respond.
     """
     found, tried = here, 0
     for name in targets(query.service.failover, known_datacenters(server)):

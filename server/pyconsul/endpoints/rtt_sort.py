@@ -1,7 +1,6 @@
-"""Sorting by the round trip from a node.
+"""Sort query results by estimated round-trip time from the request's ``Source`` node.
 
-The order is stable: what is equally far, or has no coordinate, keeps its place
-among its like. The sources are ``Source`` of the requests.
+The sort is stable, so items with equal RTT or without a coordinate keep their order.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from pyconsul.types.messages import QuerySource
 def sort_items(
     server: Context, source: QuerySource, items: list[Any], node: Callable[[Any], str]
 ) -> list[Any]:
-    """Return ``items`` by the distance of ``node(item)`` from the source's node.
+    """Return ``items`` sorted by the RTT from the source node to ``node(item)``.
 
-    As they were if the source names no node, one without a coordinate, or is in
-    another datacenter: coordinates of two datacenters cannot be compared.
+    The order is unchanged if the source has no node, has no coordinate, or is in
+    another datacenter, whose coordinates are not comparable.
     """
-    if not source.node or not _is_here(server, source):
+    if not source.node or not _is_local(server, source):
         return items
     start = server.state.coordinates_of(source.node)
     if not start:
         return items
     known: dict[str, float] = {}
 
-    def far(item: Any) -> float:
+    def rtt(item: Any) -> float:
         name = node(item)
         found = known.get(name)
         if found is None:
@@ -38,10 +37,10 @@ def sort_items(
             found = known[name] = distance(start, there, source.segment)
         return found
 
-    return sorted(items, key=far)
+    return sorted(items, key=rtt)
 
 
-def _is_here(server: Context, source: QuerySource) -> bool:
+def _is_local(server: Context, source: QuerySource) -> bool:
     return source.datacenter in ("", server.options.datacenter)
 
 
@@ -54,12 +53,12 @@ def _name_of_instance(row: Any) -> str:
 
 
 def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
-    """Sort rows of nodes or checks; the answer then depends on coordinates."""
+    """Sort node or check rows by RTT, and make the read watch the coordinates."""
     return _sorted(server, source, read, _name_of_record)
 
 
 def sort_instances(server: Context, source: QuerySource, read: Read) -> Read:
-    """Sort rows of service instances; the answer then depends on coordinates."""
+    """Sort service instance rows by RTT, and make the read watch the coordinates."""
     return _sorted(server, source, read, _name_of_instance)
 
 
@@ -68,6 +67,7 @@ def _sorted(
 ) -> Read:
     if source.node:
         read.value = sort_items(server, source, read.value, node)
-        # A kept answer goes when the order may change; the index stays.
+        # A coordinate change invalidates a cached response but does not change the
+        # index.
         read.cells = (*read.cells, *server.state.coordinate_cells())
     return read

@@ -1,15 +1,14 @@
-"""A server's endpoints behind the one ``call`` (``docs/design/calls.md``).
+"""The server's RPC dispatcher, which implements ``call`` (``docs/design/calls.md``).
 
-Every request passes the same gates in the same order: the method exists, the
-datacenter is ours, somebody leads (or stale is allowed), the token resolves,
-and a read's result is waited for where the caller blocks. What this server
-cannot answer goes by ``routed`` (``calls/forwarding.py``) to the leader, or waits
-there until one is known; requests for other datacenters leave in one place,
-``_elsewhere``.
+Every request passes the same checks in the same order: the method exists, the
+datacenter is local, there is a leader (or stale reads are allowed) and the token
+resolves. A blocking query then waits for a change. ``routed`` (``calls/forwarding.py``)
+forwards the requests that this server cannot serve to the leader, or holds them until a
+leader is known. All requests for other datacenters leave through ``_forward_to_datacenter``.
 
-No request circles between two servers that each take the other for the
-leader: both would have to know a leader of a later term than the other does,
-so every hop needs an election. To itself a server never forwards.
+A request cannot loop between two servers that each consider the other the leader. Each
+would have to know a leader from a later term than the other, so every hop would need an
+election. A server never forwards to itself.
 """
 
 from __future__ import annotations
@@ -50,12 +49,12 @@ from pyconsul.endpoints import (
     txn,
 )
 from pyconsul.endpoints.acl import auth_methods as acl_methods
-from pyconsul.endpoints.acl import authorize as acl_questions
-from pyconsul.endpoints.acl import bootstrap as acl_founding
-from pyconsul.endpoints.acl import legacy as acl_old_tokens
+from pyconsul.endpoints.acl import authorize as acl_authorize
+from pyconsul.endpoints.acl import bootstrap as acl_bootstrap
+from pyconsul.endpoints.acl import legacy as acl_legacy
 from pyconsul.endpoints.acl import login as acl_logins
 from pyconsul.endpoints.acl import policies as acl_policies
-from pyconsul.endpoints.acl import replication_status as acl_replicated
+from pyconsul.endpoints.acl import replication_status as acl_replication_status
 from pyconsul.endpoints.acl import secondary as acl_secondary
 from pyconsul.endpoints.acl import tokens as acl_tokens
 from pyconsul.endpoints.acl.leader_lookup import LeaderTokenLookup
@@ -103,41 +102,41 @@ from pyconsul_client.formats.host_port import join_host_port
 
 
 class Forwarder(Protocol):
-    """Asks another server (``net/rpc/forwarder.py``)."""
+    """Forwards RPC calls to another server (``net/rpc/forwarder.py``)."""
 
     def forward(self, method: str, args: Any, address: str) -> Future[Reply]:
-        """Ask the server at ``ip:port`` once.
+        """Send one call to the server at ``ip:port``, without retries.
 
-        A connection failure has ``sent``: whether the request can have been
-        received. Cancelling the future gives the request up.
+        A connection error has a ``sent`` attribute, which is true if the server may
+        have received the request. Cancelling the future abandons the request.
         """
         ...
 
 
 class LeaderRoutine(Protocol):
-    """Something only the leader does; ``start`` and ``stop`` may be repeated."""
+    """A task that only the leader runs; ``start`` and ``stop`` may be repeated."""
 
     def start(self) -> None:
-        """This server leads now."""
+        """Start the routine after this server becomes leader."""
         ...
 
     def stop(self) -> None:
-        """Another server leads, or this one ends."""
+        """Stop the routine when this server loses leadership or shuts down."""
         ...
 
 
 T = TypeVar("T")
-Judged = Callable[["Server", Any, Authorizer], T]
+Handler = Callable[["Server", Any, Authorizer], T]
 ReadHandler = Callable[["Server", Any, Authorizer], Read]
 QueryHandler = Callable[["Server", Any, Authorizer], "Reply | Future[Reply]"]
 WriteHandler = Callable[["Server", Any, Authorizer], "Reply | Future[Reply]"]
 
 READS: dict[str, ReadHandler] = {
     **acl_methods.READS,
-    **acl_old_tokens.READS,
+    **acl_legacy.READS,
     **acl_policies.READS,
-    **acl_questions.READS,
-    **acl_replicated.READS,
+    **acl_authorize.READS,
+    **acl_replication_status.READS,
     **acl_tokens.READS,
     **catalog.READS,
     **changes.READS,
@@ -157,10 +156,10 @@ READS: dict[str, ReadHandler] = {
     **topology.READS,
 }
 WRITES: dict[str, WriteHandler] = {
-    **acl_founding.WRITES,
+    **acl_bootstrap.WRITES,
     **acl_logins.WRITES,
     **acl_methods.WRITES,
-    **acl_old_tokens.WRITES,
+    **acl_legacy.WRITES,
     **acl_policies.WRITES,
     **acl_tokens.WRITES,
     **auto_config.WRITES,
@@ -177,9 +176,9 @@ WRITES: dict[str, WriteHandler] = {
     **txn.WRITES,
 }
 QUERIES: dict[str, QueryHandler] = {**prepared_query.QUERIES, **txn.QUERIES}
-"""Consistent as reads are, but they never block."""
+"""Methods that have the consistency modes of reads but never block."""
 LOCAL: dict[str, WriteHandler] = {
-    **acl_questions.LOCAL,
+    **acl_authorize.LOCAL,
     **areas.LOCAL,
     **status.LOCAL,
     **internal.LOCAL,
@@ -188,26 +187,28 @@ LOCAL: dict[str, WriteHandler] = {
     **operator.LOCAL,
     **disabled.LOCAL,
 }
-"""Answered by any server from what it knows, leader or not."""
+"""Methods that any server handles locally, whether or not it is the leader."""
 OF_PRIMARY = (
     config_entry.OF_PRIMARY
     | intention_apply.OF_PRIMARY
-    | acl_old_tokens.READS.keys()
-    | acl_old_tokens.WRITES.keys()
+    | acl_legacy.READS.keys()
+    | acl_legacy.WRITES.keys()
     | acl_policies.WRITES.keys()
     | federation_state.OF_PRIMARY
 )
-"""Answered in the primary datacenter, whichever a request names."""
-# New nouns: import above, then one line in each table they have.
+"""Methods that the primary datacenter handles, whichever one the request specifies."""
+# To add an endpoint module, import it above and add it to each table that it defines.
 
-_LISTS = kvs.READS.keys() - {"KVS.Get"} | {"ACL.TokenList"}
+_LAZY_READS = kvs.READS.keys() - {"KVS.Get"} | {"ACL.TokenList"}
 """Reads whose value may be ``LazyValue``."""
 
-_BY_STATE = (READS.keys() | QUERIES.keys()) - operator.READS.keys()
-"""Reads whose answer is in the replicated state, whichever server has it."""
+_STATE_READS = (READS.keys() | QUERIES.keys()) - operator.READS.keys()
+"""Reads that depend only on replicated state, so an up-to-date follower can serve
+them.
+"""
 
 
-_FOR_ALL = frozenset(
+_TOKEN_IGNORED = frozenset(
     (
         "ACL.BootstrapTokens",
         "ACL.Get",
@@ -218,14 +219,14 @@ _FOR_ALL = frozenset(
         "Coordinate.ListDatacenters",
     )
 )
-"""They answer whoever asks, also with a token that is over or was never one."""
+"""Methods that ignore the request's token, even if it is expired or unknown."""
 
-_BY_TOKEN = frozenset((*acl_tokens.WRITES.values(), *acl_logins.WRITES.values()))
-"""Writes that also ask whose token it is."""
+_NEEDS_TOKEN = frozenset((*acl_tokens.WRITES.values(), *acl_logins.WRITES.values()))
+"""Write handlers that need the request's token, which is stripped for all others."""
 
 
 class Server:
-    """Implements ``Caller`` over the log and the state of this server."""
+    """A ``Caller`` that serves RPC methods from this server's Raft log and state."""
 
     def __init__(
         self,
@@ -251,9 +252,9 @@ class Server:
             max_query_time_s=options.max_query_time_s,
         )
         self.forwarder = forwarder
-        """How the leader is asked; may be set at any time."""
+        """Forwards calls to the leader; it can be set at any time."""
         self.wan: Caller | None = None
-        """Answers requests for other datacenters; may be set at any time."""
+        """Forwards calls to other datacenters; it can be set at any time."""
         self.address = join_host_port(options.address, options.server_port)
         hold_s = options.rpc_hold_timeout_s
         times = times or RpcTimeouts(
@@ -263,7 +264,7 @@ class Server:
         self.limiter = RequestLimiter(options.request_limits)
         self.shared = ReadCoalescer(self._start_read, random, hold_s, times)
         self.follower_reads = ReadIndexBatcher(
-            self.ask_leader, self._answer, self.shared.call, self._applied_index
+            self.ask_leader, self._serve_read, self.shared.call, self._applied_index
         )
         self.lock_delays = LockDelays(self.now)
         self.key_sets = JwksCache()
@@ -274,18 +275,18 @@ class Server:
         self.authority = CAManager(self)
         self.signing = LeafSigner(self, self.authority)
         self.intentions = IntentionMigration(self)
-        self.replication = Replication(self, self._copied())
+        self.replication = Replication(self, self._replicators())
         self.gateways = GatewaySync(self)
         self.duties: list[LeaderRoutine] = [
             self.tombstones,
             self.cluster,
             self.replication,
-            acl_founding.AclInitializer(self),
+            acl_bootstrap.AclInitializer(self),
             self.authority,
             self.intentions,
             self.gateways,
         ]
-        """What only the leader does; more may be added before the log starts."""
+        """The leader routines; more can be added before the Raft log starts."""
         self.history = History(state, time.time_ns)
         state.on_changes = self.history.take
         state.on_session_invalidated = self._on_session_invalidated
@@ -308,39 +309,41 @@ class Server:
         resolver.ask = LeaderTokenLookup(self.state, resolver, self.ask_leader).find
         return resolver
 
-    def _copied(self) -> list[list[Replicator]]:
-        """Return what is copied from the primary datacenter."""
+    def _replicators(self) -> list[list[Replicator]]:
+        """Return the groups of replicators that a secondary datacenter runs."""
         acl = self.options.acl
-        copied: list[list[Replicator]] = [
+        groups: list[list[Replicator]] = [
             [config_entry.ConfigEntryReplicator(self.intentions)]
         ]
         if self.options.connect.enabled:
-            copied.append([CAReplicator(self.authority)])
-            copied.append([federation_state.FederationStateReplicator()])
+            groups.append([CAReplicator(self.authority)])
+            groups.append([federation_state.FederationStateReplicator()])
         if acl.enabled:
-            copied.append([PolicyReplicator(), RoleReplicator()])
+            groups.append([PolicyReplicator(), RoleReplicator()])
             if acl.copies_tokens:
-                copied[-1].append(TokenReplicator())
-        return copied
+                groups[-1].append(TokenReplicator())
+        return groups
 
     def now(self) -> float:
-        """Seconds on the loop's monotonic clock."""
+        """Return the event loop's monotonic time in seconds."""
         return asyncio.get_running_loop().time()
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Answer ``method``; see ``types.messages.Caller``."""
-        if args.token and method in _FOR_ALL:
+        """Serve or forward an RPC call, returning its reply or a future of the
+        reply.
+        """
+        if args.token and method in _TOKEN_IGNORED:
             args = msgspec.structs.replace(args, token="")
         if method in OF_PRIMARY:
             args = msgspec.structs.replace(args, datacenter=self._primary)
         if args.datacenter and args.datacenter != self.options.datacenter:
-            return self._elsewhere(method, args)
+            return self._forward_to_datacenter(method, args)
         if self._is_secondary and self.options.acl.enabled:
-            answers_itself = acl_secondary.READS.get(method)
-            if answers_itself is not None and not answers_itself(self, args):
-                return self._ask_primary(method, args)
-        if (asking := self.resolver.prepare(args.token)) is not None:
-            return then(asking, lambda _: self.call(method, args))
+            reads_locally = acl_secondary.READS.get(method)
+            if reads_locally is not None and not reads_locally(self, args):
+                return self._forward_to_primary(method, args)
+        if (lookup := self.resolver.prepare(args.token)) is not None:
+            return then(lookup, lambda _: self.call(method, args))
         log = self.log
         if self.limiter.active and method not in LOCAL:
             self.limiter.check(
@@ -349,32 +352,34 @@ class Server:
         if method in READS or method in QUERIES:
             if args.allow_stale:
                 if log.has_leader_contact:
-                    return self._answer(method, args)
+                    return self._serve_read(method, args)
             elif not args.require_consistent:
                 if log.has_lease():
-                    return self._answer(method, args)
-                if not args.min_query_index and method in _BY_STATE:
+                    return self._serve_read(method, args)
+                if not args.min_query_index and method in _STATE_READS:
                     return self.follower_reads.call(method, args)
             elif log.is_leader:
                 confirmed = log.verify_leader()
                 if confirmed.done() and confirmed.exception() is None:
-                    return self._answer(method, args)
-                first = then(confirmed, lambda _: self._answer(method, args))
+                    return self._serve_read(method, args)
+                first = then(confirmed, lambda _: self._serve_read(method, args))
                 return self.routed.start(method, args, repeats=True, first=first)
             return self.shared.call(method, args)
         write = WRITES.get(method)
         if write is not None:
-            # A lease says more than ``is_leader``: no step-down is under way.
+            # Unlike ``is_leader``, a lease also means that no step-down is in progress.
             if log.has_lease():
                 return self._write(method, write, args)
             return self.routed.start(method, args)
         local = LOCAL.get(method)
         if local is None:
             raise ConsulError(f"{NO_METHOD}{method}")
-        return self._judged(method, local, args, args.token)
+        return self._call_authorized(method, local, args, args.token)
 
-    def _judged(self, method: str, handler: Judged[T], args: Any, token: str) -> T:
-        """Call a handler with the rights of a token; the log hears what they lack."""
+    def _call_authorized(
+        self, method: str, handler: Handler[T], args: Any, token: str
+    ) -> T:
+        """Call a handler with the token's authorizer, and log any permission denial."""
         who = self.resolver.resolve(token)
         who.refused = None
         try:
@@ -384,24 +389,28 @@ class Server:
             raise
 
     def stale_contact_ms(self) -> int:
-        """Milliseconds since the leader was heard; -1 when none is known."""
+        """Return the milliseconds since the last leader contact, or -1 without a
+        leader.
+        """
         return self.log.last_contact_ms() if self.log.leader_address else -1
 
-    def _elsewhere(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Ask another datacenter, where the WAN is there."""
+    def _forward_to_datacenter(self, method: str, args: Any) -> Reply | Future[Reply]:
+        """Forward a call to another datacenter, or fail if there is no WAN
+        connection.
+        """
         if self.wan is None:
             raise NoPathToDatacenterError
         return self.wan.call(method, args)
 
-    def _ask_primary(self, method: str, args: Any) -> Reply | Future[Reply]:
+    def _forward_to_primary(self, method: str, args: Any) -> Reply | Future[Reply]:
         args = msgspec.structs.replace(args, datacenter=self._primary)
-        return self._elsewhere(method, args)
+        return self._forward_to_datacenter(method, args)
 
     def lead(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Answer as the leader; without a lease a quorum must confirm that first.
+        """Serve a call as the leader, first confirming leadership if there is no lease.
 
-        A leader that stood still may have been replaced: it would judge locks
-        and renewals by what it knew then.
+        A leader that was paused may have been replaced, and would otherwise decide on
+        locks and session renewals from stale state.
         """
         write = WRITES.get(method)
         if write is not None:
@@ -411,14 +420,16 @@ class Server:
             return then_shielded(confirmed, lambda _: self._write(method, write, args))
         if args.require_consistent or not self.log.has_lease():
             confirmed = self.log.verify_leader()
-            return then(confirmed, lambda _: self._answer(method, args))
-        return self._answer(method, args)
+            return then(confirmed, lambda _: self._serve_read(method, args))
+        return self._serve_read(method, args)
 
     def _start_read(self, method: str, args: Any) -> Future[Reply]:
         return self.routed.start(method, args, repeats=True)
 
     def ask_leader(self, method: str, args: Any) -> Future[Reply] | None:
-        """Ask another server once, the leader; ``None`` when none is known."""
+        """Send one call to the leader, or return ``None`` if no other server is
+        leader.
+        """
         address = self.log.leader_address
         if self.forwarder is None or not address or address == self.address:
             return None
@@ -431,33 +442,33 @@ class Server:
         self, method: str, write: WriteHandler, args: Any
     ) -> Reply | Future[Reply]:
         if self._is_secondary and self.options.acl.enabled:
-            writes_itself = acl_secondary.WRITES.get(method)
-            if writes_itself is not None and not writes_itself(self, args):
-                return self._ask_primary(method, args)
+            writes_locally = acl_secondary.WRITES.get(method)
+            if writes_locally is not None and not writes_locally(self, args):
+                return self._forward_to_primary(method, args)
         token = args.token
-        if token and write not in _BY_TOKEN:
-            # A token decides, but is no part of what is replicated.
+        if token and write not in _NEEDS_TOKEN:
+            # The token authorizes the write but must not enter the Raft log.
             args = msgspec.structs.replace(args, token="")
-        return self._judged(method, write, args, token)
+        return self._call_authorized(method, write, args, token)
 
     # -- reads
 
-    def _answer(self, method: str, args: QueryOptions) -> Reply | Future[Reply]:
+    def _serve_read(self, method: str, args: QueryOptions) -> Reply | Future[Reply]:
         read = READS.get(method)
         if read is not None:
             return self._read(method, read, args)
-        reply = self._judged(method, QUERIES[method], args, args.token)
-        return then(reply, lambda reply: self._mark(reply, args))
+        reply = self._call_authorized(method, QUERIES[method], args, args.token)
+        return then(reply, lambda reply: self._set_consistency(reply, args))
 
     def _read(
         self, method: str, read: ReadHandler, args: QueryOptions
     ) -> Reply | Future[Reply]:
         reply = self.evaluate(method, read, args)
         if not args.min_query_index or reply.index > args.min_query_index:
-            return _finished(reply)
-        timeless = msgspec.structs.replace(args, min_query_index=0, max_query_time=0)
-        key = method.encode() + b"\0" + msgspec.msgpack.encode(timeless)
-        query = _Waiting(self, method, read, timeless)
+            return _resolve_lazy(reply)
+        untimed = msgspec.structs.replace(args, min_query_index=0, max_query_time=0)
+        key = method.encode() + b"\0" + msgspec.msgpack.encode(untimed)
+        query = _BlockingRead(self, method, read, untimed)
         later = self.blocking.wait(
             key,
             query.evaluate,
@@ -466,22 +477,24 @@ class Server:
             args.max_query_time,
             None if args.allow_stale else query,
         )
-        return then(later, _finished) if method in _LISTS else later
+        return then(later, _resolve_lazy) if method in _LAZY_READS else later
 
     def evaluate(self, method: str, read: ReadHandler, args: QueryOptions) -> Reply:
-        """Answer a read from this server's state, as it is now."""
-        found = self._judged(method, read, args, args.token)
+        """Run a read handler against this server's current state and build its
+        reply.
+        """
+        found = self._call_authorized(method, read, args, args.token)
         index, cells, keeps = found.index or 1, found.cells, found.keeps
         if self.options.acl.enabled and cells and not args.min_query_index:
-            # Answers are kept until rights change, too. Who waits does not: a login
-            # would have to wake everybody.
+            # Cached responses must also be invalidated by ACL changes. Blocking queries
+            # do not watch ACLs, because every login would wake all of them.
             cells = (*cells, *rights_cells(self.state))
             keeps = keeps and self.resolver.lasts(args.token)
         reply = Reply(found.value, index, cells, keeps=keeps)
-        return self._mark(reply, args)
+        return self._set_consistency(reply, args)
 
-    def _mark(self, reply: Reply, args: QueryOptions) -> Reply:
-        """Say how consistent the answer is."""
+    def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:
+        """Set the reply's consistency mode and, for stale reads, its leader contact."""
         if args.allow_stale:
             reply.consistency = "stale"
             reply.last_contact_ms = self.log.last_contact_ms()
@@ -495,14 +508,14 @@ class Server:
     def _on_leader_change(self, leads: bool) -> None:
         self.follower_reads.give_up()
         if leads:
-            self._start_duties()
+            self._start_routines()
             self.routed.leave_all_but(self.address)
             self.routed.wake()
         else:
             self.blocking.hand_over_all()
             self.session_timers.stop()
-            for duty in self.duties:
-                duty.stop()
+            for routine in self.duties:
+                routine.stop()
             self.coordinates.stop()
 
     def _on_leader_known(self, address: str) -> None:
@@ -512,33 +525,33 @@ class Server:
             self.routed.leave_all_but(address)
             self.routed.wake()
 
-    def _start_duties(self) -> None:
+    def _start_routines(self) -> None:
         self.session_timers.arm_all()
-        for duty in self.duties:
-            duty.start()
+        for routine in self.duties:
+            routine.start()
 
     def _on_session_invalidated(self, invalidated: Any, keys: Any) -> None:
         self.session_timers.forget(invalidated.id)
         self.lock_delays.add(invalidated, keys)
 
     def on_restored(self) -> None:
-        """The whole state was replaced: wake everybody, time sessions anew."""
+        """Release blocked queries and restart the leader routines after a restore."""
         self.blocking.release_all()
         if self.log.is_leader:
-            self._start_duties()
+            self._start_routines()
 
     def stop(self) -> None:
-        """Cancel timers and answer who still waits."""
+        """Stop the leader routines and complete or fail all pending calls."""
         self.session_timers.stop()
-        for duty in self.duties:
-            duty.stop()
+        for routine in self.duties:
+            routine.stop()
         self.coordinates.stop()
         self.blocking.release_all()
         self.routed.stop()
 
 
-def _finished(reply: Reply) -> Reply | Future[Reply]:
-    """Return the reply once its value is made."""
+def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
+    """Return the reply, or a future of it if its lazy value is not computed yet."""
     if reply.value.__class__ is not LazyValue:
         return reply
 
@@ -549,12 +562,12 @@ def _finished(reply: Reply) -> Reply | Future[Reply]:
     value: Any = reply.value.make()
     if not isinstance(value, Future):
         return made(value)
-    # Others may wait for the same reply when this one gives up.
+    # Other callers may share this reply, so one cancellation must not stop the work.
     return then_shielded(cast("Future[Any]", value), made)
 
 
-class _Waiting:
-    """A blocking read that waits here: ``blocking.Role`` of the leader."""
+class _BlockingRead:
+    """A blocking query on this server, which implements ``blocking.Role``."""
 
     __slots__ = ("_args", "_method", "_read", "_server")
 
@@ -567,7 +580,7 @@ class _Waiting:
         self._args = args
 
     def evaluate(self) -> Reply:
-        """Answer from the state as it is now."""
+        """Re-run the query against the current state."""
         return self._server.evaluate(self._method, self._read, self._args)
 
     def may_answer(self) -> bool:
@@ -575,7 +588,7 @@ class _Waiting:
         return self._server.log.has_lease()
 
     def ask_again(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Ask the leader of now; without waiting if the time is over."""
+        """Forward the query to the current leader, blocking only if time remains."""
         again = msgspec.structs.replace(
             self._args,
             min_query_index=min_index if left_s > 0 else 0,
@@ -585,13 +598,13 @@ class _Waiting:
 
 
 class _LeaderTarget:
-    """Asks whoever leads: this server, or another by the forwarder."""
+    """The forwarding ``Target`` that sends calls to the leader, local or remote."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
 
     def send(self, call: ForwardedCall) -> Reply | Future[Reply] | None:
-        """Ask the leader; ``None`` while none is known or ready."""
+        """Send a call to the leader, or return ``None`` if no leader is available."""
         server = self._server
         if server.log.is_leader:
             call.address = server.address
@@ -600,5 +613,5 @@ class _LeaderTarget:
         return server.ask_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """There is one leader: nobody else to ask."""
+        """Return false, because there is no alternative to the leader."""
         return False

@@ -1,4 +1,4 @@
-"""Session: leases that hold locks."""
+"""The ``Session`` endpoints, which create, renew, destroy and list sessions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from pyconsul.types.messages import (
 from pyconsul.types.records import Session
 
 TTL_MAX_S = 86400
-_REFUSAL = "apply failed: "
+_APPLY_ERROR_PREFIX = "apply failed: "
 
 
 def _readable(read: Read, who: Authorizer) -> Read:
@@ -35,32 +35,32 @@ def _readable(read: Read, who: Authorizer) -> Read:
 
 
 def get(server: Context, args: SessionSpecificRequest, who: Authorizer) -> Read:
-    """``Session.Get``: a list of none or one."""
+    """``Session.Get``: return a session by ID, as a list of at most one."""
     return _readable(server.state.session_get(args.session_id), who)
 
 
 def list_sessions(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``Session.List``: every session."""
+    """``Session.List``: return all sessions that the token may read."""
     return _readable(server.state.sessions(), who)
 
 
 def node_sessions(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
-    """``Session.NodeSessions``: a node's sessions."""
+    """``Session.NodeSessions``: return the sessions of one node."""
     return _readable(server.state.node_sessions(args.node), who)
 
 
 def apply(
     server: SessionContext, args: SessionRequest, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Session.Apply``: create answers the new id, destroy ``True``."""
+    """``Session.Apply``: create a session and return its ID, or destroy a session."""
     if args.op == "destroy":
         return _destroy(server, args, who)
     if args.op != "create":
         raise ConsulError(f"Invalid session operation {args.op!r}")
-    session = _checked(server, args.session)
+    session = _validated(server, args.session)
     if not who.session_write(session.node):
         raise PermissionDeniedError
-    # The id is drawn here, by the leader: applying a command draws nothing.
+    # The leader generates the ID, because applying a command must be deterministic.
     session = replace(session, id=str(uuid.uuid4()))
     command = commands.encode_session(replace(args, session=session))
 
@@ -68,10 +68,12 @@ def apply(
         server.session_timers.arm(session)
         return Reply(session.id)
 
-    return then_shielded(server.log.propose(command), created, refusal=_REFUSAL)
+    return then_shielded(
+        server.log.propose(command), created, refusal=_APPLY_ERROR_PREFIX
+    )
 
 
-def _checked(server: Context, session: Session) -> Session:
+def _validated(server: Context, session: Session) -> Session:
     if not session.node:
         raise ConsulError("Must provide Node")
     behavior = session.behavior or "release"
@@ -100,13 +102,13 @@ def _destroy(
         if found is not None and not who.session_write(found.node):
             raise PermissionDeniedError
     proposed = server.log.propose(commands.encode_session(args))
-    return then_shielded(proposed, lambda _: Reply(True), refusal=_REFUSAL)
+    return then_shielded(proposed, lambda _: Reply(True), refusal=_APPLY_ERROR_PREFIX)
 
 
 def renew(
     server: SessionContext, args: SessionSpecificRequest, who: Authorizer
 ) -> Reply:
-    """``Session.Renew``: start the TTL anew; an empty list when unknown."""
+    """``Session.Renew``: restart a session's TTL; return ``[]`` if it is unknown."""
     found: list[Session] = server.state.session_get(args.session_id).value
     for session in found:
         if not who.session_write(session.node):

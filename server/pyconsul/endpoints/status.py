@@ -1,4 +1,4 @@
-"""Status: who leads, and who is in the Raft configuration."""
+"""The ``Status`` endpoints, which report the Raft leader, peers and statistics."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from pyconsul.types.messages import EmptyRequest, Reply
 
 
 def leader(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
-    """``Status.Leader``: ``ip:port``, or empty."""
+    """``Status.Leader``: return the leader's ``ip:port``, or an empty string."""
     return Reply(server.log.leader_address)
 
 
 def peers(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
-    """``Status.Peers``: ``ip:port`` of every server in the configuration."""
+    """``Status.Peers``: return the ``ip:port`` of every server in the Raft cluster."""
     return Reply(server.log.peers())
 
 
 def raft_stats(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
-    """``Status.RaftStats``: a ``RaftStats``, for autopilot and followers' reads.
+    """``Status.RaftStats``: return Raft statistics for autopilot and follower reads.
 
-    ``0`` is said by who leads with a lease and has applied all it has written:
-    nobody may take anything else for the state that the leader reads from.
+    ``last_contact`` is ``0`` only on a leader that holds its lease and has applied its
+    whole log. Followers rely on this to know that ``last_index`` is the state that the
+    leader reads from.
     """
     log = server.log
     stats = autopilot.raft_stats(log)
@@ -36,7 +37,7 @@ def raft_stats(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
 
 
 def ping(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
-    """``Status.Ping``: ``True``; whoever gets it can reach us."""
+    """``Status.Ping``: return ``True`` to show that this server is reachable."""
     return Reply(True)
 
 

@@ -1,7 +1,7 @@
-"""``Internal.ServiceTopology``: who talks to a service, to whom it talks, and why.
+"""``Internal.ServiceTopology``: a service's upstreams and downstreams, with reasons.
 
-Services are neighbours because a proxy is registered to reach the other, because
-config entries send requests on, or, for transparent proxies, because they may.
+Two services are linked by a registered proxy upstream, by routing config entries or,
+for transparent proxies, by intentions that allow the traffic.
 """
 
 from __future__ import annotations
@@ -38,30 +38,30 @@ _EXTERNAL = "external-source"
 
 
 def topology(server: Context, args: ServiceSpecificRequest, who: Authorizer) -> Read:
-    """``Internal.ServiceTopology``: ``IndexedServiceTopology``."""
+    """``Internal.ServiceTopology``: return a service's upstreams and downstreams."""
     if not args.service_name:
         raise ConsulError("Must provide a service name")
     if not (who.allows_all or who.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _Neighbours(server, who, args.service_name).read(args.service_kind)
+    return _TopologyBuilder(server, who, args.service_name).read(args.service_kind)
 
 
 def intention_upstreams(
     server: Context, args: ServiceSpecificRequest, who: Authorizer
 ) -> Read:
-    """``Internal.IntentionUpstreams``: ``list[str]``, whom one may reach, by name."""
+    """``Internal.IntentionUpstreams``: list the services that a service may reach."""
     if not (who.allows_all or who.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _Neighbours(server, who, args.service_name).reachable()
+    return _TopologyBuilder(server, who, args.service_name).reachable()
 
 
-class _Neighbours:
-    """Collects the neighbours of one service, with all that was read for it."""
+class _TopologyBuilder:
+    """Builds one service's topology, tracking the index and cells of every read."""
 
     def __init__(self, server: Context, who: Authorizer, service: str) -> None:
         self._state = server.state
         self._datacenter = server.options.datacenter
-        self._who = who
+        self._authz = who
         self._service = service
         self._index = 1
         self._cells: dict[Cell, None] = {}
@@ -69,11 +69,11 @@ class _Neighbours:
         acl = server.options.acl
         self._default = Default(allows=acl.opens, has_acls=acl.enabled)
         self._intentions: dict[str, list[Intention]] = {}
-        for one in self._take(server.state.intentions()):
+        for one in self._track(server.state.intentions()):
             self._intentions.setdefault(one.destination_name, []).append(one)
 
     def read(self, kind: str) -> Read:
-        """Return the topology of the service, which is a gateway or a usual one."""
+        """Return the topology of the service; ``kind`` is its service kind."""
         proxies = self._proxies_of(self._service)
         transparent = any(_is_transparent(proxy) for proxy in proxies)
         chain = self._chain(self._service)
@@ -87,27 +87,28 @@ class _Neighbours:
             upstreams=self._instances(upstreams),
             downstreams=self._instances(downstreams),
             upstream_decisions={
-                name: self._decided(self._service, name) for name in upstreams
+                name: self._decision_summary(self._service, name) for name in upstreams
             },
             downstream_decisions={
-                name: self._decided(name, self._service) for name in downstreams
+                name: self._decision_summary(name, self._service)
+                for name in downstreams
             },
             metrics_protocol=protocol,
             transparent_proxy=transparent,
             upstream_sources=upstreams,
             downstream_sources=downstreams,
         )
-        answer = IndexedServiceTopology(
+        result = IndexedServiceTopology(
             service_topology=found, filtered_by_acls=self._hidden
         )
-        return Read(answer, self._index, tuple(self._cells))
+        return Read(result, self._index, tuple(self._cells))
 
     def reachable(self) -> Read:
         """Return the names of all services that intentions let the service reach."""
         found = [
             name
             for name in self._allowed()
-            if self._who.allows_all or self._who.service_read(name)
+            if self._authz.allows_all or self._authz.service_read(name)
         ]
         return Read(found, self._index, tuple(self._cells))
 
@@ -115,22 +116,22 @@ class _Neighbours:
         """Return the services that the service may reach, with the reason."""
         reasons = {
             name: self._reaches(self._service, name)
-            for name in self._take_names(self._state.mesh_services())
+            for name in self._track_names(self._state.mesh_services())
             if name != self._service
         }
         return {name: reason for name, reason in reasons.items() if reason}
 
-    def _take(self, read: Read) -> Iterable[Intention]:
+    def _track(self, read: Read) -> Iterable[Intention]:
         self._index = max(self._index, read.index)
         self._cells.update(dict.fromkeys(read.cells))
         return read.value
 
-    # -- to whom
+    # -- upstreams
 
     def _upstreams(
         self, proxies: Iterable[NodeService], transparent: bool
     ) -> dict[str, str]:
-        """Return names with the source of the arrow, the surest one."""
+        """Return each upstream's name with the most explicit reason for the link."""
         found = dict[str, str]()
         for proxy in proxies:
             found |= dict.fromkeys(self._registered(proxy), REGISTERED)
@@ -145,10 +146,10 @@ class _Neighbours:
         return found
 
     def _exposed(self) -> tuple[dict[str, str], str]:
-        """Return what an ingress gateway serves, and the protocol it speaks."""
+        """Return the services that an ingress gateway exposes, and its protocol."""
         read = self._state.gateway_services(self._service)
         linked = [one for one in read.value if one.gateway_kind == _INGRESS]
-        self._take(read)
+        self._track(read)
         protocols = [one.protocol for one in linked if one.protocol != TCP]
         found = dict.fromkeys((one.service for one in linked), REGISTERED)
         return found, (protocols or [TCP])[0]
@@ -160,59 +161,59 @@ class _Neighbours:
             if kind == "service" and near:
                 yield upstream["DestinationName"]
 
-    # -- who
+    # -- downstreams
 
     def _downstreams(self) -> dict[str, str]:
         found = dict[str, str]()
-        for gateway in self._take_names(self._state.ingress_gateways(self._service)):
+        for gateway in self._track_names(self._state.ingress_gateways(self._service)):
             found[gateway] = REGISTERED
-        for proxy in self._callers(self._service):
+        for proxy in self._downstream_proxies(self._service):
             if self._service in self._registered(proxy):
                 found[_destination(proxy)] = REGISTERED
-        for routed in self._take_names(self._state.routed_to(self._service)):
-            for proxy in self._callers(routed):
+        for routed in self._track_names(self._state.routed_to(self._service)):
+            for proxy in self._downstream_proxies(routed):
                 found.setdefault(_destination(proxy), ROUTED)
-        for proxy in self._callers(""):
+        for proxy in self._downstream_proxies(""):
             name = _destination(proxy)
             if source := self._reaches(name, self._service):
                 found.setdefault(name, source)
         found.pop(self._service, None)
         return found
 
-    def _callers(self, service: str) -> list[NodeService]:
-        """Return the proxies registered to reach a service; ``""``: transparent."""
-        return self._take_services(self._state.callers(service))
+    def _downstream_proxies(self, service: str) -> list[NodeService]:
+        """Return the proxies with this upstream; ``""`` selects transparent proxies."""
+        return self._track_services(self._state.callers(service))
 
-    # -- what is read
+    # -- state reads
 
     def _chain(self, name: str) -> CompiledDiscoveryChain | None:
-        question = CompileRequest(service=name, datacenter=self._datacenter)
+        request = CompileRequest(service=name, datacenter=self._datacenter)
         try:
-            read = self._state.discovery_chain(question)
+            read = self._state.discovery_chain(request)
         except ChainError:
             return None
-        self._take(read)
+        self._track(read)
         return read.value.compiled
 
     def _proxies_of(self, service: str) -> list[NodeService]:
-        found = self._take_services(self._state.service_nodes(service, connect=True))
+        found = self._track_services(self._state.service_nodes(service, connect=True))
         return [one for one in found if one.kind == "connect-proxy"]
 
-    def _take_names(self, read: Read) -> list[str]:
-        self._take(read)
+    def _track_names(self, read: Read) -> list[str]:
+        self._track(read)
         return read.value
 
-    def _take_services(self, read: Read) -> list[NodeService]:
-        self._take(read)
+    def _track_services(self, read: Read) -> list[NodeService]:
+        self._track(read)
         return [row.record.service for row in read.value]
 
     def _instances(self, names: Iterable[str]) -> list[CheckServiceNode]:
-        """Return the instances of services and their proxies, as far as one may."""
+        """Return the readable instances of these services and of their proxies."""
         found: list[CheckServiceNode] = []
         for name in names:
             for connect in (False, True):
                 read = self._state.check_service_nodes(name, connect=connect)
-                self._take(read)
+                self._track(read)
                 rows = [row.record for row in read.value]
                 seen = [one for one in rows if self._may_see(one)]
                 self._hidden = self._hidden or len(seen) < len(rows)
@@ -220,9 +221,9 @@ class _Neighbours:
         return found
 
     def _may_see(self, instance: CheckServiceNode) -> bool:
-        return self._who.allows_all or may_see(self._who, instance)
+        return self._authz.allows_all or may_see(self._authz, instance)
 
-    # -- what intentions say
+    # -- intention decisions
 
     def _decide(self, source: str, destination: str) -> tuple[bool, Intention | None]:
         exact = self._intentions.get(destination, [])
@@ -231,7 +232,9 @@ class _Neighbours:
         return decision.allowed, decision.intention
 
     def _reaches(self, source: str, destination: str) -> str:
-        """Return why a transparent proxy reaches a service; ``""``: it does not."""
+        """Return the reason why intentions permit this traffic, or ``""`` if they do
+        not.
+        """
         allowed, one = self._decide(source, destination)
         if not (allowed or (one and one.permissions)):
             return ""
@@ -239,7 +242,9 @@ class _Neighbours:
             return DEFAULT
         return SPECIFIC if _is_exact(one) else WILDCARD
 
-    def _decided(self, source: str, destination: str) -> IntentionDecisionSummary:
+    def _decision_summary(
+        self, source: str, destination: str
+    ) -> IntentionDecisionSummary:
         allowed, one = self._decide(source, destination)
         return IntentionDecisionSummary(
             allowed=allowed,

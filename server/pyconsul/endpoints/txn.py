@@ -1,4 +1,4 @@
-"""Txn: several operations in one log entry."""
+"""The ``Txn`` endpoints, which apply several operations atomically in one log entry."""
 
 from __future__ import annotations
 
@@ -36,29 +36,29 @@ KV_READS = frozenset(
 
 
 def apply(server: Context, args: TxnRequest, who: Authorizer) -> Reply | Future[Reply]:
-    """``Txn.Apply``: all or nothing; errors in the response mean nothing."""
+    """``Txn.Apply``: apply all operations, or none if the response has errors."""
     ops = [_normalise(op) for op in args.ops]
-    errors = _refusals(server, ops, who)
+    errors = _precheck(server, ops, who)
     if errors:
         return Reply(TxnResponse(errors=errors))
     trees = [op.kv for op in ops if op.kv and op.kv.verb == "delete-tree"]
-    spared = [
+    preserved = [
         one for tree in trees for one in preserve_hidden_keys(server, tree.dir_ent.key)
     ]
-    command = commands.encode_txn(replace(args, ops=ops + spared))
+    command = commands.encode_txn(replace(args, ops=ops + preserved))
 
     def applied(result: Any) -> Reply:
         if not isinstance(result, TxnResponse):
             raise ConsulError(f"unexpected transaction result: {result!r}")
-        if spared and not result.errors:
-            result = replace(result, results=result.results[: -len(spared)])
+        if preserved and not result.errors:
+            result = replace(result, results=result.results[: -len(preserved)])
         return Reply(_readable(result, who))
 
     return then_shielded(server.log.propose(command), applied)
 
 
 def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
-    """Return what writes the hidden keys again that go with a tree."""
+    """Return the operations that restore internal keys after a recursive delete."""
     return [
         TxnOp(kv=TxnKVOp(verb="set", dir_ent=entry))
         for entry in server.state.hidden_keys(prefix)
@@ -66,15 +66,17 @@ def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
 
 
 def read(server: Context, args: TxnReadRequest, who: Authorizer) -> Reply:
-    """``Txn.Read``: reading verbs only, answered from the state at once."""
-    errors = _refusals(server, args.ops, who)
+    """``Txn.Read``: run a read-only transaction directly against the state."""
+    errors = _precheck(server, args.ops, who)
     if errors:
         return Reply(TxnResponse(errors=errors))
     return Reply(_readable(server.state.txn_read(args.ops), who))
 
 
 def _normalise(op: TxnOp) -> TxnOp:
-    """Fill in what the single endpoints fill in before a command is written."""
+    """Fill in the same defaults as the catalog endpoints before an operation is
+    logged.
+    """
     if op.service is not None:
         service = with_defaults(op.service.service)
         return replace(op, service=replace(op.service, service=service))
@@ -91,8 +93,8 @@ def _normalise(op: TxnOp) -> TxnOp:
     return op
 
 
-def _refusals(server: Context, ops: list[TxnOp], who: Authorizer) -> list[TxnError]:
-    """Return what must be decided before the log: rights and lock-delays."""
+def _precheck(server: Context, ops: list[TxnOp], who: Authorizer) -> list[TxnError]:
+    """Return the ACL, validation and lock-delay errors to check before proposing."""
     errors: list[TxnError] = []
     for at, op in enumerate(ops):
         if not who.allows_all and not _allowed(op, who):
@@ -107,7 +109,7 @@ def _refusals(server: Context, ops: list[TxnOp], who: Authorizer) -> list[TxnErr
 def _problem(server: Context, op: TxnOp) -> str:
     if op.kv is not None:
         key = op.kv.dir_ent.key
-        # Deleting alone may mean every key.
+        # Only delete-tree accepts an empty key, which means all keys.
         if not key and op.kv.verb != "delete-tree":
             return "Must provide key"
         if op.kv.verb == "lock" and server.lock_delays.delays(key):
@@ -115,7 +117,7 @@ def _problem(server: Context, op: TxnOp) -> str:
     if op.node is not None and op.node.verb != "get":
         return node_problem(op.node.node.node, op.node.node.id)
     if op.service is not None and op.service.verb != "get":
-        # Observed: also deletes by id alone are refused.
+        # Consul was observed to require the name even for a delete by ID.
         service = op.service.service
         if not service.service:
             return "Must provide service name with ID"
@@ -124,7 +126,7 @@ def _problem(server: Context, op: TxnOp) -> str:
     if op.check is not None and op.check.verb in ("set", "cas"):
         return "" if op.check.check.check_id or op.check.check.name else NAMELESS_CHECK
     if op.intention is not None:
-        return "Intentions cannot be changed here"
+        return "Intentions cannot be changed in a transaction"
     return ""
 
 
@@ -132,7 +134,7 @@ def _allowed(op: TxnOp, who: Authorizer) -> bool:
     if op.kv is not None:
         key = op.kv.dir_ent.key
         if op.kv.verb in ("get", "get-tree"):
-            return True  # what may not be read is left out
+            return True  # Unreadable keys are filtered from the results.
         if op.kv.verb in ("check-index", "check-session"):
             return who.key_read(key)
         if op.kv.verb == "delete-tree":
@@ -156,11 +158,11 @@ def _allowed(op: TxnOp, who: Authorizer) -> bool:
 def _readable(response: TxnResponse, who: Authorizer) -> TxnResponse:
     if who.allows_all:
         return response
-    kept = [result for result in response.results if _may_see(result, who)]
-    return replace(response, results=kept)
+    visible = [result for result in response.results if _can_read(result, who)]
+    return replace(response, results=visible)
 
 
-def _may_see(result: TxnResult, who: Authorizer) -> bool:
+def _can_read(result: TxnResult, who: Authorizer) -> bool:
     if result.kv is not None:
         return who.key_read(result.kv.key)
     if result.node is not None:

@@ -1,11 +1,14 @@
-"""What config entries say of a service's proxy (``ConfigEntry.ResolveServiceConfig``).
+"""``ConfigEntry.ResolveServiceConfig``: merge the central config of a service's proxy.
 
-Agents ask this for every proxy they hold and put the proxy's own registration
-over the answer. The nearer a setting is to the service, the more it counts:
-``proxy-defaults``, then the service's ``service-defaults``. Of an upstream:
-the protocol of ``proxy-defaults``, then that of its own ``service-defaults``,
-then what the service's ``service-defaults`` has for all upstreams, the mesh
-gateway mode of the proxy, and what there is for that very upstream.
+Agents call this for each local proxy and then apply the proxy's own registration on
+top. More specific settings win: a service's ``service-defaults`` overrides
+``proxy-defaults``. An upstream's settings apply in this order, with later ones winning:
+
+1. The protocol from ``proxy-defaults``.
+2. The protocol from the upstream's own ``service-defaults``.
+3. The upstream defaults in the service's ``service-defaults``.
+4. The proxy's mesh gateway mode.
+5. The service's override for that upstream.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ WILDCARD = "*"
 _PROXIES = "global"
 _TRANSPARENT = "transparent"
 
-# A setting of an upstream by its field, and as proxies read it.
+# Maps each upstream config field to the key that proxies read.
 _SETTINGS = {
     "EnvoyListenerJSON": "envoy_listener_json",
     "EnvoyClusterJSON": "envoy_cluster_json",
@@ -46,7 +49,7 @@ _SETTINGS = {
 
 
 def resolve(server: Context, args: ServiceConfigRequest, who: Authorizer) -> Read:
-    """``ConfigEntry.ResolveServiceConfig``: a ``ServiceConfig``."""
+    """``ConfigEntry.ResolveServiceConfig``: return a proxy's merged central config."""
     if not (who.allows_all or who.service_read(args.name)):
         raise PermissionDeniedError
     service = _fields(server.state.config_entry("service-defaults", args.name))
@@ -58,7 +61,7 @@ def resolve(server: Context, args: ServiceConfigRequest, who: Authorizer) -> Rea
     mode = service.get("Mode") or proxies.get("Mode") or ""
     found = upstreams.resolved(_TRANSPARENT in (args.mode, mode))
     by_name = bool(args.upstreams) and not args.upstream_ids
-    answer = ServiceConfig(
+    result = ServiceConfig(
         proxy_config=config or None,
         upstream_configs=dict(found) if by_name and found else None,
         upstream_id_configs=None
@@ -72,7 +75,7 @@ def resolve(server: Context, args: ServiceConfigRequest, who: Authorizer) -> Rea
         transparent_proxy=_transparent(proxies, service),
         mode=mode,
     )
-    return server.state.of_entries(answer, {args.name, _PROXIES, *upstreams.names})
+    return server.state.of_entries(result, {args.name, _PROXIES, *upstreams.names})
 
 
 def _fields(read: Read) -> Plain:
@@ -93,25 +96,30 @@ def _mesh_gateway(fields: Plain) -> MeshGatewayConfig | None:
 
 
 def _expose(proxies: Plain, service: Plain) -> ExposeConfig:
-    far = from_plain(proxies.get("Expose") or {}, ExposeConfig)
-    near = from_plain(service.get("Expose") or {}, ExposeConfig)
+    global_config = from_plain(proxies.get("Expose") or {}, ExposeConfig)
+    own_config = from_plain(service.get("Expose") or {}, ExposeConfig)
     return ExposeConfig(
-        checks=near.checks or far.checks, paths=near.paths or far.paths or None
+        checks=own_config.checks or global_config.checks,
+        paths=own_config.paths or global_config.paths or None,
     )
 
 
 def _transparent(proxies: Plain, service: Plain) -> TransparentProxyConfig:
-    far = from_plain(proxies.get("TransparentProxy") or {}, TransparentProxyConfig)
-    near = from_plain(service.get("TransparentProxy") or {}, TransparentProxyConfig)
+    global_config = from_plain(
+        proxies.get("TransparentProxy") or {}, TransparentProxyConfig
+    )
+    own_config = from_plain(
+        service.get("TransparentProxy") or {}, TransparentProxyConfig
+    )
     return TransparentProxyConfig(
-        outbound_listener_port=near.outbound_listener_port
-        or far.outbound_listener_port,
-        dialed_directly=near.dialed_directly or far.dialed_directly,
+        outbound_listener_port=own_config.outbound_listener_port
+        or global_config.outbound_listener_port,
+        dialed_directly=own_config.dialed_directly or global_config.dialed_directly,
     )
 
 
 class _Upstreams:
-    """The settings of the upstreams of one service."""
+    """Resolves the central settings of one service's upstreams."""
 
     def __init__(
         self,
@@ -131,43 +139,43 @@ class _Upstreams:
 
     @property
     def names(self) -> set[str]:
-        """Return the services whose entries count."""
-        return {*self._asked(), *self._overrides}
+        """The upstream names whose config entries affect the result."""
+        return {*self._requested(), *self._overrides}
 
     def resolved(self, transparent: bool) -> dict[str, Plain]:
-        """Return settings by name, sorted; upstreams without any are left out.
+        """Return the non-empty settings of each upstream, sorted by name.
 
-        A proxy that is not transparent gets those it has asked for, and no
-        others: it has no use for them.
+        The result covers the requested upstreams and those with overrides. It is empty
+        if a non-transparent proxy requests no upstreams.
         """
-        asked = set(self._asked())
-        if not asked and not transparent:
+        requested = set(self._requested())
+        if not requested and not transparent:
             return {}
-        names = asked | (set(self._overrides) - {""})
+        names = requested | (set(self._overrides) - {""})
         if transparent and self._defaults:
             names.add(WILDCARD)
         found = {name: dict(self._settings(name)) for name in sorted(names)}
         return {name: settings for name, settings in found.items() if settings}
 
-    def _asked(self) -> Iterator[str]:
+    def _requested(self) -> Iterator[str]:
         for upstream in self._args.upstream_ids or ():
             yield upstream.id
         yield from self._args.upstreams or ()
 
     def _settings(self, name: str) -> Iterator[tuple[str, Any]]:
-        """Yield settings of an upstream; later ones count."""
+        """Yield an upstream's settings in order of increasing precedence."""
         own = _fields(self._state.config_entry("service-defaults", name))
         protocol = own.get("Protocol") or self._protocol
         if protocol:
             yield "protocol", protocol
-        yield from _told(self._defaults)
+        yield from _block_settings(self._defaults)
         if self._args.mesh_gateway.mode:
             yield "mesh_gateway", to_plain(self._args.mesh_gateway)
-        yield from _told(self._overrides.get(name) or {})
+        yield from _block_settings(self._overrides.get(name) or {})
 
 
-def _told(settings: Plain) -> Iterator[tuple[str, Any]]:
-    """Yield what an upstream's block sets."""
+def _block_settings(settings: Plain) -> Iterator[tuple[str, Any]]:
+    """Yield the non-empty settings of an upstream block, under their proxy keys."""
     for field, name in _SETTINGS.items():
         if settings.get(field):
             yield name, settings[field]

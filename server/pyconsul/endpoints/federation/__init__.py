@@ -1,1 +1,1 @@
-"""Other datacenters: network areas, replication, federation states."""
+"""Multi-datacenter support: network areas, replication and federation states."""

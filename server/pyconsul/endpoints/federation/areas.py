@@ -1,8 +1,8 @@
-"""Network areas: their records, and what this server sees of them.
+"""The ``Area`` endpoints, which manage network areas and list their members.
 
-The records are keys below ``.pyconsul/``, which listings leave out: servers of
-Consul in the cluster, which know no areas, keep and replicate them like any other
-key. A key ends with the other datacenter's name, so that there is one area for each.
+Areas are stored as KV entries under ``.pyconsul/``, which listings hide. Consul servers
+in the same cluster do not support areas, but they store and replicate these keys like
+any other. Each key ends with the peer datacenter's name, so there is one area per peer.
 """
 
 from __future__ import annotations
@@ -48,14 +48,18 @@ _DATACENTER = re.compile(r"[a-z0-9_-]+")
 
 
 def read_areas(rows: Iterable[Row]) -> list[Area]:
-    """Return the areas in rows of keys; what is none is logged and left out."""
+    """Decode areas from KV rows, logging and skipping invalid values."""
     found: list[Area] = []
     for row in rows:
         entry: DirEntry = row.record
         try:
             area = msgspec.json.decode(entry.value, type=Area)
         except msgspec.MsgspecError as error:
-            _log.warning('no network area: key=%s error="%s"', entry.key, error)
+            _log.warning(
+                'ignoring invalid network area record: key=%s error="%s"',
+                entry.key,
+                error,
+            )
             continue
         found.append(replace(area, modify_index=entry.modify_index))
     return found
@@ -64,14 +68,14 @@ def read_areas(rows: Iterable[Row]) -> list[Area]:
 def list_areas(
     server: FederationContext, args: AreaQuery, who: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Area.List``: a ``list[Area]`` by peer; ``NotFoundError`` for an unknown id."""
-    _check(who)
+    """``Area.List``: return the areas, or raise ``NotFoundError`` for an unknown ID."""
+    _check_operator(who)
     options = {
         name: getattr(args, name)
         for name in KeyRequest.__struct_fields__
         if hasattr(args, name)
     }
-    # A leader of Consul would take no name for that of another datacenter.
+    # A Consul leader would treat an empty datacenter name as a remote datacenter.
     options |= {"datacenter": server.options.datacenter, "key": PREFIX}
     rows = server.call("KVS.List", KeyRequest(**options))
 
@@ -95,7 +99,7 @@ def list_areas(
 
 
 async def _apply(server: FederationContext, args: AreaRequest) -> Reply:
-    """``Area.Apply``: the id, once it is written."""
+    """``Area.Apply``: create, update or delete an area and return its ID."""
     area = args.area
     if args.op == "create":
         _check_peer(area.peer_datacenter, server.options.datacenter)
@@ -132,12 +136,12 @@ async def _stored(server: FederationContext, area_id: str, token: str) -> Area:
     args = AreaQuery(id=area_id, token=token)
     if not area_id:
         raise BadRequestError("Invalid area: the ID is missing")
-    reply = await _answer(server.call("Area.List", args))
+    reply = await _await_reply(server.call("Area.List", args))
     return reply.value[0]
 
 
 async def _write(server: FederationContext, op: str, area: Area, token: str) -> bool:
-    """Write or delete a record if it is as old as said; tell whether it was."""
+    """Write or delete an area with check-and-set, and return whether it succeeded."""
     entry = DirEntry(
         key=PREFIX + area.peer_datacenter,
         value=msgspec.json.encode(replace(area, modify_index=0)),
@@ -146,12 +150,12 @@ async def _write(server: FederationContext, op: str, area: Area, token: str) -> 
     args = KVSRequest(
         datacenter=server.options.datacenter, op=op, dir_ent=entry, token=token
     )
-    reply = await _answer(server.call("KVS.Apply", args))
+    reply = await _await_reply(server.call("KVS.Apply", args))
     return reply.value
 
 
 async def _join(server: FederationContext, args: AreaJoinRequest) -> Reply:
-    """``Area.Join``: a ``list[AreaJoin]``, one for each address."""
+    """``Area.Join``: join the area's gossip pool and return a result per address."""
     area = await _stored(server, args.id, args.token)
     if not args.addresses:
         raise BadRequestError("Invalid area: no address to join")
@@ -159,7 +163,7 @@ async def _join(server: FederationContext, args: AreaJoinRequest) -> Reply:
 
 
 async def _members(server: FederationContext, args: AreaQuery) -> Reply:
-    """``Area.Members``: a ``list[AreaMember]`` by name, the own datacenter first."""
+    """``Area.Members``: return the members by name, with the local datacenter first."""
     area = await _stored(server, args.id, args.token)
     pool = await server.cluster.areas.pool(area.id)
     options = server.options
@@ -188,7 +192,7 @@ def _member(pool: Pool, own: str, member: Member) -> AreaMember:
     )
 
 
-async def _answer(reply: Reply | Future[Reply]) -> Reply:
+async def _await_reply(reply: Reply | Future[Reply]) -> Reply:
     return reply if isinstance(reply, Reply) else await reply
 
 
@@ -196,7 +200,7 @@ def _unknown(area_id: str) -> NotFoundError:
     return NotFoundError(f'No area with ID "{area_id}"')
 
 
-def _check(who: Authorizer, *, changes: bool = False) -> None:
+def _check_operator(who: Authorizer, *, changes: bool = False) -> None:
     if not (who.operator_write() if changes else who.operator_read()):
         raise PermissionDeniedError
 
@@ -204,10 +208,10 @@ def _check(who: Authorizer, *, changes: bool = False) -> None:
 def _task(
     work: Callable[[Any, Any], Coroutine[Any, Any, Reply]], *, changes: bool = False
 ) -> Callable[[Any, Any, Authorizer], Future[Reply]]:
-    """Return a method that answers when its coroutine has."""
+    """Wrap a coroutine function as an RPC handler that checks operator permission."""
 
     def method(server: Any, args: Any, who: Authorizer) -> Future[Reply]:
-        _check(who, changes=changes)
+        _check_operator(who, changes=changes)
         return asyncio.get_running_loop().create_task(work(server, args))
 
     return method

@@ -1,4 +1,4 @@
-"""Datacenters as the WAN pool and the network areas show them, the nearest first."""
+"""List the datacenters in the WAN pool and the network areas, sorted by RTT."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from pyconsul.types.messages import Caller
 
 
 class FederationContext(ClusterContext, Caller, Protocol):
-    """A server that asks other datacenters, too."""
+    """A server context that can also call other datacenters."""
 
 
 def known_datacenters(server: ClusterContext, *, areas: bool = True) -> list[str]:
-    """Return the own datacenter, then the others by median round trip and name.
+    """Return the local datacenter, then the others by median RTT and name.
 
-    One whose servers have all failed stays: they may be seen by others, and come
-    back. One that left is gone. What a pool measured is compared with the results
-    of other pools, never their coordinates: each has its own space.
+    A datacenter whose servers have all failed stays listed, because it may recover or
+    be reachable from other servers. A datacenter that left is omitted. Each pool has
+    its own coordinate space, so only the resulting RTTs are compared across pools.
     """
     own, cluster = server.options.datacenter, server.cluster
     nearest: dict[str, float] = {}
@@ -38,7 +38,7 @@ def known_datacenters(server: ClusterContext, *, areas: bool = True) -> list[str
 
 
 def _datacenters(pool: Pool, start: str) -> dict[str, float]:
-    """Return the median round trip to each datacenter of a pool."""
+    """Return the median RTT in seconds from ``start`` to each datacenter in a pool."""
     trips: dict[str, list[float]] = {}
     for member in pool.members():
         datacenter = member.tags.get("dc", "")
@@ -49,7 +49,9 @@ def _datacenters(pool: Pool, start: str) -> dict[str, float]:
 
 
 def trip_between(pool: Pool, start: str, end: str) -> float:
-    """Return the seconds there and back; infinite if one was not measured."""
+    """Return the estimated RTT in seconds between two members, or infinity if
+    unknown.
+    """
     first, last = pool.coordinate_of(start), pool.coordinate_of(end)
     if first is None or last is None:
         return math.inf

@@ -1,4 +1,4 @@
-"""Federation states: what datacenters tell each other of their mesh gateways."""
+"""Federation states, through which datacenters advertise their mesh gateways."""
 
 from __future__ import annotations
 
@@ -28,23 +28,25 @@ _COMMAND = 30
 
 
 def list_states(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``FederationState.List``: ``list[FederationState]`` by datacenter."""
+    """``FederationState.List``: return all federation states, sorted by datacenter."""
     if not who.operator_read():
         raise PermissionDeniedError
     return server.state.table(FEDERATION_STATES).list()
 
 
 def get(server: Context, args: FederationStateQuery, who: Authorizer) -> Read:
-    """``FederationState.Get``: a ``FederationState``, or ``None``."""
+    """``FederationState.Get``: return one datacenter's federation state, or
+    ``None``.
+    """
     if not who.operator_read():
         raise PermissionDeniedError
     return server.state.table(FEDERATION_STATES).get(args.target_datacenter)
 
 
 def mesh_gateways(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
-    """``FederationState.ListMeshGateways``: lists of ``CheckServiceNode``.
+    """``FederationState.ListMeshGateways``: return each datacenter's mesh gateways.
 
-    By datacenter, and only of nodes and services that may be seen.
+    Only instances whose node and service the token may read are included.
     """
     read = server.state.table(FEDERATION_STATES).list()
     states: list[FederationState] = read.value
@@ -66,7 +68,7 @@ def mesh_gateways(server: Context, args: DCSpecificRequest, who: Authorizer) -> 
 def apply(
     server: Context, args: FederationStateRequest, who: Authorizer
 ) -> Future[Reply]:
-    """``FederationState.Apply``: whether it is done."""
+    """``FederationState.Apply``: upsert or delete a datacenter's federation state."""
     if not who.operator_write():
         raise PermissionDeniedError
     if not args.state.datacenter:
@@ -78,7 +80,7 @@ def apply(
 
 
 class FederationStateReplicator:
-    """``replication.Replicator``: what all datacenters have told the primary."""
+    """The ``Replicator`` for the federation states that the primary has collected."""
 
     name = "federation-states"
     question = "FederationState.List", DCSpecificRequest()
@@ -86,7 +88,9 @@ class FederationStateReplicator:
     async def changes(
         self, state: StateStore, theirs: list[FederationState], ask: Ask
     ) -> Sequence[bytes]:
-        """See ``Replicator``."""
+        """Return the commands that make the local federation states match the
+        primary's.
+        """
         held = {one.datacenter: one for one in _all(state)}
         wanted = {
             one.datacenter: replace(one, primary_modify_index=one.modify_index)

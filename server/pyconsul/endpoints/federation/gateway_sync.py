@@ -1,7 +1,7 @@
-"""The leader tells the primary datacenter of this one's mesh gateways.
+"""Publish this datacenter's mesh gateways to the primary datacenter.
 
-Only of those that were registered for it, with `consul-wan-federation` = `1`. The
-primary tells all others.
+Only gateways with the service meta `consul-wan-federation` = `1` are published. The
+other datacenters replicate them from the primary.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 
 
 class GatewaySync:
-    """``LeaderRoutine`` of a leader, where the mesh is on."""
+    """A leader routine that keeps this datacenter's federation state up to date."""
 
     def __init__(self, server: FederationContext) -> None:
         self._server = server
@@ -35,23 +35,23 @@ class GatewaySync:
         self.token = ""
 
     def start(self) -> None:
-        """This server leads now."""
+        """Start the sync task if Connect is enabled."""
         self.stop()
         if self._server.options.connect.enabled:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
-        """Another server leads, or this one ends."""
+        """Cancel the sync task."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
 
     def fire(self) -> None:
-        """Some service has changed (``Waiter``)."""
+        """Wake the sync task after a change to the services table."""
         self._changed.set()
 
     async def _run(self) -> None:
-        state, told_at, pause_s = self._server.state, 0, _RETRY_S
+        state, synced_index, pause_s = self._server.state, 0, _RETRY_S
         cells = state.services().cells
         try:
             while True:
@@ -59,26 +59,31 @@ class GatewaySync:
                 for cell in cells:
                     cell.subscribe(self)
                 index = state.table_index(f"service_kind.{_KIND}")
-                if index != told_at:
+                if index != synced_index:
                     found = self._gateways()
                     try:
-                        if found != self._known():
-                            await self._tell(found)
+                        if found != self._published():
+                            await self._publish(found)
                     except ConsulError as error:
-                        _log.warning('mesh gateways not told: error="%s"', error)
+                        _log.warning(
+                            "failed to publish mesh gateways to the primary "
+                            'datacenter: error="%s"',
+                            error,
+                        )
                         await asyncio.sleep(pause_s)
                         pause_s = min(2 * pause_s, _RETRY_S_MAX)
                         continue
-                    told_at, pause_s = index, _RETRY_S
+                    synced_index, pause_s = index, _RETRY_S
                 await self._changed.wait()
         finally:
             for cell in cells:
                 cell.unsubscribe(self)
 
-    def _known(self) -> list[CheckServiceNode]:
-        """Return what all have been told; nothing is written where there is nothing.
+    def _published(self) -> list[CheckServiceNode]:
+        """Return the gateways that are already published, or an empty list.
 
-        Servers before 1.8, which know no such gateways, stop at the command.
+        So a datacenter without gateways writes no state. This matters because servers
+        before Consul 1.8 cannot apply the command.
         """
         table = self._server.state.table(FEDERATION_STATES)
         found: FederationState | None = table.get(self._server.options.datacenter).value
@@ -87,9 +92,9 @@ class GatewaySync:
     def _gateways(self) -> list[CheckServiceNode]:
         rows: list[Row] = self._server.state.service_dump().value
         every: list[CheckServiceNode] = [row.record for row in rows]
-        return [one for one in every if _is_between(one.service)]
+        return [one for one in every if _is_wan_gateway(one.service)]
 
-    async def _tell(self, found: list[CheckServiceNode]) -> None:
+    async def _publish(self, found: list[CheckServiceNode]) -> None:
         options = self._server.options
         state = FederationState(
             datacenter=options.datacenter,
@@ -97,13 +102,15 @@ class GatewaySync:
             updated_at=Time(time.time_ns()),
         )
         args = FederationStateRequest(op="upsert", state=state, token=self.token)
-        answer = self._server.call("FederationState.Apply", args)
-        if not isinstance(answer, Reply):
-            await answer
-        _log.info("told of mesh gateways: count=%d", len(found))
+        reply = self._server.call("FederationState.Apply", args)
+        if not isinstance(reply, Reply):
+            await reply
+        _log.info(
+            "published mesh gateways to the primary datacenter: count=%d", len(found)
+        )
 
 
-def _is_between(service: NodeService) -> bool:
+def _is_wan_gateway(service: NodeService) -> bool:
     return (
         service.kind == _KIND and (service.meta or {}).get(BETWEEN_DATACENTERS) == "1"
     )

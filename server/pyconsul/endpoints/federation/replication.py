@@ -1,8 +1,8 @@
-"""Copies of what the primary datacenter owns (``primary_datacenter``).
+"""Replicate data from the primary datacenter to a secondary datacenter.
 
-The leader of another datacenter asks the primary by blocking queries, so that a
-change is here as soon as it is known there. Records that only exist here go.
-What is copied is declared by a ``Replicator``; the rest is the same for all.
+The secondary's leader watches the primary with blocking queries, so changes arrive
+promptly. Records that exist only in the secondary are deleted. Each ``Replicator``
+defines one type of data, and this module runs the shared loop.
 """
 
 from __future__ import annotations
@@ -24,21 +24,24 @@ from pyconsul.types.operator import ReplicatedCopy, ReplicationStatus
 
 _log = logging.getLogger("server")
 
-AGAIN_MIN_S, AGAIN_MAX_S = 1.0, 8.0
-"""Between attempts while the primary does not answer; the pause doubles. An attempt
-costs nothing then: the WAN knows who is silent, and pings them itself."""
+RETRY_MIN_S, RETRY_MAX_S = 1.0, 8.0
+"""The bounds in seconds of the exponential backoff after a replication failure.
+
+A retry is cheap while the primary is down, because the WAN layer tracks and pings
+unreachable servers itself.
+"""
 BATCH_BYTES = 128 << 10
-"""Commands of so many bytes are proposed before the first of them is waited for."""
+"""The bytes of commands to propose before waiting for their results."""
 
 
 Ask = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
-"""Asks the primary datacenter, and returns the value of its reply."""
+"""Calls an RPC method in the primary datacenter and returns the reply's value."""
 
 
 class FilteredByAclError(ConsulError):
-    """The primary hides records from our token.
+    """The primary hides some records from the replication token.
 
-    ``commands`` make the others equal to the answer.
+    ``commands`` still replicate the visible records.
     """
 
     def __init__(self, text: str, commands: Sequence[bytes]) -> None:
@@ -47,63 +50,67 @@ class FilteredByAclError(ConsulError):
 
 
 class Replicator(Protocol):
-    """Records of one kind that the primary datacenter owns."""
+    """Describes how to replicate one type of record from the primary datacenter."""
 
     @property
     def name(self) -> str:
-        """As logs and operators see it."""
+        """The name shown in logs and in the replication status."""
         ...
 
     @property
     def question(self) -> tuple[str, QueryOptions]:
-        """The method and the arguments that ask for all of them."""
+        """The RPC method and arguments that list all records in the primary."""
         ...
 
     async def changes(
         self, state: StateStore, theirs: Any, ask: Ask
     ) -> Sequence[bytes]:
-        """Return the commands that make ours equal to the answer, in order.
+        """Return the ordered commands that make local state match the primary's list.
 
-        Where the answer is a list without what is in the records, ``ask`` for those
-        that have changed. Raises ``FilteredByAclError`` where the answer lacks records
-        that the primary still has.
+        If the list has only stubs, use ``ask`` to fetch the changed records. Raises
+        ``FilteredByAclError`` if the list omits records that the primary still has.
         """
         ...
 
 
 class Replication:
-    """``LeaderRoutine`` of a leader outside the primary datacenter."""
+    """The leader routine that runs all replicators in a secondary datacenter."""
 
     def __init__(
-        self, server: FederationContext, copied: Sequence[Sequence[Replicator]]
+        self, server: FederationContext, groups: Sequence[Sequence[Replicator]]
     ) -> None:
-        """Kinds of one row begin in order: the later refer to the earlier."""
+        """Within a group, each replicator waits for the previous one's first success.
+
+        The later records refer to the earlier ones.
+        """
         self._server = server
-        self._copied = copied
+        self._groups = groups
         self._token = ""
         self._tasks: list[Task[None]] = []
-        self._again = asyncio.Event()
+        self._retry_now = asyncio.Event()
         self.progress: dict[str, ReplicatedCopy] = {}
-        """By name, as far as the copies are."""
+        """The replication status, by replicator name."""
 
     def start(self) -> None:
-        """This server leads now."""
+        """Start one task per replicator, unless this is the primary datacenter."""
         self.stop()
         options = self._server.options
         if options.primary_datacenter in ("", options.datacenter):
             return
         loop = asyncio.get_running_loop()
-        for row in self._copied:
+        for row in self._groups:
             earlier: asyncio.Event | None = None
-            for one in row:
-                begun = ReplicatedCopy(name=one.name, since=time.time_ns())
-                self.progress[one.name] = begun
+            for replicator in row:
+                begun = ReplicatedCopy(name=replicator.name, since=time.time_ns())
+                self.progress[replicator.name] = begun
                 done = asyncio.Event()
-                self._tasks.append(loop.create_task(self._follow(one, earlier, done)))
+                self._tasks.append(
+                    loop.create_task(self._run_replicator(replicator, earlier, done))
+                )
                 earlier = done
 
     def use_token(self, secret: str) -> None:
-        """Ask with another token from now on."""
+        """Set the replication token, restarting replication if the token changed."""
         if secret == self._token:
             return
         self._token = secret
@@ -111,94 +118,101 @@ class Replication:
             self.start()
 
     def try_again(self) -> None:
-        """Ask at once what failed before: a server of the primary was seen."""
-        self._again.set()
-        self._again.clear()
+        """Retry failed replication now, because a primary server became reachable."""
+        self._retry_now.set()
+        self._retry_now.clear()
 
     def stop(self) -> None:
-        """Another server leads, or this one ends."""
+        """Cancel all replication tasks and clear their status."""
         for task in self._tasks:
             task.cancel()
         self._tasks.clear()
         self.progress.clear()
 
     def is_up_to_date(self, name: str) -> bool:
-        """Tell whether these copies are what the primary has."""
+        """Return whether the named replicator's last round succeeded."""
         copy = self.progress.get(name)
         return copy is not None and copy.up_to_date
 
     def status(self) -> ReplicationStatus:
-        """Tell how far the copies are; only the leader makes them, and knows."""
+        """Return the status of all replicators, which run only on the leader."""
         options = self._server.options
         return ReplicationStatus(
             primary_datacenter=options.primary_datacenter or options.datacenter,
             copies=list(self.progress.values()),
         )
 
-    def _note(self, name: str, index: int, error: str = "") -> None:
-        """Keep how far a copy is, and since when it is up to date or is not."""
+    def _record_status(self, name: str, index: int, error: str = "") -> None:
+        """Record the result of a replication round in ``progress``."""
         before = self.progress[name]
-        goes_on = before.up_to_date == (not error)
+        unchanged = before.up_to_date == (not error)
         now = time.time_ns()
         self.progress[name] = ReplicatedCopy(
             name=name,
             index=index,
             up_to_date=not error,
-            since=before.since if goes_on else now,
+            since=before.since if unchanged else now,
             error=error,
             last_success=before.last_success if error else now,
             last_error=now if error else before.last_error,
         )
 
-    async def _follow(
-        self, one: Replicator, earlier: asyncio.Event | None, done: asyncio.Event
+    async def _run_replicator(
+        self, replicator: Replicator, earlier: asyncio.Event | None, done: asyncio.Event
     ) -> None:
         if earlier is not None:
             await earlier.wait()
-        pause, index = AGAIN_MIN_S, 0
+        pause, index = RETRY_MIN_S, 0
         while True:
             try:
-                index = await self._copy(one, index)
+                index = await self._replicate_once(replicator, index)
             except Exception as error:
                 if not isinstance(error, ConsulError):
-                    # A fault of ours must not end the copy without a word.
+                    # An internal error must not stop replication silently.
                     _log.exception("replication failed")
                 text = str(error) or type(error).__name__
                 if text.startswith(NO_METHOD):
-                    text = "the servers of the primary datacenter are too old for it"
+                    text = (
+                        "the primary datacenter's servers are too old to replicate "
+                        "this data"
+                    )
                 elif not self._token and self._server.options.acl.enabled:
                     text += " (without a token: set acl.tokens.replication)"
-                before = self.progress[one.name]
+                before = self.progress[replicator.name]
                 if text != before.error:
                     _log.warning(
-                        'replication stands still: what="%s" error="%s"', one.name, text
+                        'replication failed, will retry: what="%s" error="%s"',
+                        replicator.name,
+                        text,
                     )
-                self._note(one.name, before.index, text)
-                index = 0  # also what was changed here is put right
+                self._record_status(replicator.name, before.index, text)
+                index = 0  # A full sync also repairs local changes.
                 try:
                     async with asyncio.timeout(pause):
-                        await self._again.wait()
+                        await self._retry_now.wait()
                 except TimeoutError:
-                    pause = min(pause * 2, AGAIN_MAX_S)
+                    pause = min(pause * 2, RETRY_MAX_S)
             else:
-                self._note(one.name, index)
+                self._record_status(replicator.name, index)
                 done.set()
-                pause = AGAIN_MIN_S
+                pause = RETRY_MIN_S
 
-    async def _copy(self, one: Replicator, index: int) -> int:
-        """Wait for a change there, make it here, and return the index there."""
+    async def _replicate_once(self, replicator: Replicator, index: int) -> int:
+        """Run one blocking replication round and return the primary's index."""
         server = self._server
-        method, question = one.question
-        reply = await self._ask(method, replace(question, min_query_index=index))
+        method, question = replicator.question
+        reply = await self._call_primary(
+            method, replace(question, min_query_index=index)
+        )
 
         async def ask(method: str, args: QueryOptions | WriteOptions) -> Any:
-            return (await self._ask(method, args)).value
+            return (await self._call_primary(method, args)).value
 
-        shown_less: FilteredByAclError | None = None
+        filtered: FilteredByAclError | None = None
         try:
-            commands = await one.changes(server.state, reply.value, ask)
+            commands = await replicator.changes(server.state, reply.value, ask)
         except FilteredByAclError as error:
-            shown_less, commands = error, error.commands
+            filtered, commands = error, error.commands
         batch: list[Future[object]] = []
         size = 0
         for command in commands:
@@ -211,13 +225,17 @@ class Replication:
                     if isinstance(result, BaseException):
                         raise result
         if commands:
-            _log.info('replicated: what="%s" changes=%d', one.name, len(commands))
-        if shown_less is not None:
-            raise shown_less
-        # An index that went back is that of a state restored there.
+            _log.info(
+                'replicated: what="%s" changes=%d', replicator.name, len(commands)
+            )
+        if filtered is not None:
+            raise filtered
+        # A lower index means that the primary restored a snapshot.
         return reply.index if reply.index >= index else 0
 
-    async def _ask(self, method: str, args: QueryOptions | WriteOptions) -> Reply:
+    async def _call_primary(
+        self, method: str, args: QueryOptions | WriteOptions
+    ) -> Reply:
         primary = self._server.options.primary_datacenter
         args = replace(args, datacenter=primary, token=self._token)
         if isinstance(args, QueryOptions):

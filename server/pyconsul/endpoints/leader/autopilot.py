@@ -1,7 +1,7 @@
-"""Autopilot: keeps the set of voters healthy while this server leads.
+"""Autopilot, which keeps the set of Raft voters healthy while this server is leader.
 
-It asks every server how far it is (2 s), promotes newcomers that have been
-stable, and removes dead servers (10 s). What it decides is in
+It polls each server's Raft statistics every 2 seconds, promotes new servers once they
+are stable, and removes dead servers every 10 seconds. The decisions are in
 ``autopilot_rules.py``.
 """
 
@@ -35,16 +35,16 @@ _log = logging.getLogger("server.autopilot")
 HEALTH_S = 2.0
 CLEANUP_S = 10.0
 NEWCOMER_S = 1.0
-"""A newcomer's change is committed by then, and dead servers may go."""
-ASK_AGAIN_S = 2.0
+"""Seconds between adding a server and the next cleanup, so the change can commit."""
+QUERY_RETRY_S = 2.0
 STATS_TIMEOUT_S = 1.8
-"""Shorter than the period: a round has ended when the next begins."""
-_FEW = 3
-"""In a smaller cluster the leader's own change of address is left alone."""
+"""Shorter than ``HEALTH_S``, so that polling rounds do not overlap."""
+_SMALL_CLUSTER = 3
+"""In a cluster with fewer servers, a change of the leader's own address is ignored."""
 
 
 def raft_stats(log: Log) -> RaftStats:
-    """Return what ``Status.RaftStats`` answers for this server."""
+    """Return this server's last leader contact, last log term and last log index."""
     stats = log.stats()
     return RaftStats(
         last_contact=stats.get("last_contact", ""),
@@ -54,7 +54,7 @@ def raft_stats(log: Log) -> RaftStats:
 
 
 class Autopilot:
-    """Runs while this server leads; two timers."""
+    """The leader routine that checks server health and manages the Raft peers."""
 
     def __init__(
         self,
@@ -72,66 +72,68 @@ class Autopilot:
         self._clock_ns = clock_ns
         self._timers: dict[str, TimerHandle] = {}
         self._newcomers: set[str] = set()
-        """Servers that were asked who leads them."""
-        self._term = 0
-        """Counts starts and stops: answers to what was asked before are void."""
+        """The IDs of new servers whose ``Status.Leader`` check is in flight."""
+        self._generation = 0
+        """A generation counter, used to ignore replies from before the last stop."""
         self._started_s = 0.0
         self._round = 0
         self._stats: dict[str, RaftStats] = {}
         self._health = AutopilotHealth()
 
-    # -- what it is told
+    # -- lifecycle and membership events
 
     def start(self) -> None:
-        """This server leads now."""
+        """Store the initial settings if needed, and start the health and cleanup
+        timers.
+        """
         self.stop()
         self._started_s = self._server.now()
         self._seed()
-        self._ask_all()
-        self._again("cleanup", CLEANUP_S, self._clean_up)
+        self._poll_peers()
+        self._schedule("cleanup", CLEANUP_S, self._clean_up)
 
     def stop(self) -> None:
-        """Another server leads, or this one stops."""
+        """Cancel the timers and pending changes, and clear the health data."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
         self.changes.stop()
         self._newcomers.clear()
-        self._term += 1
+        self._generation += 1
         self._round += 1
         self._stats.clear()
         self._health = AutopilotHealth()
 
     @property
     def config(self) -> AutopilotConfig:
-        """The settings in force."""
+        """The stored autopilot settings, or the agent's own until any are stored."""
         stored = self._server.state.get_autopilot_config()
         return self._server.options.autopilot if stored is None else stored
 
     def health(self) -> AutopilotHealth:
-        """Return what the last round found; no servers before the first."""
+        """Return the last polling round's health report, which is initially empty."""
         return self._health
 
     def servers(self) -> dict[str, ServerMember]:
-        """Return the servers that gossip knows, by id."""
+        """Return this datacenter's servers in the LAN gossip pool, by ID."""
         datacenter = self._server.options.datacenter
         found = (server_of(m, datacenter) for m in self.pool.members())
         return rules.by_id([info for info in found if info is not None])
 
     def add_server(self, server: ServerMember) -> None:
-        """A server is alive: see that it is a Raft peer at its address."""
-        if self._added(server):
-            # A newcomer may be the replacement of a dead one.
-            self._again("cleanup", NEWCOMER_S, self._clean_up)
+        """Ensure that a live server is a Raft peer with its current address."""
+        if self._ensure_peer(server):
+            # The new server may replace a dead one.
+            self._schedule("cleanup", NEWCOMER_S, self._clean_up)
 
-    def _added(self, server: ServerMember) -> bool:
-        """Say whether a change was asked for."""
+    def _ensure_peer(self, server: ServerMember) -> bool:
+        """Start adding or updating a Raft peer if needed; return whether it started."""
         configuration = self._server.log.configuration
         if not server.id or not configuration.servers:
             return False
         if (
             server.id == self._server.options.node_id
-            and len(configuration.servers) < _FEW
+            and len(configuration.servers) < _SMALL_CLUSTER
         ):
             return False
         known = configuration.get(server.id)
@@ -148,16 +150,16 @@ class Autopilot:
         elif known is not None and known.address == server.address:
             return False
         if known is None and self.remote is not None:
-            self._ask_newcomer(server, self.remote)
+            self._check_newcomer(server, self.remote)
         else:
             self._add(server)
         return True
 
-    def _ask_newcomer(self, server: ServerMember, remote: Remote) -> None:
-        """Add a server unless another leads it, and with it a cluster of its own.
+    def _check_newcomer(self, server: ServerMember, remote: Remote) -> None:
+        """Add a new server after checking that it does not belong to another cluster.
 
-        One that was started with ``-bootstrap`` by mistake has a log whose
-        entries look like ours: two leaders would have the same followers.
+        A server started with ``-bootstrap`` by mistake has log entries that look like
+        this cluster's, so two leaders would share the same followers.
         """
         if server.id in self._newcomers:
             return
@@ -169,20 +171,22 @@ class Autopilot:
                 timeout_s=STATS_TIMEOUT_S,
             )
         except ConsulError as error:
-            self._ask_later(server, error)
+            self._retry_newcomer(server, error)
             return
         self._newcomers.add(server.id)
-        reply.add_done_callback(partial(self._newcomer_answered, self._term, server))
+        reply.add_done_callback(
+            partial(self._on_newcomer_reply, self._generation, server)
+        )
 
-    def _newcomer_answered(
+    def _on_newcomer_reply(
         self, term: int, server: ServerMember, done: Future[Reply]
     ) -> None:
-        if term != self._term:
-            return  # the leader that asked is none any more
+        if term != self._generation:
+            return  # Leadership changed since the request.
         self._newcomers.discard(server.id)
         error = None if done.cancelled() else done.exception()
         if error is not None or done.cancelled():
-            self._ask_later(server, error)
+            self._retry_newcomer(server, error)
             return
         led_by: str = done.result().value
         if rules.is_foreign(self._server.log.configuration, server, led_by):
@@ -197,16 +201,22 @@ class Autopilot:
             return
         self._add(server)
 
-    def _ask_later(self, server: ServerMember, error: BaseException | None) -> None:
-        """Ask a newcomer again: gossip knows it before it listens to requests."""
-        _log.warning('failed to ask server: id=%s error="%s"', server.id, error)
+    def _retry_newcomer(
+        self, server: ServerMember, error: BaseException | None
+    ) -> None:
+        """Retry a new server later, because it gossips before it accepts RPCs."""
+        _log.warning(
+            'failed to query a new server, will retry: id=%s error="%s"',
+            server.id,
+            error,
+        )
 
-        def ask() -> None:
+        def retry() -> None:
             known = self.servers().get(server.id)
             if known is not None and known.status == Status.ALIVE:
                 self.add_server(known)
 
-        self._again(f"ask {server.id}", ASK_AGAIN_S, ask)
+        self._schedule(f"ask {server.id}", QUERY_RETRY_S, retry)
 
     def _add(self, server: ServerMember) -> None:
         configuration = self._server.log.configuration
@@ -222,7 +232,7 @@ class Autopilot:
         )
 
     def remove_server(self, server_id: str) -> None:
-        """A server has left: it is no Raft peer any more."""
+        """Remove a server that has left from the Raft configuration."""
         own = server_id == self._server.options.node_id
         if not own and self._server.log.configuration.get(server_id) is not None:
             self._drop(server_id)
@@ -233,7 +243,7 @@ class Autopilot:
     # -- settings
 
     def _seed(self) -> None:
-        """Write the first settings of the cluster, from the agent's own."""
+        """Store the agent's autopilot settings if the cluster has none yet."""
         if self._server.state.get_autopilot_config() is None:
             request = AutopilotSetConfigRequest(
                 datacenter=self._server.options.datacenter,
@@ -249,40 +259,40 @@ class Autopilot:
 
     # -- health
 
-    def _again(self, name: str, delay_s: float, run: Callable[[], None]) -> None:
+    def _schedule(self, name: str, delay_s: float, run: Callable[[], None]) -> None:
         old = self._timers.pop(name, None)
         if old is not None:
             old.cancel()
         loop = asyncio.get_running_loop()
         self._timers[name] = loop.call_later(delay_s, run)
 
-    def _ask_all(self) -> None:
-        """Ask all other peers, and judge when the last has answered."""
-        self._again("health", HEALTH_S, self._ask_all)
+    def _poll_peers(self) -> None:
+        """Poll all other peers, and update the health report when all have replied."""
+        self._schedule("health", HEALTH_S, self._poll_peers)
         self._round += 1
         members = self.servers()
         own = self._server.options.node_id
-        asked: list[tuple[str, Future[Reply]]] = []
+        pending: list[tuple[str, Future[Reply]]] = []
         for peer in self._server.log.configuration.servers:
             member = members.get(peer.id)
             if peer.id == own or member is None or member.status != Status.ALIVE:
                 self._stats.pop(peer.id, None)
                 continue
-            reply = self._ask(peer)
+            reply = self._request_stats(peer)
             if reply is None:
                 self._stats.pop(peer.id, None)
             else:
-                asked.append((peer.id, reply))
-        left = {server_id for server_id, _ in asked}
+                pending.append((peer.id, reply))
+        left = {server_id for server_id, _ in pending}
         if not left:
-            self._judge()
+            self._update_health()
             return
-        for server_id, reply in asked:
+        for server_id, reply in pending:
             reply.add_done_callback(
-                partial(self._answered, self._round, server_id, left)
+                partial(self._on_stats, self._round, server_id, left)
             )
 
-    def _ask(self, peer: Peer) -> Future[Reply] | None:
+    def _request_stats(self, peer: Peer) -> Future[Reply] | None:
         if self.remote is None:
             return None
         try:
@@ -296,12 +306,12 @@ class Autopilot:
             _log.warning('failed to get stats: id=%s error="%s"', peer.id, error)
             return None
 
-    def _answered(
+    def _on_stats(
         self, at: int, server_id: str, left: set[str], done: Future[Reply]
     ) -> None:
         error = None if done.cancelled() else done.exception()
         if at != self._round:
-            return  # too late: this round is over
+            return  # The reply belongs to an earlier round.
         if error is not None or done.cancelled():
             _log.warning('failed to get stats: id=%s error="%s"', server_id, error)
             self._stats.pop(server_id, None)
@@ -309,14 +319,16 @@ class Autopilot:
             self._stats[server_id] = done.result().value
         left.discard(server_id)
         if not left:
-            self._judge()
+            self._update_health()
 
-    def _judge(self) -> None:
+    def _update_health(self) -> None:
         log, members = self._server.log, self.servers()
         mine, now_ns = raft_stats(log), self._clock_ns()
         before = {server.id: server for server in self._health.servers}
         servers = [
-            self._view(peer, members.get(peer.id), mine, before.get(peer.id), now_ns)
+            self._server_health(
+                peer, members.get(peer.id), mine, before.get(peer.id), now_ns
+            )
             for peer in log.configuration.servers
         ]
         self._health = AutopilotHealth(
@@ -326,7 +338,7 @@ class Autopilot:
         )
         self._promote(members, now_ns)
 
-    def _view(
+    def _server_health(
         self,
         peer: Peer,
         member: ServerMember | None,
@@ -376,7 +388,7 @@ class Autopilot:
     # -- dead servers
 
     def _clean_up(self) -> None:
-        self._again("cleanup", CLEANUP_S, self._clean_up)
+        self._schedule("cleanup", CLEANUP_S, self._clean_up)
         members = self.servers()
         for member in members.values():
             if member.status == Status.ALIVE:
@@ -390,10 +402,12 @@ class Autopilot:
             self._server.options.node_id,
             config.min_quorum,
         )
-        for server_id, why in found.refused:
-            _log.debug("will not remove server as %s: id=%s", why, server_id)
+        for server_id, reason in found.refused:
+            _log.debug("will not remove server as %s: id=%s", reason, server_id)
         for server_id in found.stale:
-            _log.info("removing server that has no member: id=%s", server_id)
+            _log.info(
+                "removing Raft peer that is not a gossip member: id=%s", server_id
+            )
             self._drop(server_id)
         for name in found.failed:
             _log.info("Attempting removal of failed server node: name=%s", name)
@@ -409,9 +423,9 @@ class Autopilot:
             _log.error('failed to remove server: name=%s error="%s"', name, error)
 
     def _retry(self, member: ServerMember) -> None:
-        """Add a server whose addition has failed."""
+        """Add a live server that is still missing from the Raft configuration."""
         if self._server.log.configuration.get(member.id) is None:
-            self._added(member)
+            self._ensure_peer(member)
 
 
 def _with_newcomer(configuration: Configuration, server: ServerMember) -> Configuration:

@@ -1,6 +1,6 @@
-"""Autopilot's decisions, pure: who is healthy, promoted, or removed.
+"""Autopilot's decisions as pure functions: server health, promotion and removal.
 
-Durations are nanoseconds.
+Durations are in nanoseconds.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from pyconsul.types.operator import AutopilotConfig, RaftStats, ServerHealth
 
 
 def contact_ns(text: str) -> int:
-    """Return the nanoseconds of a ``LastContact``, -1 for ``never`` and the like."""
+    """Parse a ``LastContact`` string into nanoseconds; ``never`` or invalid gives
+    -1.
+    """
     try:
         return parse_duration(text or "0")
     except DurationError:
@@ -32,10 +34,10 @@ def is_healthy(
     *,
     heartbeat_ns: int = 0,
 ) -> bool:
-    """Say whether a server that answered ``stats`` keeps up with the leader.
+    """Return whether a server with these Raft statistics keeps up with the leader.
 
-    A leader with nothing to say is heard once in ``heartbeat_ns``: only what
-    is later than that counts as silence.
+    An idle leader contacts its followers only every ``heartbeat_ns``, so that interval
+    is added to the last contact threshold.
     """
     silence_ns = config.last_contact_threshold + heartbeat_ns
     if status != Status.ALIVE or stats is None:
@@ -60,7 +62,7 @@ def promotions(
     now_ns: int,
     stable_ns: int,
 ) -> list[str]:
-    """Return the ids of non-voters that are stable and may vote."""
+    """Return the IDs of the healthy, stable non-voters that are not read replicas."""
     return [
         server.id
         for server in servers
@@ -72,9 +74,11 @@ def promotions(
 
 
 class Removals(msgspec.Struct, frozen=True, kw_only=True):
-    """Dead servers: ids to drop from Raft, members that gossip is to drop.
+    """The dead servers to remove in one cleanup pass.
 
-    ``refused`` is ``(id, why)`` of those that have to stay.
+    ``stale`` has the Raft peer IDs to remove, and ``failed`` the gossip members to
+    force-leave. ``refused`` has an ``(id, reason)`` pair for each server that must
+    stay.
     """
 
     stale: list[str]
@@ -88,25 +92,25 @@ def removals(
     own_id: str,
     min_quorum: int,
 ) -> Removals:
-    """Return the dead servers that may be removed in one pass.
+    """Return the dead servers that can safely be removed in one pass.
 
-    ``members`` by id. Non-voters always; of the voters less than half, and
-    never so many that fewer than ``min_quorum`` are left.
+    ``members`` is keyed by ID. Non-voters can always be removed. Fewer than half of the
+    voters are removed, and at least ``min_quorum`` voters remain.
     """
     found = Removals(stale=[], failed=[], refused=[])
     dead = [p for p in configuration.servers if _is_dead(p, members, own_id)]
     voters = len(configuration.voters())
     allowed = (voters - 1) // 2
-    # Those without a member first: nothing else will ever remove them.
+    # Peers without a gossip member come first, because nothing else removes them.
     for peer in sorted(dead, key=lambda peer: peer.id in members):
         if peer.suffrage == VOTER:
             if voters - 1 < min_quorum:
-                why = "would leave less voters than the minimum number allowed"
-                found.refused.append((peer.id, why))
+                reason = "would leave less voters than the minimum number allowed"
+                found.refused.append((peer.id, reason))
                 continue
             if allowed < 1:
-                why = "removal of a majority of servers is not safe"
-                found.refused.append((peer.id, why))
+                reason = "removal of a majority of servers is not safe"
+                found.refused.append((peer.id, reason))
                 continue
             voters -= 1
             allowed -= 1
@@ -134,23 +138,24 @@ def duplicate_of(configuration: Configuration, server: ServerMember) -> Peer | N
 
 
 def may_replace(configuration: Configuration, peer: Peer) -> bool:
-    """Say whether a peer may be dropped for a newcomer at its address."""
+    """Return whether a peer can safely be removed for a new server at its address."""
     return peer.suffrage != VOTER or (len(configuration.voters()) - 1) // 2 >= 1
 
 
 def is_foreign(configuration: Configuration, server: ServerMember, led_by: str) -> bool:
-    """Say whether a server that is no peer is led by somebody else than our peers.
+    """Return whether a new server follows a leader outside this cluster.
 
-    ``led_by`` is its answer to ``Status.Leader``. Itself it can only lead alone.
+    ``led_by`` is the server's ``Status.Leader`` reply. A new server that names itself
+    is the leader of a separate cluster.
     """
     ours = {peer.address for peer in configuration.servers} - {server.address}
     return led_by != "" and led_by not in ours
 
 
 def with_newcomer(configuration: Configuration, server: ServerMember) -> Configuration:
-    """Return the configuration with the server in it, at its address.
+    """Return the Raft configuration with this server added or its address updated.
 
-    A known server keeps its vote; a new one has none yet.
+    An existing server keeps its voting status, and a new server is a non-voter.
     """
     known = configuration.get(server.id)
     if known is None:
@@ -163,7 +168,7 @@ def with_newcomer(configuration: Configuration, server: ServerMember) -> Configu
 
 
 def promoted(configuration: Configuration, server_id: str) -> Configuration:
-    """Return the configuration with that non-voter voting."""
+    """Return the Raft configuration with this server promoted to voter."""
     known = configuration.get(server_id)
     if known is None or known.suffrage == VOTER:
         return configuration
@@ -172,7 +177,7 @@ def promoted(configuration: Configuration, server_id: str) -> Configuration:
 
 
 def by_id(servers: Sequence[ServerMember]) -> dict[str, ServerMember]:
-    """Return the servers by id; of several with one id, the one that lives."""
+    """Index servers by ID, preferring a live member when IDs collide."""
     found: dict[str, ServerMember] = {}
     for server in servers:
         if server.id and (

@@ -1,8 +1,8 @@
-"""``bootstrap_expect``: the first servers found a cluster together.
+"""Automatic cluster bootstrapping with ``bootstrap_expect``.
 
-Each with an empty log counts the servers that expect the same number, asks them
-for Raft peers, and if nobody has any starts with all of them. All do it with the
-same configuration.
+Each server with an empty log waits until it sees the expected number of servers, then
+queries them for Raft peers. If none has any peers, it bootstraps with all of them.
+Every server computes the same initial configuration.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from pyconsul.types.messages import EmptyRequest
 _log = logging.getLogger("server")
 ATTEMPTS = 6
 RETRY_S = 1.0
-"""Doubles with each failed attempt."""
+"""The initial retry delay in seconds, which doubles with each failed attempt."""
 ANEW_S = 60.0
-"""After the last attempt, when no member changes meanwhile."""
+"""Seconds to wait before starting over after the last attempt, if no member changes."""
 PEERS_TIMEOUT_S = 10.0
 
 
 class Verdict(Enum):
-    """What a server may do that waits for others."""
+    """The next step for a server that is waiting to bootstrap."""
 
     WAIT = "wait"
     ASK = "ask"
     REFUSED = "refused"
-    """The members contradict each other: wait until they change."""
+    """The members have conflicting settings, so wait until they change."""
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
-    """The verdict, why (for the log), and the servers to ask and start with."""
+    """A bootstrap verdict, with its log message or the servers to bootstrap with."""
 
     verdict: Verdict
     text: str = ""
@@ -49,7 +49,10 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def decide(members: Sequence[Member], datacenter: str, expect: int) -> Decision:
-    """Say whether enough servers are there; ``expect`` is our own number."""
+    """Decide whether enough compatible servers are alive to bootstrap.
+
+    ``expect`` is this server's ``bootstrap_expect``.
+    """
     servers: list[ServerMember] = []
     voters = 0
     for member in members:
@@ -77,7 +80,7 @@ def decide(members: Sequence[Member], datacenter: str, expect: int) -> Decision:
 
 
 def first_configuration(servers: Sequence[ServerMember]) -> Configuration:
-    """Return what the cluster starts with; the same on every server."""
+    """Return the initial Raft configuration, which is identical on every server."""
     return Configuration(
         servers=tuple(
             Peer(
@@ -95,19 +98,20 @@ class Bootable(Protocol):
 
     @property
     def has_state(self) -> bool:
-        """The log has entries, or a snapshot: it belongs to a cluster."""
+        """Whether the log has entries or a snapshot, and so belongs to a cluster."""
         ...
 
     def bootstrap(self, configuration: Configuration) -> object:
-        """Start with these servers."""
+        """Initialize the empty log with this Raft configuration."""
         ...
 
 
 class Bootstrap:
-    """Runs until the server belongs to a cluster; one task at most.
+    """Drives ``bootstrap_expect`` until the server belongs to a cluster.
 
-    ``start`` once the log can be written to, ``on_members`` whenever members
-    change, earlier too. ``expect`` is 0 once there is nothing more to do.
+    Call ``start`` once the log is writable, and ``on_members`` on every membership
+    change, even before ``start``. At most one task runs. ``expect`` becomes 0 when no
+    work remains.
     """
 
     def __init__(
@@ -129,16 +133,16 @@ class Bootstrap:
         self.expect = expect
         self._on_done = on_done
         self._task: asyncio.Task[None] | None = None
-        self._later: asyncio.TimerHandle | None = None
+        self._restart_timer: asyncio.TimerHandle | None = None
         self._started = False
 
     def start(self) -> None:
-        """The log is open now: look whether enough members are there."""
+        """Enable bootstrapping once the log is open, and check the current members."""
         self._started = True
         self.on_members()
 
     def on_members(self) -> None:
-        """Members may have become enough."""
+        """Attempt to bootstrap if enough servers are now present."""
         if not self._started or not self.expect:
             return
         if self._task is not None and not self._task.done():
@@ -151,31 +155,31 @@ class Bootstrap:
             _log.error("%s: member=%s", decision.text, decision.member)
         elif decision.verdict is Verdict.ASK:
             self._task = asyncio.get_running_loop().create_task(
-                self._found(decision.servers)
+                self._try_bootstrap(decision.servers)
             )
 
     def stop(self) -> None:
-        """The server stops."""
+        """Disable bootstrapping and cancel any attempt in progress."""
         self.expect = 0
         if self._task is not None:
             self._task.cancel()
-        if self._later is not None:
-            self._later.cancel()
+        if self._restart_timer is not None:
+            self._restart_timer.cancel()
 
     def _disable(self, text: str) -> None:
         _log.info(text)
         self.expect = 0
         self._on_done()
 
-    async def _found(self, servers: Sequence[ServerMember]) -> None:
+    async def _try_bootstrap(self, servers: Sequence[ServerMember]) -> None:
         for server in servers:
             if server.id == self._node_id:
                 continue
             peers = await self._peers_of(server)
             if peers is None:
-                # The next change of members begins anew; or this, without one.
+                # Start over at the next membership change, or after this timer.
                 loop = asyncio.get_running_loop()
-                self._later = loop.call_later(ANEW_S, self.on_members)
+                self._restart_timer = loop.call_later(ANEW_S, self.on_members)
                 return
             if peers:
                 self._disable(
@@ -184,7 +188,7 @@ class Bootstrap:
                 )
                 return
         if not self.expect or self._log.has_state:
-            return  # a leader has taken us in meanwhile
+            return  # A leader has added this server in the meantime.
         configuration = first_configuration(servers)
         addresses = ",".join(peer.address for peer in configuration.servers)
         _log.info(
@@ -201,7 +205,9 @@ class Bootstrap:
         self._on_done()
 
     async def _peers_of(self, server: ServerMember) -> list[str] | None:
-        """Ask a server for its peers; ``None`` when it does not answer."""
+        """Query a server's Raft peers with retries; return ``None`` if all attempts
+        fail.
+        """
         for attempt in range(ATTEMPTS):
             try:
                 reply = await self._remote.call(

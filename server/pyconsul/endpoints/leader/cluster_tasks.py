@@ -1,4 +1,4 @@
-"""The leader's duties about the cluster, started and stopped together."""
+"""The leader's cluster membership routines, which start and stop together."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ NEW_LEADER_EVENT = "consul:new-leader"
 
 
 class ClusterContext(Context, Protocol):
-    """A ``Context`` for what concerns the other servers, too."""
+    """A server context with access to the gossip pools and the other servers."""
 
     cluster: ClusterTasks
 
 
 class ClusterTasks:
-    """Members into the catalog, and autopilot; the pools they work on.
+    """Owns member reconciliation, autopilot and the gossip pools that they use.
 
-    Until ``attach`` a server is alone: its own node is all that it keeps.
-    ``wan`` is ``None`` for a server without a WAN pool.
+    Until ``attach`` is called, the server is its only member. ``wan`` is ``None`` for a
+    server without a WAN pool.
     """
 
     def __init__(self, server: Context) -> None:
@@ -57,7 +57,7 @@ class ClusterTasks:
         remote: Remote | None,
         segments: SegmentPools | None = None,
     ) -> None:
-        """Work with these pools and, for the other servers, by ``remote``."""
+        """Connect the real gossip pools, and ``remote`` for RPCs to other servers."""
         self.lan, self.wan = lan, wan
         self.members.pool = self.segments = segments or OneSegment(lan)
         self.autopilot.pool = lan
@@ -65,7 +65,7 @@ class ClusterTasks:
         self.autopilot.remote = remote
 
     def start(self) -> None:
-        """This server leads: say so, and take the members over."""
+        """Announce the new leader, then start autopilot and member reconciliation."""
         self.stop()
         name = self._server.options.node_name
         try:
@@ -76,22 +76,24 @@ class ClusterTasks:
         self.members.start()
 
     def stop(self) -> None:
-        """Another server leads, or this one stops."""
+        """Stop member reconciliation and autopilot."""
         self.members.stop()
         self.autopilot.stop()
 
     def paths(self) -> dict[str, Pool]:
-        """Return the pools with other datacenters, by the area's id, or ``WAN``."""
+        """Return the gossip pools that span datacenters, keyed by area ID or
+        ``WAN``.
+        """
         wan = {} if self.wan is None else {WAN: self.wan}
         return {**wan, **self.areas.pools}
 
     def tell(self, name: str, payload: bytes) -> None:
-        """Send an event to everybody in the datacenter; ``TooLargeError``."""
+        """Broadcast a user event to every LAN segment; raises ``TooLargeError``."""
         for pool in self.segments.pools.values():
             pool.user_event(name, payload)
 
     def on_members(self, event: MemberEvent) -> None:
-        """Take an event of the LAN pool."""
+        """Pass a LAN membership event to the member reconciler."""
         self.members.handle(event)
 
 

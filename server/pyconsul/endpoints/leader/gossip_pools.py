@@ -1,7 +1,7 @@
-"""The gossip pool and the other servers, as the leader's duties see them.
+"""The interfaces through which leader routines use gossip pools and other servers.
 
-The shells that implement these protocols are ``net/gossip/pool.py`` and
-``net/rpc/pool.py``; a server without gossip has the ``LonePool`` of itself.
+``net/gossip/pool.py`` and ``net/rpc/pool.py`` implement these protocols. A server
+without gossip uses a ``LonePool`` that contains only itself.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ CLIENT_ROLE = "node"
 
 
 class Pool(Protocol):
-    """A pool of members, this server among them."""
+    """A gossip pool that includes this server."""
 
     def members(self) -> Sequence[Member]:
         """Return every member known, also those that failed or left."""
         ...
 
     def coordinate_of(self, name: str) -> Coord | None:
-        """Return where a member is on the network, as far as it was measured."""
+        """Return a member's network coordinate, or ``None`` if it is unknown."""
         ...
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Return the latest round trips to a member in seconds; WAN pools have them."""
+        """Return the latest measured RTTs to a member in seconds (WAN pools only)."""
         ...
 
     def user_event(self, name: str, payload: bytes) -> None:
-        """Tell every member; raises ``ConsulError`` when it is too large."""
+        """Broadcast a user event; raises ``ConsulError`` if it is too large."""
         ...
 
     def force_leave(self, name: str, prune: bool = False) -> None:
-        """Declare a failed member gone; it then shows as left."""
+        """Change a failed member's status to left."""
         ...
 
     async def key_operation(
@@ -56,15 +56,15 @@ class Pool(Protocol):
 
 
 class SegmentPools(Protocol):
-    """The LAN pools of an agent."""
+    """An agent's LAN gossip pools, one per network segment."""
 
     @property
     def pools(self) -> Mapping[str, Pool]:
-        """Those there are, by network segment; that of servers has no name."""
+        """The pools by segment name; the default segment has an empty name."""
         ...
 
     def members(self) -> Sequence[Member]:
-        """Return everybody in the datacenter, once."""
+        """Return the members of all segments, without duplicates."""
         ...
 
 
@@ -73,32 +73,32 @@ class AreaPools(Protocol):
 
     @property
     def pools(self) -> Mapping[str, Pool]:
-        """Those there are, by the area's id."""
+        """The running gossip pools, by area ID."""
         ...
 
     async def pool(self, area_id: str) -> Pool:
-        """Return the pool of a stored area; ``ConsulError`` says why it has none."""
+        """Return a stored area's pool; raises ``ConsulError`` if it is unavailable."""
         ...
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Try every address; ``ConsulError`` like ``pool``."""
+        """Join each address to an area's pool; raises ``ConsulError`` like ``pool``."""
         ...
 
 
 class Remote(Protocol):
-    """Calls of other servers by address (``ip:port`` of their RPC)."""
+    """An RPC client that calls other servers by their ``ip:port`` RPC address."""
 
     def call(
         self, address: str, method: str, args: Any, *, timeout_s: float
     ) -> Future[Reply]:
-        """Ask one server; errors are ``ConsulError``s on the future."""
+        """Call a method on one server; the future fails with a ``ConsulError``."""
         ...
 
 
 class ServerMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A member that is a server, its tags read.
+    """A gossip member that is a server, with its tags parsed.
 
-    ``address`` is ``ip:port`` of its RPC; ``expect`` is 0 when absent.
+    ``address`` is its RPC ``ip:port``. ``expect`` is 0 if the tag is absent.
     """
 
     id: str
@@ -113,9 +113,10 @@ class ServerMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def server_of(member: Member, datacenter: str) -> ServerMember | None:
-    """Read a member's tags; ``None`` if it is no server of the datacenter.
+    """Parse a member's tags, or return ``None`` if it is not a server here.
 
-    A server whose numbers do not parse is ignored, as Consul does.
+    The server must be in ``datacenter``. As in Consul, a server with invalid numeric
+    tags is ignored.
     """
     info = server_info(member)
     if info is None or info.datacenter != datacenter:
@@ -134,7 +135,7 @@ def server_of(member: Member, datacenter: str) -> ServerMember | None:
 
 
 class LonePool:
-    """The pool of a server that gossips with nobody."""
+    """A ``Pool`` that contains only this server, for use without gossip."""
 
     def __init__(self, name: str, host: str, tags: Mapping[str, str]) -> None:
         self._name = name
@@ -151,19 +152,19 @@ class LonePool:
         return origin() if name == self._name else None
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Nobody was pinged."""
+        """Return no samples, because there are no other members."""
         return ()
 
     def user_event(self, name: str, payload: bytes) -> None:
-        """Nobody is there to be told."""
+        """Do nothing, because there are no other members to notify."""
 
     def force_leave(self, name: str, prune: bool = False) -> None:
-        """Nobody is there to leave."""
+        """Do nothing, because there are no other members to remove."""
 
     async def key_operation(
         self, operation: str, key: str, relay_factor: int = 0
     ) -> KeyResponse:
-        """Say that there is no keyring."""
+        """Return Consul's failure response for a pool without gossip encryption."""
         texts = {"list": "Keyring is empty", "remove": "No keyring to modify"}
         texts |= dict.fromkeys(("install", "use"), texts["remove"])
         text = texts.get(operation)
@@ -179,7 +180,7 @@ class LonePool:
 
 
 class OneSegment:
-    """The LAN of a datacenter without network segments."""
+    """The ``SegmentPools`` of a datacenter without network segments."""
 
     def __init__(self, lan: Pool) -> None:
         self.pools = {"": lan}
@@ -187,14 +188,14 @@ class OneSegment:
 
 
 class NoAreas:
-    """The network areas of a server that gossips with nobody."""
+    """The ``AreaPools`` of a server without gossip, which has no network areas."""
 
     pools: Mapping[str, Pool] = {}
 
     async def pool(self, area_id: str) -> Pool:
-        """Say that there are none."""
+        """Raise ``ConsulError``, because network areas require gossip."""
         raise ConsulError("Network areas need gossip")
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Say that there are none."""
+        """Raise ``ConsulError``, because network areas require gossip."""
         raise ConsulError("Network areas need gossip")

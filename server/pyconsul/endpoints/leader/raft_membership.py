@@ -1,7 +1,7 @@
-"""Changes of the Raft configuration, one after the other.
+"""A queue that applies Raft configuration changes one at a time.
 
-Raft takes one change at a time; what is asked meanwhile waits here, and is
-looked at again when its turn comes, as the configuration may have changed.
+Raft allows only one change in flight. A queued change is evaluated when it reaches the
+front, because the configuration may have changed by then.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Change = Callable[[Configuration], Configuration]
 
 
 class RaftChanges:
-    """The queue; it is emptied when leadership ends."""
+    """The leader's queue of Raft membership changes, cleared when leadership ends."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
@@ -26,17 +26,17 @@ class RaftChanges:
         self._running = ""
 
     def add(self, what: str, change: Change) -> None:
-        """Do ``change`` soon; ``what`` names it in the log and is done once.
+        """Queue a change; ``what`` names it in log messages and deduplicates it.
 
-        A change that leaves the configuration as it is costs nothing; one that
-        fails is logged, and is for the next pass of who asked for it.
+        A change that has no effect is skipped. A failed change is logged, and the
+        caller must request it again.
         """
         if what != self._running:
             self._waiting[what] = change
             self._next()
 
     def stop(self) -> None:
-        """Forget what waits: another server leads."""
+        """Discard the queued changes."""
         self._waiting.clear()
         self._running = ""
 
@@ -56,10 +56,12 @@ class RaftChanges:
         error = None if done.cancelled() else done.exception()
         if error is not None:
             _log.warning(
-                'failed to change the peers: change="%s" error="%s"', what, error
+                'failed to change the Raft configuration: change="%s" error="%s"',
+                what,
+                error,
             )
         elif not done.cancelled():
-            _log.info("changed the peers: change=%r", what)
+            _log.info("changed the Raft configuration: change=%r", what)
         if what == self._running:
             self._running = ""
             self._next()

@@ -1,8 +1,8 @@
-"""Members into the catalog: what the leader does about each of gossip's members.
+"""Reconcile gossip members with the catalog and the Raft configuration on the leader.
 
-Every member is looked at when it changes, when leadership is gained and every
-minute; nothing is proposed while the catalog agrees, and what failed is made up
-at the next look.
+A member is reconciled when it changes, when this server becomes leader, and every
+minute. Nothing is written if the catalog already matches, and failed writes are retried
+in the next pass.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SERVICE = "consul"
 
 
 class MemberReconciler:
-    """Keeps the catalog and the Raft peers as gossip has the members."""
+    """Keeps the catalog and the Raft peers in sync with the gossip members."""
 
     def __init__(
         self, server: Context, pool: SegmentPools, autopilot: Autopilot
@@ -46,17 +46,17 @@ class MemberReconciler:
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Look at all members now and every minute.
+        """Reconcile all members now and then every minute.
 
-        What has no member is only looked at from the second time on: gossip
-        may still be finding the others after a restart.
+        Nodes without a member are removed only from the second pass on, because gossip
+        may still be discovering members after a restart.
         """
         self.stop()
         self.reconcile()
         self._arm()
 
     def stop(self) -> None:
-        """Another server leads, or this one stops."""
+        """Cancel the periodic reconciliation."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -67,21 +67,21 @@ class MemberReconciler:
 
     def _tick(self) -> None:
         self.reconcile()
-        self._reap_unowned()
+        self._reap_orphans()
         self._arm()
 
     def reconcile(self) -> None:
-        """Look at every member."""
+        """Reconcile every current gossip member."""
         for member in self.pool.members():
-            self._look(member, "")
+            self._reconcile_member(member, "")
 
     def handle(self, event: MemberEvent) -> None:
-        """Members changed; only the leader does something about it."""
+        """Reconcile the members in a gossip event if this server is the leader."""
         if self._server.log.is_leader:
             for member in event.members:
-                self._look(member, event.kind)
+                self._reconcile_member(member, event.kind)
 
-    def _look(self, member: Member, kind: str) -> None:
+    def _reconcile_member(self, member: Member, kind: str) -> None:
         tags = member.tags
         if tags.get("dc") != self._server.options.datacenter:
             if tags.get("role") in (CLIENT_ROLE, SERVER_ROLE):
@@ -90,13 +90,13 @@ class MemberReconciler:
         if tags.get("role") not in (CLIENT_ROLE, SERVER_ROLE):
             return
         if kind == "reap":
-            self._gone(member.name, tags.get("id", ""), "reaped")
+            self._deregister(member.name, tags.get("id", ""), "reaped")
         elif member.status == Status.ALIVE:
             self._alive(member)
         elif member.status == Status.FAILED:
             self._failed(member)
         elif member.status == Status.LEFT:
-            self._gone(member.name, tags.get("id", ""), "left")
+            self._deregister(member.name, tags.get("id", ""), "left")
 
     # -- alive
 
@@ -112,7 +112,7 @@ class MemberReconciler:
         node = state.get_node(member.name)
         node_id = member.tags.get("id", "")
         keep = node is not None and _same_node(node, node_id, member.host)
-        if keep and self._agrees(member.name, service):
+        if keep and self._catalog_matches(member.name, service):
             return
         if node is not None and node.id.lower() != node_id.lower():
             self._retire(node)
@@ -124,32 +124,32 @@ class MemberReconciler:
                     id=node_id,
                     node=member.name,
                     address=member.host,
-                    # These are the agent's own to write.
+                    # The agent manages these fields itself.
                     tagged_addresses=node.tagged_addresses if node else None,
                     node_meta=node.meta if node else None,
                     service=service,
                     check=_check(member.name, "passing", ALIVE_OUTPUT),
-                    # The agent may have written itself since we looked: a new
-                    # node is only made where there is none.
+                    # The agent may have registered itself since the state was read, so
+                    # a new node is created only if none exists.
                     skip_node_update=keep or node is None,
                 )
             )
         )
 
     def _retire(self, node: Node) -> None:
-        """Free the name of a node that another member has, with another id.
+        """Mark a node critical so that a member with another ID can take its name.
 
-        A name is reserved for a node as long as that is not critical; a member
-        that was replaced before anybody saw it fail never would be.
+        A name stays reserved until its node is critical. That would never happen for a
+        member that was replaced before gossip detected its failure.
         """
-        if self._lives(node.id):
+        if self._is_alive(node.id):
             return
         check = self._server.state.get_check(node.node, SERF_CHECK_ID)
         if node.id and check is not None and check.status != "critical":
-            self._critical(node.node, node.id, node.address)
+            self._mark_critical(node.node, node.id, node.address)
 
-    def _lives(self, node_id: str) -> bool:
-        """Say whether a member with that id is alive, whatever its name."""
+    def _is_alive(self, node_id: str) -> bool:
+        """Return whether a member with this node ID is alive under any name."""
         wanted = node_id.lower()
         return any(
             member.status == Status.ALIVE
@@ -157,7 +157,7 @@ class MemberReconciler:
             for member in self.pool.members()
         )
 
-    def _agrees(self, name: str, wanted: NodeService | None) -> bool:
+    def _catalog_matches(self, name: str, wanted: NodeService | None) -> bool:
         state = self._server.state
         check = state.get_check(name, SERF_CHECK_ID)
         if check is None or (check.status, check.output) != ("passing", ALIVE_OUTPUT):
@@ -171,7 +171,7 @@ class MemberReconciler:
         )
 
     def _join(self, info: ServerMember) -> None:
-        """Make a server a Raft peer, unless two would found a cluster each."""
+        """Add a server as a Raft peer, unless two servers are in bootstrap mode."""
         if info.bootstrap:
             for other in self._servers():
                 if other.bootstrap and other.name != info.name:
@@ -204,14 +204,14 @@ class MemberReconciler:
             return
         node_id = member.tags.get("id", "")
         if node.id and node_id and node.id.lower() != node_id.lower():
-            return  # the name has a new owner
+            return  # Another node now has this name.
         check = state.get_check(member.name, SERF_CHECK_ID)
         if check is not None and check.status == "critical":
             return
         _log.info("member failed, marking health critical: member=%s", member.name)
-        self._critical(member.name, node_id, member.host)
+        self._mark_critical(member.name, node_id, member.host)
 
-    def _critical(self, name: str, node_id: str, address: str) -> None:
+    def _mark_critical(self, name: str, node_id: str, address: str) -> None:
         self._propose(
             commands.encode_register(
                 RegisterRequest(
@@ -225,19 +225,19 @@ class MemberReconciler:
             )
         )
 
-    def _gone(self, name: str, node_id: str, reason: str) -> None:
+    def _deregister(self, name: str, node_id: str, reason: str) -> None:
         options = self._server.options
         if name.lower() == options.node_name.lower():
             _log.warning("deregistering self should be done by follower: name=%s", name)
             return
-        if node_id and not self._lives(node_id):
-            # Else it has another name now, and is a peer as before.
+        if node_id and not self._is_alive(node_id):
+            # A live member with this ID was only renamed and remains a peer.
             self._autopilot.remove_server(node_id)
         node = self._server.state.get_node(name)
         if node is None:
             return
         if node.id and node_id and node.id.lower() != node_id.lower():
-            return  # the name has a new owner
+            return  # Another node now has this name.
         _log.info("deregistering member: member=%s reason=%s", name, reason)
         self._propose(
             commands.encode_deregister(
@@ -245,15 +245,17 @@ class MemberReconciler:
             )
         )
 
-    def _reap_unowned(self) -> None:
-        """Remove nodes that gossip spoke for and knows no more."""
+    def _reap_orphans(self) -> None:
+        """Deregister the nodes that have a Serf check but are no longer gossip
+        members.
+        """
         known = {member.name.lower() for member in self.pool.members()}
         for node in self._server.state.serf_nodes():
             if node.node.lower() not in known:
-                self._gone(node.node, node.id, "reaped")
+                self._deregister(node.node, node.id, "reaped")
 
     def _propose(self, command: bytes) -> None:
-        self._server.log.propose(command).add_done_callback(_note)
+        self._server.log.propose(command).add_done_callback(_log_failure)
 
 
 def _same_node(node: Node, node_id: str, host: str) -> bool:
@@ -289,8 +291,8 @@ def _service(member: Member, info: ServerMember) -> NodeService:
     )
 
 
-def _note(done: Future[object]) -> None:
-    """Take the outcome: a failed write is made up at the next look."""
+def _log_failure(done: Future[object]) -> None:
+    """Log a failed write, which the next reconciliation retries."""
     if not done.cancelled():
         error = done.exception()
         if error is not None:

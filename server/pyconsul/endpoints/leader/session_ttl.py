@@ -1,7 +1,7 @@
-"""Session TTLs: timers of the leader that destroy what was not renewed.
+"""The leader's session TTL timers, which destroy sessions that are not renewed.
 
-A timer runs for twice the TTL, so a session never ends early; a new leader
-gives each a full period.
+A timer runs for twice the TTL, so a session never expires early. A new leader restarts
+every timer with a full period.
 """
 
 from __future__ import annotations
@@ -18,59 +18,62 @@ from pyconsul.types.records import Session
 
 TTL_FACTOR = 2
 DESTROY_RETRY_S = 0.25
-"""Doubles with each failed attempt: a leader refuses commands for a moment while it
-hands over its leadership, and may go on to lead when that fails."""
+"""The initial retry delay in seconds, which doubles with each failed attempt.
+
+A leader briefly rejects commands during a leadership transfer, and remains leader if
+the transfer fails.
+"""
 DESTROY_RETRY_S_MAX = 8.0
 
 
 class SessionContext(Context, Protocol):
-    """A ``Context`` for what makes and renews sessions."""
+    """A server context with session TTL timers."""
 
     session_timers: SessionTimers
 
 
 class SessionTimers:
-    """One timer a session with a TTL."""
+    """Holds one expiry timer for each session that has a TTL."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
         self._timers: dict[str, TimerHandle] = {}
-        self._ending: set[str] = set()
+        self._expiring: set[str] = set()
 
     def __len__(self) -> int:
         return len(self._timers)
 
     def arm(self, session: Session) -> None:
-        """Start the session's period anew."""
+        """Start or restart a session's TTL timer."""
         try:
             ttl_s = parse_duration(session.ttl or "0") / 1e9
         except DurationError:
-            ttl_s = 0.0  # a restored record may hold any text
+            ttl_s = 0.0  # A restored record can hold any string.
         self.forget(session.id)
         if ttl_s > 0:
             self._start(session.id, ttl_s * TTL_FACTOR, 0)
 
     def is_ending(self, session_id: str) -> bool:
-        """Say whether its time was up and the command that ends it is under way.
+        """Return whether the session has expired and its destroy command is in flight.
 
-        Nothing can keep such a session: a renewal would promise too much.
+        Such a session cannot be saved, so a renewal must not report success.
         """
-        return session_id in self._ending
+        return session_id in self._expiring
 
     def arm_all(self) -> None:
-        """Give every session a full period: we have just come to lead."""
+        """Restart the timers of all sessions, after this server became leader."""
         self.stop()
         for session in self._server.state.all_sessions():
             self.arm(session)
 
     def forget(self, session_id: str) -> None:
-        """The session has ended."""
+        """Cancel a session's timer."""
         timer = self._timers.pop(session_id, None)
         if timer is not None:
             timer.cancel()
 
     def stop(self) -> None:
-        """Cancel all: another server leads, or this one stops."""
+        """Cancel all session timers."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
@@ -85,14 +88,14 @@ class SessionTimers:
         self._timers.pop(session_id, None)
         request = SessionRequest(op="destroy", session=Session(id=session_id))
         proposed = self._server.log.propose(commands.encode_session(request))
-        self._ending.add(session_id)
+        self._expiring.add(session_id)
 
         def retry(done: Future[object]) -> None:
-            self._ending.discard(session_id)
+            self._expiring.discard(session_id)
             if done.cancelled() or done.exception() is None:
                 return
             if self._server.log.is_leader:
-                # Never given up: the lock of a dead holder would stay for good.
+                # Retry indefinitely, or a dead holder's lock would never be released.
                 pause_s = min(DESTROY_RETRY_S * 2**attempt, DESTROY_RETRY_S_MAX)
                 self._start(session_id, pause_s, min(attempt + 1, 8))
 

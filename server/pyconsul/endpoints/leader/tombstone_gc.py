@@ -1,7 +1,7 @@
-"""Tombstone reaping: the leader forgets deletions after a while.
+"""Garbage collection of KV tombstones on the leader.
 
-A deletion's index is noted in a 30 s bin; when the bin is 15 min old one
-``reap`` command drops every tombstone up to it.
+The highest tombstone index is sampled every 30 seconds. When a sample is 15 minutes
+old, one ``reap`` command removes all tombstones up to that index.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ GRANULARITY_S = 30.0
 
 
 class TombstoneReaper:
-    """Runs while this server leads; one timer in all."""
+    """The leader routine that reaps old KV tombstones, using a single timer."""
 
     def __init__(self, server: Context) -> None:
         self._server = server
@@ -26,12 +26,12 @@ class TombstoneReaper:
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Begin anew: every tombstone gets a full period."""
+        """Restart the reaper, giving every tombstone a full TTL."""
         self.stop()
         self._tick()
 
     def stop(self) -> None:
-        """Another server leads, or this one stops."""
+        """Cancel the timer and discard the pending samples."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -48,11 +48,11 @@ class TombstoneReaper:
         if due:
             request = TombstoneRequest(reap_index=due[-1])
             reaped = self._server.log.propose(commands.encode_tombstone(request))
-            reaped.add_done_callback(_note)
+            reaped.add_done_callback(_ignore_failure)
         self._timer = loop.call_later(GRANULARITY_S, self._tick)
 
 
-def _note(done: Future[object]) -> None:
-    """Take the outcome: a failed reap is made up by the next leader's."""
+def _ignore_failure(done: Future[object]) -> None:
+    """Ignore a failed reap, which the next leader repeats."""
     if not done.cancelled():
         done.exception()
