@@ -21,21 +21,21 @@ def why(permission: object) -> str:
     return f"for details, run with the same token: {command}"
 
 
-def tell(who: Authorizer, what: str, accessor: str = "") -> None:
+def tell(authz: Authorizer, what: str, accessor: str = "") -> None:
     """Log the authorizer's last denied permission, unless it was logged recently.
 
     ``what`` describes the denied request.
     """
-    missing = who.refused
+    missing = authz.refused
     if missing is None:
         return
     now = time.monotonic()
     key = accessor, missing
-    if now - who.told.get(key, -AGAIN_S) < AGAIN_S:
+    if now - authz.told.get(key, -AGAIN_S) < AGAIN_S:
         return
-    if len(who.told) >= _LOGGED_MAX:
-        who.told.clear()
-    who.told[key] = now
+    if len(authz.told) >= _LOGGED_MAX:
+        authz.told.clear()
+    authz.told[key] = now
     _log.warning(
         "permission denied: %s missing=%s%s; %s",
         what,

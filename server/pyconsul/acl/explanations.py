@@ -13,7 +13,7 @@ from pyconsul.acl.rules import INTENTION, SINGLE, Level, Rule
 from pyconsul.acl.token_rules import TokenRules
 from pyconsul.types.acl import ACLRole, ACLToken
 
-OWN_RULES: Final = "rules of its own"
+OWN_RULES: Final = "legacy token rules"
 
 
 def parts(token: ACLToken, roles: Iterable[ACLRole]) -> Iterator[tuple[str, ACLToken]]:
@@ -63,7 +63,9 @@ def written(rule: Rule) -> str:
     return f'{kind}{prefix} {name} {{ {field} = "{level}" }}'
 
 
-def remedy(who: Authorizer, resource: str, name: str, level: Level) -> tuple[str, bool]:
+def remedy(
+    authz: Authorizer, resource: str, name: str, level: Level
+) -> tuple[str, bool]:
     """Return a rule that would grant the access, and whether it must replace a rule.
 
     An exact rule overrides prefixes and a higher level overrides a lower one, so the
@@ -72,8 +74,8 @@ def remedy(who: Authorizer, resource: str, name: str, level: Level) -> tuple[str
     text = written(Rule(resource, name, level))
     if resource == INTENTION:
         # A service rule must also state its policy level.
-        policy = who.decide("service", name).level.name.lower()
+        policy = authz.decide("service", name).level.name.lower()
         text = text.replace("{ ", f'{{ policy = "{policy}", ')
-    rule = who.decide(resource, name).rule
+    rule = authz.decide(resource, name).rule
     is_exact_deny = rule is not None and rule.level is Level.DENY and not rule.prefix
     return text, is_exact_deny and rule is not None and rule.resource == resource

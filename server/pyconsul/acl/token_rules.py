@@ -76,12 +76,12 @@ class TokenRules:
         that are keyed by an ``Authorizer``.
         """
         key = self.key
-        rights = known.get(key)
-        if rights is None:
+        authorizer = known.get(key)
+        if authorizer is None:
             if len(known) >= _SHARED_MAX:
                 known.clear()
-            rights = known[key] = self.rights(opens=opens)
-        return rights
+            authorizer = known[key] = self.rights(opens=opens)
+        return authorizer
 
     def _rules(self) -> Iterator[Rule]:
         if self._legacy_rules is not None:

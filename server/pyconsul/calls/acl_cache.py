@@ -1,4 +1,4 @@
-"""Resolve ACL tokens by RPC and cache the result for ``acl.token_ttl``.
+"""Resolve ACL tokens over RPC and cache the result for ``acl.token_ttl``.
 
 Client agents query the servers of their datacenter, and secondary servers query the
 primary datacenter. ``down_policy`` applies while no server responds.
@@ -62,7 +62,7 @@ class _CacheEntry:
 
 
 class CachingAclResolver:
-    """A ``Resolver`` that looks up tokens by RPC and caches them by secret ID.
+    """A ``Resolver`` that looks up tokens over RPC and caches them by secret ID.
 
     It needs a running event loop.
     """
@@ -125,10 +125,10 @@ class CachingAclResolver:
 
     def resolve(self, token: str) -> Authorizer:
         """Return the authorizer that ``prepare`` found for this token."""
-        rights = self._latest.get(token or ANONYMOUS)
-        if rights is None:
+        authorizer = self._latest.get(token or ANONYMOUS)
+        if authorizer is None:
             raise AclNotFoundError
-        return rights
+        return authorizer
 
     def lasts(self, token: str) -> bool:
         """Return false, because servers do not notify this cache of ACL changes."""
@@ -151,16 +151,16 @@ class CachingAclResolver:
     async def _lookup(self, token: str) -> Authorizer:
         at = self._clock()
         try:
-            rights, at = await self._resolve(token)
+            authorizer, at = await self._resolve(token)
         except AclNotFoundError:
-            rights = None
+            authorizer = None
         except ConsulError as error:
             if "ACL not found" not in str(error):
                 return self._apply_down_policy(token)
-            rights = None
+            authorizer = None
         if len(self._cache) >= _CACHE_MAX:
             self._cache.clear()
-        entry = self._cache[token] = _CacheEntry(rights, at)
+        entry = self._cache[token] = _CacheEntry(authorizer, at)
         return _authorizer_or_raise(entry)
 
     async def _resolve(self, secret: str) -> tuple[Authorizer, float]:
@@ -175,9 +175,9 @@ class CachingAclResolver:
         }
         at = self._clock()
         request = ACLTokenGetRequest(token_id=secret, token_id_type="secret", **args)
-        answer: TokenAnswer = (await self._call("ACL.TokenRead", request)).value
-        token = answer.token
-        if token and token.local and answer.source_datacenter != self._datacenter:
+        response: TokenAnswer = (await self._call("ACL.TokenRead", request)).value
+        token = response.token
+        if token and token.local and response.source_datacenter != self._datacenter:
             # A local token is valid only in the datacenter that created it.
             raise AclNotFoundError
         if token is None and secret == ANONYMOUS:
@@ -186,12 +186,12 @@ class CachingAclResolver:
             raise AclNotFoundError
 
         async def find_roles(ids: list[str]) -> list[ACLRole]:
-            asked = ACLRoleBatchGetRequest(role_ids=ids, **args)
-            return (await self._call("ACL.RoleResolve", asked)).value
+            requested = ACLRoleBatchGetRequest(role_ids=ids, **args)
+            return (await self._call("ACL.RoleResolve", requested)).value
 
         async def find_policies(ids: list[str]) -> list[ACLPolicy]:
-            asked = ACLPolicyBatchGetRequest(policy_ids=ids, **args)
-            return (await self._call("ACL.PolicyResolve", asked)).value
+            requested = ACLPolicyBatchGetRequest(policy_ids=ids, **args)
+            return (await self._call("ACL.PolicyResolve", requested)).value
 
         wanted = [link.id for link in token.roles or ()]
         roles = await self._fetch_linked(self._roles, wanted, find_roles)
@@ -199,15 +199,15 @@ class CachingAclResolver:
         for _, role in roles.values():
             links += [link.id for link in (role and role.policies) or ()]
         policies = await self._fetch_linked(self._policies, links, find_policies)
-        holder = TokenRules(
+        rules = TokenRules(
             token,
             lambda policy: policies[policy][1],
             lambda role: roles[role][1],
             self._datacenter,
         )
-        rights = holder.shared_rights(self._authorizers, opens=self.settings.opens)
+        authorizer = rules.shared_rights(self._authorizers, opens=self.settings.opens)
         times = [at for at, _ in (*roles.values(), *policies.values())]
-        return rights, min([at, *times])
+        return authorizer, min([at, *times])
 
     async def _fetch_linked(
         self,

@@ -50,7 +50,7 @@ def _assertion_variables(node: str, segment: str) -> Facts:
 
 
 def initial_configuration(
-    server: CAContext, args: AutoConfigRequest, who: Authorizer
+    server: CAContext, args: AutoConfigRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``AutoConfig.InitialConfiguration``: return a new agent's settings and token."""
     return asyncio.get_running_loop().create_task(_configure_agent(server, args))
@@ -81,7 +81,7 @@ async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
     config |= {"NodeName": args.node, "SegmentName": args.segment}
     if server.options.acl.enabled:
         token = await _new_token(
-            server, args.node, identity, who=_node_authorizer(server, identity)
+            server, args.node, identity, authz=_node_authorizer(server, identity)
         )
         config["ACL"]["Tokens"] = {"Agent": token}
     certificate = None
@@ -115,7 +115,7 @@ def _node_authorizer(server: CAContext, identity: ACLNodeIdentity) -> Authorizer
 
 
 async def _new_token(
-    server: CAContext, node: str, identity: ACLNodeIdentity, *, who: Authorizer
+    server: CAContext, node: str, identity: ACLNodeIdentity, *, authz: Authorizer
 ) -> str:
     """Create a local token with the node's identity and return its secret."""
     token = ACLToken(
@@ -126,7 +126,7 @@ async def _new_token(
         local=True,
         create_time=Time(time.time_ns()),
     )
-    await store(server, token, who)
+    await store(server, token, authz)
     return token.secret_id
 
 

@@ -55,31 +55,31 @@ def apply_filter(read: Read, expression: str, schema: Schema) -> Read:
     return read
 
 
-def list_nodes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_nodes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ListNodes``: return the readable nodes as ``Node`` rows."""
     read = server.state.nodes(args.node_meta_filters)
-    if not who.allows_all:
-        read.value = [r for r in read.value if who.node_read(r.record.node)]
+    if not authz.allows_all:
+        read.value = [r for r in read.value if authz.node_read(r.record.node)]
     return sort_records(server, args.source, apply_filter(read, args.filter, NODE))
 
 
-def list_services(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_services(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ListServices``: return each readable service name with its tags."""
     read = server.state.services(args.node_meta_filters)
-    if not who.allows_all:
-        read.value = {n: t for n, t in read.value.items() if who.service_read(n)}
+    if not authz.allows_all:
+        read.value = {n: t for n, t in read.value.items() if authz.service_read(n)}
     return read
 
 
-def service_list(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def service_list(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Catalog.ServiceList``: return the sorted names of the readable services."""
-    read = list_services(server, args, who)
+    read = list_services(server, args, authz)
     read.value = sorted(read.value)
     return read
 
 
 def service_nodes(
-    server: Context, args: ServiceSpecificRequest, who: Authorizer
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Catalog.ServiceNodes``: return a service's ``ServiceInstance`` rows."""
     if args.service_address:
@@ -91,39 +91,41 @@ def service_nodes(
             args.node_meta_filters,
             args.connect,
         )
-    read = apply_filter(filter_by_acl(read, args, who), args.filter, SERVICE_NODE)
+    read = apply_filter(filter_by_acl(read, args, authz), args.filter, SERVICE_NODE)
     return sort_instances(server, args.source, read)
 
 
-def filter_by_acl(read: Read, args: ServiceSpecificRequest, who: Authorizer) -> Read:
+def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -> Read:
     """Remove the service instances that the token may not read.
 
     A Connect query also requires read access to the destination service.
     """
-    if who.allows_all:
+    if authz.allows_all:
         return read
     rows: list[Row] = read.value
-    if args.connect and not who.service_read(args.service_name):
+    if args.connect and not authz.service_read(args.service_name):
         rows = []
-    read.value = [row for row in rows if may_see(who, row.record)]
+    read.value = [row for row in rows if may_see(authz, row.record)]
     return read
 
 
-def may_see_check(who: Authorizer, check: HealthCheck) -> bool:
+def may_see_check(authz: Authorizer, check: HealthCheck) -> bool:
     """Return whether the token may read a check's node and, if set, its service."""
-    return who.node_read(check.node) and (
-        not check.service_name or who.service_read(check.service_name)
+    return authz.node_read(check.node) and (
+        not check.service_name or authz.service_read(check.service_name)
     )
 
 
-def may_see(who: Authorizer, instance: Any) -> bool:
+def may_see(authz: Authorizer, instance: Any) -> bool:
     """Return whether the token may read both an instance's node and its service."""
-    return who.node_read(instance.node.node) and who.service_read(
+    return authz.node_read(instance.node.node) and authz.service_read(
         instance.service.service
     )
 
 
-def node_services(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
+def node_services(
+    server: Context, args: NodeSpecificRequest, authz: Authorizer
+) -> Read:
     """``Catalog.NodeServices``: return a node with its services, or ``None``."""
     # An invalid filter is reported even if the node does not exist.
     selects = compile_filter(args.filter, NODE_SERVICE) if args.filter else None
@@ -131,11 +133,11 @@ def node_services(server: Context, args: NodeSpecificRequest, who: Authorizer) -
     found = read.value
     if found is None:
         return read
-    if not who.allows_all:
-        if not who.node_read(found.node.node):
+    if not authz.allows_all:
+        if not authz.node_read(found.node.node):
             read.value = None
             return read
-        seen = [s for s in found.services if who.service_read(s.service)]
+        seen = [s for s in found.services if authz.service_read(s.service)]
         found = replace(found, services=seen)
     if selects is not None:
         found = replace(found, services=[s for s in found.services if selects(s)])
@@ -144,19 +146,19 @@ def node_services(server: Context, args: NodeSpecificRequest, who: Authorizer) -
 
 
 def list_datacenters(
-    server: ClusterContext, args: EmptyRequest, who: Authorizer
+    server: ClusterContext, args: EmptyRequest, authz: Authorizer
 ) -> Reply:
     """``Catalog.ListDatacenters``: return the known datacenters, nearest first."""
     return Reply(known_datacenters(server))
 
 
 def register(
-    server: Context, args: RegisterRequest, who: Authorizer
+    server: Context, args: RegisterRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Catalog.Register``: register a node, optionally with a service and checks."""
     request = normalise(args)
-    if not who.allows_all:
-        _authorize_register(server, request, who)
+    if not authz.allows_all:
+        _authorize_register(server, request, authz)
     return _propose(server, commands.encode_register(request))
 
 
@@ -260,7 +262,7 @@ def check_type(definition: HealthCheckDefinition) -> str:
 
 
 def _authorize_register(
-    server: Context, request: RegisterRequest, who: Authorizer
+    server: Context, request: RegisterRequest, authz: Authorizer
 ) -> None:
     node = server.state.get_node(request.node)
     changes_node = node is None or not (
@@ -272,7 +274,7 @@ def _authorize_register(
             and (node.meta or {}) == (request.node_meta or {})
         )
     )
-    if changes_node and not who.node_write(request.node):
+    if changes_node and not authz.node_write(request.node):
         raise PermissionDeniedError
     service = request.service
     if service is not None:
@@ -282,13 +284,13 @@ def _authorize_register(
             names.append(old.service)
         if service.kind == "connect-proxy":
             names.append((service.proxy or {}).get("DestinationServiceName") or "")
-        if not all(who.service_write(name) for name in names):
+        if not all(authz.service_write(name) for name in names):
             raise PermissionDeniedError
     checks = list(request.checks or ())
     if request.check is not None:
         checks.append(request.check)
     for check in checks:
-        _authorize_check(server, request.node, check.service_id, service, who)
+        _authorize_check(server, request.node, check.service_id, service, authz)
 
 
 def _authorize_check(
@@ -296,32 +298,32 @@ def _authorize_check(
     node: str,
     service_id: str,
     registering: NodeService | None,
-    who: Authorizer,
+    authz: Authorizer,
 ) -> None:
     if not service_id:
-        allowed = who.node_write(node)
+        allowed = authz.node_write(node)
     else:
         found = server.state.get_service(node, service_id) or registering
-        allowed = found is not None and who.service_write(found.service)
+        allowed = found is not None and authz.service_write(found.service)
     if not allowed:
         raise PermissionDeniedError
 
 
 def deregister(
-    server: Context, args: DeregisterRequest, who: Authorizer
+    server: Context, args: DeregisterRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Catalog.Deregister``: remove a service, a check, or a whole node."""
     if not args.node:
         raise ConsulError("Must provide node")
-    if not who.allows_all:
-        _authorize_deregister(server, args, who)
+    if not authz.allows_all:
+        _authorize_deregister(server, args, authz)
     return _propose(server, commands.encode_deregister(args))
 
 
 def _authorize_deregister(
-    server: Context, args: DeregisterRequest, who: Authorizer
+    server: Context, args: DeregisterRequest, authz: Authorizer
 ) -> None:
-    if who.node_write(args.node):
+    if authz.node_write(args.node):
         return
     service_id = args.service_id
     if args.check_id and not service_id:
@@ -329,7 +331,7 @@ def _authorize_deregister(
         service_id = check.service_id if check is not None else ""
     if service_id:
         service = server.state.get_service(args.node, service_id)
-        if service is not None and who.service_write(service.service):
+        if service is not None and authz.service_write(service.service):
             return
     raise PermissionDeniedError
 

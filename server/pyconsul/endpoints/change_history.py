@@ -63,16 +63,16 @@ class History:
                 )
                 self._fire()
 
-    def take(self, index: int, news: Sequence[News]) -> None:
+    def take(self, index: int, changes: Sequence[News]) -> None:
         """Record the changes made by the command at ``index``."""
         if self._startup_index is None or index <= self._startup_index:
             return
         self.index = index
         now = self._now()
         deleted_nodes = {
-            old.node for _, old, new in news if new is None and type(old) is Node
+            old.node for _, old, new in changes if new is None and type(old) is Node
         }
-        for node, old, new in news:
+        for node, old, new in changes:
             one = new or old
             if type(one) is DirEntry:
                 self._key(now, old, new)

@@ -9,30 +9,30 @@ from pyconsul.types.internal import Change, Changes
 from pyconsul.types.messages import DCSpecificRequest
 
 
-def changes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.Changes``: return the readable recent changes, newest first."""
     history = server.history
     found, since = history.changes(), history.since
-    if not who.allows_all:
-        found = [change for change in found if _can_read(who, change)]
+    if not authz.allows_all:
+        found = [change for change in found if _can_read(authz, change)]
         since = {
             name: at
             for name, at in since.items()
-            if who.node_read(name.partition("/")[0])
+            if authz.node_read(name.partition("/")[0])
         }
     value = Changes(started=history.started, since=since, changes=found)
     return Read(value, history.index, (history.cell,))
 
 
-def _can_read(who: Authorizer, change: Change) -> bool:
+def _can_read(authz: Authorizer, change: Change) -> bool:
     if change.kind in ("key", "lock"):
-        return who.key_read(change.name)
+        return authz.key_read(change.name)
     if change.kind == "leader":
         return True
     if change.kind == "node":
-        return who.node_read(change.name)
-    return who.node_read(change.node) and (
-        not change.service or who.service_read(change.service)
+        return authz.node_read(change.name)
+    return authz.node_read(change.node) and (
+        not change.service or authz.service_read(change.service)
     )
 
 

@@ -159,9 +159,7 @@ class ConnectOptions:
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class AutoConfigOptions:
-    """The server's auto-config settings: how to authorize agents and what to send
-    them.
-    """
+    """The settings that authorize and configure new agents (auto-config)."""
 
     enabled: bool = False
     method: Mapping[str, Any] = field(default_factory=dict[str, Any])

@@ -101,10 +101,8 @@ def _log_failure(done: Future[object]) -> None:
         _log.warning('Batch update failed: error="%s"', error)
 
 
-def update(server: _Server, args: CoordinateUpdateRequest, who: Authorizer) -> Reply:
-    """``Coordinate.Update``: queue a coordinate for the next batch and return at
-    once.
-    """
+def update(server: _Server, args: CoordinateUpdateRequest, authz: Authorizer) -> Reply:
+    """``Coordinate.Update``: queue a coordinate for the next batch write."""
     coord = args.coord
     if coord is None:
         raise BadRequestError("Must provide Coord")
@@ -112,7 +110,7 @@ def update(server: _Server, args: CoordinateUpdateRequest, who: Authorizer) -> R
         raise ConsulError("incompatible coordinate")
     if not all(map(math.isfinite, _numbers(coord))):
         raise ConsulError("invalid coordinate")
-    if not who.node_write(args.node):
+    if not authz.node_write(args.node):
         raise PermissionDeniedError
     server.coordinates.add(
         Coordinate(node=args.node, segment=args.segment, coord=coord)
@@ -124,26 +122,26 @@ def _numbers(coord: Coord) -> list[float]:
     return [*coord.vec, coord.error, coord.adjustment, coord.height]
 
 
-def _visible(read: Read, who: Authorizer) -> Read:
-    if not who.allows_all:
-        read.value = [found for found in read.value if who.node_read(found.node)]
+def _visible(read: Read, authz: Authorizer) -> Read:
+    if not authz.allows_all:
+        read.value = [found for found in read.value if authz.node_read(found.node)]
     return read
 
 
-def list_nodes(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_nodes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Coordinate.ListNodes``: return all readable coordinates, sorted by node."""
-    return _visible(server.state.coordinates(), who)
+    return _visible(server.state.coordinates(), authz)
 
 
-def node(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
+def node(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
     """``Coordinate.Node``: return a node's coordinates, one per network segment."""
-    if not who.node_read(args.node):
+    if not authz.node_read(args.node):
         raise PermissionDeniedError
-    return _visible(server.state.coordinates(args.node), who)
+    return _visible(server.state.coordinates(args.node), authz)
 
 
 def list_datacenters(
-    server: ClusterContext, args: EmptyRequest, who: Authorizer
+    server: ClusterContext, args: EmptyRequest, authz: Authorizer
 ) -> Reply:
     """``Coordinate.ListDatacenters``: return the servers' coordinates by datacenter.
 
@@ -175,7 +173,7 @@ def list_datacenters(
 
 
 def round_trips(
-    server: ClusterContext, args: RoundTripsRequest, who: Authorizer
+    server: ClusterContext, args: RoundTripsRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Coordinate.RoundTrips``: return a local server's measured RTTs to a peer.
 

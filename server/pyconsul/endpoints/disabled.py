@@ -14,7 +14,7 @@ from pyconsul.types.messages import Reply
 from pyconsul.types.passthrough import ACL_READS, ACL_WRITES
 
 
-def without_acls(server: Context, args: Any, who: Authorizer) -> Reply:
+def without_acls(server: Context, args: Any, authz: Authorizer) -> Reply:
     """Reject an ACL method by raising ``AclDisabledError``."""
     raise AclDisabledError
 

@@ -17,35 +17,35 @@ from pyconsul.types.messages import (
 )
 
 
-def _checks(read: Read, expression: str, who: Authorizer) -> Read:
-    if not who.allows_all:
-        read.value = [row for row in read.value if may_see_check(who, row.record)]
+def _checks(read: Read, expression: str, authz: Authorizer) -> Read:
+    if not authz.allows_all:
+        read.value = [row for row in read.value if may_see_check(authz, row.record)]
     return apply_filter(read, expression, HEALTH_CHECK)
 
 
-def node_checks(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
+def node_checks(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
     """``Health.NodeChecks``: return a node's checks as ``HealthCheck`` rows."""
-    return _checks(server.state.node_checks(args.node), args.filter, who)
+    return _checks(server.state.node_checks(args.node), args.filter, authz)
 
 
 def service_checks(
-    server: Context, args: ServiceSpecificRequest, who: Authorizer
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Health.ServiceChecks``: return a service's checks as ``HealthCheck`` rows."""
     read = server.state.service_checks(args.service_name, args.node_meta_filters)
-    return sort_records(server, args.source, _checks(read, args.filter, who))
+    return sort_records(server, args.source, _checks(read, args.filter, authz))
 
 
 def checks_in_state(
-    server: Context, args: ChecksInStateRequest, who: Authorizer
+    server: Context, args: ChecksInStateRequest, authz: Authorizer
 ) -> Read:
     """``Health.ChecksInState``: return the ``HealthCheck`` rows with a given status."""
     read = server.state.checks_in_state(args.state, args.node_meta_filters)
-    return sort_records(server, args.source, _checks(read, args.filter, who))
+    return sort_records(server, args.source, _checks(read, args.filter, authz))
 
 
 def service_nodes(
-    server: Context, args: ServiceSpecificRequest, who: Authorizer
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Health.ServiceNodes``: return a service's ``CheckServiceNode`` rows."""
     if args.ingress:
@@ -60,7 +60,9 @@ def service_nodes(
             args.connect,
             args.passing_only,
         )
-    read = apply_filter(filter_by_acl(read, args, who), args.filter, CHECK_SERVICE_NODE)
+    read = apply_filter(
+        filter_by_acl(read, args, authz), args.filter, CHECK_SERVICE_NODE
+    )
     return sort_instances(server, args.source, read)
 
 

@@ -31,22 +31,22 @@ from pyconsul.types.messages import (
 from pyconsul.types.operator import EventFireRequest, KeyringRequest, KeyringResponse
 
 
-def node_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def node_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.NodeDump``: return all nodes with their services and checks."""
-    return _visible(server.state.node_dump(), args.filter, who)
+    return _visible(server.state.node_dump(), args.filter, authz)
 
 
-def node_info(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
+def node_info(server: Context, args: NodeSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.NodeInfo``: return one node's details, as a list of at most one."""
-    return _visible(server.state.node_dump(args.node), args.filter, who)
+    return _visible(server.state.node_dump(args.node), args.filter, authz)
 
 
-def _visible(read: Read, expression: str, who: Authorizer) -> Read:
-    if not who.allows_all:
+def _visible(read: Read, expression: str, authz: Authorizer) -> Read:
+    if not authz.allows_all:
         read.value = [
-            _filter_node_info(info, who)
+            _filter_node_info(info, authz)
             for info in read.value
-            if who.node_read(info.node)
+            if authz.node_read(info.node)
         ]
     if expression:
         selects = compile_filter(expression, NODE_INFO)
@@ -54,28 +54,28 @@ def _visible(read: Read, expression: str, who: Authorizer) -> Read:
     return read
 
 
-def _filter_node_info(info: NodeInfo, who: Authorizer) -> NodeInfo:
+def _filter_node_info(info: NodeInfo, authz: Authorizer) -> NodeInfo:
     return replace(
         info,
-        services=[s for s in info.services if who.service_read(s.service)],
+        services=[s for s in info.services if authz.service_read(s.service)],
         checks=[
             check
             for check in info.checks
-            if not check.service_name or who.service_read(check.service_name)
+            if not check.service_name or authz.service_read(check.service_name)
         ],
     )
 
 
-def service_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.ServiceDump``: return all service instances and gateway links."""
     read, linked = server.state.service_dump(), server.state.all_gateway_services()
     gateways: list[GatewayService] = linked.value
-    if not who.allows_all:
-        read.value = [row for row in read.value if may_see(who, row.record)]
+    if not authz.allows_all:
+        read.value = [row for row in read.value if may_see(authz, row.record)]
         gateways = [
             one
             for one in gateways
-            if who.service_read(one.service) and who.service_read(one.gateway)
+            if authz.service_read(one.service) and authz.service_read(one.gateway)
         ]
     read = apply_filter(read, args.filter, CHECK_SERVICE_NODE)
     read.value = ServiceDump(read.value, gateways)
@@ -85,7 +85,7 @@ def service_dump(server: Context, args: DCSpecificRequest, who: Authorizer) -> R
 
 
 def gateway_service_dump(
-    server: Context, args: ServiceSpecificRequest, who: Authorizer
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Internal.GatewayServiceDump``: return the instances behind a gateway.
 
@@ -93,13 +93,13 @@ def gateway_service_dump(
     """
     if not args.service_name:
         raise ConsulError("Must provide gateway name")
-    if not (who.allows_all or who.service_read(args.service_name)):
+    if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
     read = server.state.gateway_services(args.service_name)
     linked: list[GatewayService] = read.value
     found: list[ServiceInfo] = []
     for one in linked:
-        if not (who.allows_all or who.service_read(one.service)):
+        if not (authz.allows_all or authz.service_read(one.service)):
             continue
         instances = server.state.check_service_nodes(one.service)
         read.index = max(read.index, instances.index)
@@ -112,7 +112,7 @@ def gateway_service_dump(
                 gateway_service=one,
             )
             for row in instances.value
-            if who.allows_all or may_see(who, row.record)
+            if authz.allows_all or may_see(authz, row.record)
         ] or [ServiceInfo(gateway_service=one)]
     read.value = found
     return read
@@ -122,10 +122,10 @@ EVENT_PREFIX = "consul:event:"
 
 
 def event_fire(
-    server: ClusterContext, args: EventFireRequest, who: Authorizer
+    server: ClusterContext, args: EventFireRequest, authz: Authorizer
 ) -> Reply:
     """``Internal.EventFire``: broadcast a user event to the LAN gossip pools."""
-    if not who.event_write(args.name):
+    if not authz.event_write(args.name):
         raise PermissionDeniedError
     try:
         server.cluster.tell(EVENT_PREFIX + args.name, args.payload)
@@ -139,7 +139,7 @@ def event_fire(
 
 
 def keyring_operation(
-    server: FederationContext, args: KeyringRequest, who: Authorizer
+    server: FederationContext, args: KeyringRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``Internal.KeyringOperation``: run a keyring operation in every gossip pool.
 
@@ -147,9 +147,9 @@ def keyring_operation(
     do not fail the call.
     """
     if args.operation == "list":
-        if not who.keyring_read():
+        if not authz.keyring_read():
             raise ConsulError("Reading keyring denied by ACLs")
-    elif not who.keyring_write():
+    elif not authz.keyring_write():
         raise ConsulError("Modifying keyring denied due to ACLs")
     return asyncio.get_running_loop().create_task(_on_all_pools(server, args))
 

@@ -31,46 +31,46 @@ _OPERATIONS = frozenset(
 )
 
 
-def may_read(who: Authorizer, key: str) -> bool:
+def may_read(authz: Authorizer, key: str) -> bool:
     """Return whether the token may read a key; internal keys need ``operator:read``."""
-    return who.operator_read() if key.startswith(HIDDEN) else who.key_read(key)
+    return authz.operator_read() if key.startswith(HIDDEN) else authz.key_read(key)
 
 
-def may_write(who: Authorizer, key: str) -> bool:
+def may_write(authz: Authorizer, key: str) -> bool:
     """Return whether the token may write a key; internal keys need
     ``operator:write``.
     """
-    return who.operator_write() if key.startswith(HIDDEN) else who.key_write(key)
+    return authz.operator_write() if key.startswith(HIDDEN) else authz.key_write(key)
 
 
-def _check_list(server: Context, prefix: str, who: Authorizer) -> None:
+def _check_list(server: Context, prefix: str, authz: Authorizer) -> None:
     """Require the ``list`` permission if ``enable_key_list_policy`` is set."""
-    if server.options.acl.key_lists and not who.key_list(prefix):
+    if server.options.acl.key_lists and not authz.key_list(prefix):
         raise PermissionDeniedError
 
 
-def get(server: Context, args: KeyRequest, who: Authorizer) -> Read:
+def get(server: Context, args: KeyRequest, authz: Authorizer) -> Read:
     """``KVS.Get``: return a key's row, or ``None``."""
-    if not may_read(who, args.key):
+    if not may_read(authz, args.key):
         raise PermissionDeniedError
     return server.state.kv_get(args.key)
 
 
-def list_entries(server: Context, args: KeyRequest, who: Authorizer) -> Read:
+def list_entries(server: Context, args: KeyRequest, authz: Authorizer) -> Read:
     """``KVS.List``: return the rows of the readable keys under a prefix."""
-    _check_list(server, args.key, who)
+    _check_list(server, args.key, authz)
     read = server.state.kv_list(args.key)
-    if not who.allows_all or args.key.startswith(HIDDEN):
-        _filter_read(read, lambda row: may_read(who, row.record.key))
+    if not authz.allows_all or args.key.startswith(HIDDEN):
+        _filter_read(read, lambda row: may_read(authz, row.record.key))
     return read
 
 
-def list_keys(server: Context, args: KeyListRequest, who: Authorizer) -> Read:
+def list_keys(server: Context, args: KeyListRequest, authz: Authorizer) -> Read:
     """``KVS.ListKeys``: return key names under a prefix, truncated at a separator."""
-    _check_list(server, args.prefix, who)
+    _check_list(server, args.prefix, authz)
     read = server.state.kv_keys(args.prefix, args.seperator)
-    if not who.allows_all:
-        _filter_read(read, lambda key: may_read(who, key))
+    if not authz.allows_all:
+        _filter_read(read, lambda key: may_read(authz, key))
     return read
 
 
@@ -95,7 +95,9 @@ def _filter_sliced(
     return found
 
 
-def apply(server: Context, args: KVSRequest, who: Authorizer) -> Reply | Future[Reply]:
+def apply(
+    server: Context, args: KVSRequest, authz: Authorizer
+) -> Reply | Future[Reply]:
     """``KVS.Apply``: perform one KV write and return whether it took effect."""
     entry = args.dir_ent
     if args.op not in _OPERATIONS:
@@ -103,9 +105,9 @@ def apply(server: Context, args: KVSRequest, who: Authorizer) -> Reply | Future[
     if not entry.key and args.op != "delete-tree":
         raise ConsulError("Must provide key")
     if args.op == "delete-tree":
-        allowed = who.key_write_prefix(entry.key)
+        allowed = authz.key_write_prefix(entry.key)
     else:
-        allowed = may_write(who, entry.key)
+        allowed = may_write(authz, entry.key)
     if not allowed:
         raise PermissionDeniedError
     if args.op == "lock" and server.lock_delays.delays(entry.key):

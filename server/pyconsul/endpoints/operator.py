@@ -36,10 +36,10 @@ TRANSFER_S = 5.0
 
 
 def raft_configuration(
-    server: ClusterContext, args: EmptyRequest, who: Authorizer
+    server: ClusterContext, args: EmptyRequest, authz: Authorizer
 ) -> Read:
     """``Operator.RaftGetConfiguration``: return the Raft peers, without blocking."""
-    _check_read(who)
+    _check_read(authz)
     log = server.log
     names = {row.record.id: row.record.node for row in server.state.nodes().value}
     members = server.cluster.autopilot.servers()
@@ -61,10 +61,10 @@ def raft_configuration(
 
 
 def remove_peer_by_id(
-    server: Context, args: RaftRemovePeerRequest, who: Authorizer
+    server: Context, args: RaftRemovePeerRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``Operator.RaftRemovePeerByID``: remove the Raft peer with an ID."""
-    _check_write(who)
+    _check_write(authz)
     peer = server.log.configuration.get(args.id)
     if peer is None:
         raise ConsulError(f'id "{args.id}" was not found in the Raft configuration')
@@ -72,10 +72,10 @@ def remove_peer_by_id(
 
 
 def remove_peer_by_address(
-    server: Context, args: RaftRemovePeerRequest, who: Authorizer
+    server: Context, args: RaftRemovePeerRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``Operator.RaftRemovePeerByAddress``: remove the Raft peer at an address."""
-    _check_write(who)
+    _check_write(authz)
     for peer in server.log.configuration.servers:
         if peer.address == args.address:
             return _remove(server, peer)
@@ -95,12 +95,12 @@ def _remove(server: Context, peer: Peer) -> Future[Reply]:
 
 
 def transfer_leader(
-    server: Context, args: RaftTransferLeaderRequest, who: Authorizer
+    server: Context, args: RaftTransferLeaderRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``Operator.TransferLeader``: transfer leadership and reply after stepping
     down.
     """
-    _check_write(who)
+    _check_write(authz)
     if args.id and server.log.configuration.get(args.id) is None:
         raise ConsulError(f'id "{args.id}" was not found in the Raft configuration')
     loop = asyncio.get_running_loop()
@@ -131,39 +131,39 @@ def transfer_leader(
 
 
 def autopilot_config(
-    server: ClusterContext, args: DCSpecificRequest, who: Authorizer
+    server: ClusterContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Operator.AutopilotGetConfiguration``: return the autopilot settings."""
-    _check_read(who, _MISSING_PERMISSION)
+    _check_read(authz, _MISSING_PERMISSION)
     read = server.state.autopilot_config()
     read.value = server.cluster.autopilot.config
     return read
 
 
 def set_autopilot_config(
-    server: Context, args: AutopilotSetConfigRequest, who: Authorizer
+    server: Context, args: AutopilotSetConfigRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``Operator.AutopilotSetConfiguration``: store settings; return whether it did."""
-    _check_write(who, _MISSING_PERMISSION)
+    _check_write(authz, _MISSING_PERMISSION)
     written = server.log.propose(commands.encode_autopilot(args))
     return then_shielded(written, lambda result: Reply(result))
 
 
 def server_health(
-    server: ClusterContext, args: DCSpecificRequest, who: Authorizer
+    server: ClusterContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Operator.ServerHealth``: return autopilot's health report, without blocking."""
-    _check_read(who, _MISSING_PERMISSION)
+    _check_read(authz, _MISSING_PERMISSION)
     return Read(server.cluster.autopilot.health(), 1, ())
 
 
 def all_servers(
-    server: ClusterContext, args: DCSpecificRequest, who: Authorizer
+    server: ClusterContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Operator.AutopilotState``: return the state of all servers, without
     blocking.
     """
-    _check_read(who, _MISSING_PERMISSION)
+    _check_read(authz, _MISSING_PERMISSION)
     instances = [row.record for row in server.state.service_nodes("consul").value]
     health = server.cluster.autopilot.health()
     return Read(autopilot_state(health, instances), 1, ())
@@ -176,26 +176,28 @@ class ReplicatingContext(ClusterContext, Protocol):
 
 
 def replication_status(
-    server: ReplicatingContext, args: EmptyRequest, who: Authorizer
+    server: ReplicatingContext, args: EmptyRequest, authz: Authorizer
 ) -> Read:
     """``Operator.ReplicationStatus``: return replication progress, without blocking."""
-    _check_read(who)
+    _check_read(authz)
     return Read(server.replication.status(), 1, ())
 
 
-def _check_read(who: Authorizer, suffix: str = "") -> None:
-    if not who.operator_read():
+def _check_read(authz: Authorizer, suffix: str = "") -> None:
+    if not authz.operator_read():
         raise PermissionDeniedError("Permission denied" + suffix.format("read"))
 
 
-def _check_write(who: Authorizer, suffix: str = "") -> None:
-    if not who.operator_write():
+def _check_write(authz: Authorizer, suffix: str = "") -> None:
+    if not authz.operator_write():
         raise PermissionDeniedError("Permission denied" + suffix.format("write"))
 
 
-def list_segments(server: ClusterContext, args: EmptyRequest, who: Authorizer) -> Reply:
+def list_segments(
+    server: ClusterContext, args: EmptyRequest, authz: Authorizer
+) -> Reply:
     """``Operator.ListSegments``: return the segment names; the default is ``""``."""
-    _check_read(who)
+    _check_read(authz)
     return Reply(sorted(server.cluster.segments.pools))
 
 

@@ -49,23 +49,23 @@ _shuffle = Random().shuffle
 
 
 def apply(
-    server: Context, args: PreparedQueryRequest, who: Authorizer
+    server: Context, args: PreparedQueryRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``PreparedQuery.Apply``: create, update or delete a query and return its ID."""
     query = args.query
-    _check_write(query, who)
+    _check_write(query, authz)
     if args.op == "create":
         if query.id:
             raise ConsulError("ID must be empty when creating a new prepared query")
         # The leader generates the ID, because applying a command must be deterministic.
         query = replace(query, id=str(uuid.uuid4()))
     elif args.op in ("update", "delete"):
-        held = _find_query(server, query.id)
-        if held is None:
+        stored = _find_query(server, query.id)
+        if stored is None:
             raise ConsulError(
                 f"Cannot modify non-existent prepared query: '{query.id}'"
             )
-        _check_write(held, who)
+        _check_write(stored, authz)
     else:
         raise ConsulError(f"Unknown prepared query operation: {args.op}")
     if args.op != "delete":
@@ -78,9 +78,9 @@ def apply(
     )
 
 
-def _check_write(query: PreparedQuery, who: Authorizer) -> None:
+def _check_write(query: PreparedQuery, authz: Authorizer) -> None:
     """Require ``query:write`` for a named query; unnamed queries need no permission."""
-    if _has_name(query) and not who.query_write(query.name):
+    if _has_name(query) and not authz.query_write(query.name):
         raise PermissionDeniedError
 
 
@@ -88,9 +88,9 @@ def _has_name(query: PreparedQuery) -> bool:
     return bool(query.name or query.template.type)
 
 
-def _redacted(query: PreparedQuery, who: Authorizer) -> PreparedQuery:
+def _redacted(query: PreparedQuery, authz: Authorizer) -> PreparedQuery:
     """Return a query with its token redacted unless the caller has ``acl:write``."""
-    if not query.token or who.acl_write():
+    if not query.token or authz.acl_write():
         return query
     return replace(query, token=_REDACTED)
 
@@ -137,47 +137,47 @@ def _invalid(reason: str) -> ConsulError:
     return ConsulError(f"Invalid prepared query: {reason}")
 
 
-def _may_read(query: PreparedQuery, who: Authorizer) -> bool:
-    return who.acl_write() or (_has_name(query) and who.query_read(query.name))
+def _may_read(query: PreparedQuery, authz: Authorizer) -> bool:
+    return authz.acl_write() or (_has_name(query) and authz.query_read(query.name))
 
 
-def _readable(query: PreparedQuery, who: Authorizer) -> PreparedQuery:
+def _readable(query: PreparedQuery, authz: Authorizer) -> PreparedQuery:
     """Check read access and return the redacted query.
 
     Raises ``PermissionDeniedError``.
     """
-    if _has_name(query) and not _may_read(query, who):
+    if _has_name(query) and not _may_read(query, authz):
         raise PermissionDeniedError
-    return _redacted(query, who)
+    return _redacted(query, authz)
 
 
-def list_queries(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_queries(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``PreparedQuery.List``: return the readable queries, sorted by ID."""
     read = server.state.prepared_queries()
     found: list[PreparedQuery] = read.value
-    read.value = [_redacted(query, who) for query in found if _may_read(query, who)]
+    read.value = [_redacted(query, authz) for query in found if _may_read(query, authz)]
     return read
 
 
-def get(server: Context, args: PreparedQuerySpecificRequest, who: Authorizer) -> Read:
+def get(server: Context, args: PreparedQuerySpecificRequest, authz: Authorizer) -> Read:
     """``PreparedQuery.Get``: return a query by ID, as a list of at most one."""
     read = server.state.prepared_query(args.query_id)
-    read.value = [_readable(query, who) for query in read.value]
+    read.value = [_readable(query, authz) for query in read.value]
     if not read.value:
         read.index = 1  # On the wire this is an error, which has no index.
     return read
 
 
 def explain(
-    server: Context, args: PreparedQueryExecuteRequest, who: Authorizer
+    server: Context, args: PreparedQueryExecuteRequest, authz: Authorizer
 ) -> Read:
     """``PreparedQuery.Explain``: return the rendered query for a name, or ``None``."""
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
-    return Read(None if query is None else _readable(query, who), 1, ())
+    return Read(None if query is None else _readable(query, authz), 1, ())
 
 
 def execute(
-    server: FederationContext, args: PreparedQueryExecuteRequest, who: Authorizer
+    server: FederationContext, args: PreparedQueryExecuteRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``PreparedQuery.Execute``: run a query with failover; ``None`` if it is unknown.
 
@@ -186,7 +186,7 @@ def execute(
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
     if query is None:
         return Reply(None, 1)
-    nodes = _matching_instances(server, query, args.connect, who)
+    nodes = _matching_instances(server, query, args.connect, authz)
     if not nodes and (
         query.service.failover.datacenters or query.service.failover.nearest_n
     ):
@@ -200,18 +200,18 @@ def execute(
 
 
 def execute_remote(
-    server: Context, args: PreparedQueryExecuteRemoteRequest, who: Authorizer
+    server: Context, args: PreparedQueryExecuteRemoteRequest, authz: Authorizer
 ) -> Read:
     """``PreparedQuery.ExecuteRemote``: run a query for a datacenter that fails over.
 
     The instances are returned in random order.
     """
-    nodes = _matching_instances(server, args.query, args.connect, who)
+    nodes = _matching_instances(server, args.query, args.connect, authz)
     return Read(_result(server, args.query, nodes, args.limit), 1, ())
 
 
 def _matching_instances(
-    server: Context, query: PreparedQuery, connect: bool, who: Authorizer
+    server: Context, query: PreparedQuery, connect: bool, authz: Authorizer
 ) -> list[CheckServiceNode]:
     """Return the readable instances that match a query, in random order."""
     wanted = query.service
@@ -219,9 +219,9 @@ def _matching_instances(
         wanted.service, connect=wanted.connect or connect
     ).value
     if query.token:
-        who = server.resolver.resolve(query.token)
+        authz = server.resolver.resolve(query.token)
     nodes = [row.record for row in rows if selects(wanted, row.record)]
-    nodes = [found for found in nodes if who.allows_all or may_see(who, found)]
+    nodes = [found for found in nodes if authz.allows_all or may_see(authz, found)]
     _shuffle(nodes)
     return nodes
 
@@ -243,11 +243,11 @@ def selects(wanted: ServiceQuery, found: CheckServiceNode) -> bool:
     states = {c.status for c in found.checks if c.check_id not in ignored}
     if "critical" in states or (wanted.only_passing and states - {"passing"}):
         return False
-    for pairs, held in (
+    for pairs, meta in (
         (wanted.node_meta, found.node.meta),
         (wanted.service_meta, found.service.meta),
     ):
-        if any((held or {}).get(key) != text for key, text in (pairs or {}).items()):
+        if any((meta or {}).get(key) != text for key, text in (pairs or {}).items()):
             return False
     tags = {tag.lower() for tag in found.service.tags or ()}
     for tag in wanted.tags or ():

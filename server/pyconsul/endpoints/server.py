@@ -4,7 +4,8 @@ Every request passes the same checks in the same order: the method exists, the
 datacenter is local, there is a leader (or stale reads are allowed) and the token
 resolves. A blocking query then waits for a change. ``routed`` (``calls/forwarding.py``)
 forwards the requests that this server cannot serve to the leader, or holds them until a
-leader is known. All requests for other datacenters leave through ``_forward_to_datacenter``.
+leader is known. All requests for other datacenters leave through
+``_forward_to_datacenter``.
 
 A request cannot loop between two servers that each consider the other the leader. Each
 would have to know a leader from a later term than the other, so every hop would need an
@@ -300,11 +301,11 @@ class Server:
             return OpenResolver()
         if self._primary != datacenter:
             settings = replace(acl.asked, opens=acl.opens)
-            asked = CachingAclResolver(self, datacenter, settings, self._primary)
+            remote = CachingAclResolver(self, datacenter, settings, self._primary)
             if not acl.copies_tokens:
-                return asked
+                return remote
             own = TokenResolver(self.state, datacenter, opens=acl.opens)
-            return acl_secondary.SecondaryAclResolver(self.state, own, asked)
+            return acl_secondary.SecondaryAclResolver(self.state, own, remote)
         resolver = TokenResolver(self.state, datacenter, opens=acl.opens)
         resolver.ask = LeaderTokenLookup(self.state, resolver, self.ask_leader).find
         return resolver
@@ -380,12 +381,12 @@ class Server:
         self, method: str, handler: Handler[T], args: Any, token: str
     ) -> T:
         """Call a handler with the token's authorizer, and log any permission denial."""
-        who = self.resolver.resolve(token)
-        who.refused = None
+        authz = self.resolver.resolve(token)
+        authz.refused = None
         try:
-            return handler(self, args, who)
+            return handler(self, args, authz)
         except PermissionDeniedError:
-            denial_log.tell(who, f"method={method}", accessor_of(self.state, token))
+            denial_log.tell(authz, f"method={method}", accessor_of(self.state, token))
             raise
 
     def stale_contact_ms(self) -> int:
@@ -484,13 +485,13 @@ class Server:
         reply.
         """
         found = self._call_authorized(method, read, args, args.token)
-        index, cells, keeps = found.index or 1, found.cells, found.keeps
+        index, cells, cacheable = found.index or 1, found.cells, found.keeps
         if self.options.acl.enabled and cells and not args.min_query_index:
             # Cached responses must also be invalidated by ACL changes. Blocking queries
             # do not watch ACLs, because every login would wake all of them.
             cells = (*cells, *rights_cells(self.state))
-            keeps = keeps and self.resolver.lasts(args.token)
-        reply = Reply(found.value, index, cells, keeps=keeps)
+            cacheable = cacheable and self.resolver.lasts(args.token)
+        reply = Reply(found.value, index, cells, cacheable=cacheable)
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:

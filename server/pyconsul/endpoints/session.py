@@ -28,37 +28,39 @@ TTL_MAX_S = 86400
 _APPLY_ERROR_PREFIX = "apply failed: "
 
 
-def _readable(read: Read, who: Authorizer) -> Read:
-    if not who.allows_all:
-        read.value = [s for s in read.value if who.session_read(s.node)]
+def _readable(read: Read, authz: Authorizer) -> Read:
+    if not authz.allows_all:
+        read.value = [s for s in read.value if authz.session_read(s.node)]
     return read
 
 
-def get(server: Context, args: SessionSpecificRequest, who: Authorizer) -> Read:
+def get(server: Context, args: SessionSpecificRequest, authz: Authorizer) -> Read:
     """``Session.Get``: return a session by ID, as a list of at most one."""
-    return _readable(server.state.session_get(args.session_id), who)
+    return _readable(server.state.session_get(args.session_id), authz)
 
 
-def list_sessions(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_sessions(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``Session.List``: return all sessions that the token may read."""
-    return _readable(server.state.sessions(), who)
+    return _readable(server.state.sessions(), authz)
 
 
-def node_sessions(server: Context, args: NodeSpecificRequest, who: Authorizer) -> Read:
+def node_sessions(
+    server: Context, args: NodeSpecificRequest, authz: Authorizer
+) -> Read:
     """``Session.NodeSessions``: return the sessions of one node."""
-    return _readable(server.state.node_sessions(args.node), who)
+    return _readable(server.state.node_sessions(args.node), authz)
 
 
 def apply(
-    server: SessionContext, args: SessionRequest, who: Authorizer
+    server: SessionContext, args: SessionRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Session.Apply``: create a session and return its ID, or destroy a session."""
     if args.op == "destroy":
-        return _destroy(server, args, who)
+        return _destroy(server, args, authz)
     if args.op != "create":
         raise ConsulError(f"Invalid session operation {args.op!r}")
     session = _validated(server, args.session)
-    if not who.session_write(session.node):
+    if not authz.session_write(session.node):
         raise PermissionDeniedError
     # The leader generates the ID, because applying a command must be deterministic.
     session = replace(session, id=str(uuid.uuid4()))
@@ -93,25 +95,25 @@ def _validated(server: Context, session: Session) -> Session:
 
 
 def _destroy(
-    server: Context, args: SessionRequest, who: Authorizer
+    server: Context, args: SessionRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     if not args.session.id:
         raise ConsulError("Must provide ID")
-    if not who.allows_all:
+    if not authz.allows_all:
         found = server.state.get_session(args.session.id)
-        if found is not None and not who.session_write(found.node):
+        if found is not None and not authz.session_write(found.node):
             raise PermissionDeniedError
     proposed = server.log.propose(commands.encode_session(args))
     return then_shielded(proposed, lambda _: Reply(True), refusal=_APPLY_ERROR_PREFIX)
 
 
 def renew(
-    server: SessionContext, args: SessionSpecificRequest, who: Authorizer
+    server: SessionContext, args: SessionSpecificRequest, authz: Authorizer
 ) -> Reply:
     """``Session.Renew``: restart a session's TTL; return ``[]`` if it is unknown."""
     found: list[Session] = server.state.session_get(args.session_id).value
     for session in found:
-        if not who.session_write(session.node):
+        if not authz.session_write(session.node):
             raise PermissionDeniedError
         if server.session_timers.is_ending(session.id):
             return Reply([])

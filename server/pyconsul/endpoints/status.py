@@ -11,17 +11,17 @@ from pyconsul.endpoints.leader import autopilot
 from pyconsul.types.messages import EmptyRequest, Reply
 
 
-def leader(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
+def leader(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.Leader``: return the leader's ``ip:port``, or an empty string."""
     return Reply(server.log.leader_address)
 
 
-def peers(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
+def peers(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.Peers``: return the ``ip:port`` of every server in the Raft cluster."""
     return Reply(server.log.peers())
 
 
-def raft_stats(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
+def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.RaftStats``: return Raft statistics for autopilot and follower reads.
 
     ``last_contact`` is ``0`` only on a leader that holds its lease and has applied its
@@ -36,7 +36,7 @@ def raft_stats(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
     return Reply(stats)
 
 
-def ping(server: Context, args: EmptyRequest, who: Authorizer) -> Reply:
+def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.Ping``: return ``True`` to show that this server is reachable."""
     return Reply(True)
 

@@ -37,31 +37,31 @@ _TRANSPARENT = "transparent"
 _EXTERNAL = "external-source"
 
 
-def topology(server: Context, args: ServiceSpecificRequest, who: Authorizer) -> Read:
+def topology(server: Context, args: ServiceSpecificRequest, authz: Authorizer) -> Read:
     """``Internal.ServiceTopology``: return a service's upstreams and downstreams."""
     if not args.service_name:
         raise ConsulError("Must provide a service name")
-    if not (who.allows_all or who.service_read(args.service_name)):
+    if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _TopologyBuilder(server, who, args.service_name).read(args.service_kind)
+    return _TopologyBuilder(server, authz, args.service_name).read(args.service_kind)
 
 
 def intention_upstreams(
-    server: Context, args: ServiceSpecificRequest, who: Authorizer
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Internal.IntentionUpstreams``: list the services that a service may reach."""
-    if not (who.allows_all or who.service_read(args.service_name)):
+    if not (authz.allows_all or authz.service_read(args.service_name)):
         raise PermissionDeniedError
-    return _TopologyBuilder(server, who, args.service_name).reachable()
+    return _TopologyBuilder(server, authz, args.service_name).reachable()
 
 
 class _TopologyBuilder:
     """Builds one service's topology, tracking the index and cells of every read."""
 
-    def __init__(self, server: Context, who: Authorizer, service: str) -> None:
+    def __init__(self, server: Context, authz: Authorizer, service: str) -> None:
         self._state = server.state
         self._datacenter = server.options.datacenter
-        self._authz = who
+        self._authz = authz
         self._service = service
         self._index = 1
         self._cells: dict[Cell, None] = {}

@@ -35,10 +35,12 @@ KV_READS = frozenset(
 )
 
 
-def apply(server: Context, args: TxnRequest, who: Authorizer) -> Reply | Future[Reply]:
+def apply(
+    server: Context, args: TxnRequest, authz: Authorizer
+) -> Reply | Future[Reply]:
     """``Txn.Apply``: apply all operations, or none if the response has errors."""
     ops = [_normalise(op) for op in args.ops]
-    errors = _precheck(server, ops, who)
+    errors = _precheck(server, ops, authz)
     if errors:
         return Reply(TxnResponse(errors=errors))
     trees = [op.kv for op in ops if op.kv and op.kv.verb == "delete-tree"]
@@ -52,7 +54,7 @@ def apply(server: Context, args: TxnRequest, who: Authorizer) -> Reply | Future[
             raise ConsulError(f"unexpected transaction result: {result!r}")
         if preserved and not result.errors:
             result = replace(result, results=result.results[: -len(preserved)])
-        return Reply(_readable(result, who))
+        return Reply(_readable(result, authz))
 
     return then_shielded(server.log.propose(command), applied)
 
@@ -65,12 +67,12 @@ def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
     ]
 
 
-def read(server: Context, args: TxnReadRequest, who: Authorizer) -> Reply:
+def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
     """``Txn.Read``: run a read-only transaction directly against the state."""
-    errors = _precheck(server, args.ops, who)
+    errors = _precheck(server, args.ops, authz)
     if errors:
         return Reply(TxnResponse(errors=errors))
-    return Reply(_readable(server.state.txn_read(args.ops), who))
+    return Reply(_readable(server.state.txn_read(args.ops), authz))
 
 
 def _normalise(op: TxnOp) -> TxnOp:
@@ -93,11 +95,11 @@ def _normalise(op: TxnOp) -> TxnOp:
     return op
 
 
-def _precheck(server: Context, ops: list[TxnOp], who: Authorizer) -> list[TxnError]:
+def _precheck(server: Context, ops: list[TxnOp], authz: Authorizer) -> list[TxnError]:
     """Return the ACL, validation and lock-delay errors to check before proposing."""
     errors: list[TxnError] = []
     for at, op in enumerate(ops):
-        if not who.allows_all and not _allowed(op, who):
+        if not authz.allows_all and not _allowed(op, authz):
             errors.append(TxnError(op_index=at, what="Permission denied"))
             continue
         what = _problem(server, op)
@@ -130,46 +132,48 @@ def _problem(server: Context, op: TxnOp) -> str:
     return ""
 
 
-def _allowed(op: TxnOp, who: Authorizer) -> bool:
+def _allowed(op: TxnOp, authz: Authorizer) -> bool:
     if op.kv is not None:
         key = op.kv.dir_ent.key
         if op.kv.verb in ("get", "get-tree"):
             return True  # Unreadable keys are filtered from the results.
         if op.kv.verb in ("check-index", "check-session"):
-            return who.key_read(key)
+            return authz.key_read(key)
         if op.kv.verb == "delete-tree":
-            return who.key_write_prefix(key)
-        return who.key_write(key)
+            return authz.key_write_prefix(key)
+        return authz.key_write(key)
     if op.node is not None:
         name = op.node.node.node
-        return op.node.verb == "get" or who.node_write(name)
+        return op.node.verb == "get" or authz.node_write(name)
     if op.service is not None:
-        return op.service.verb == "get" or who.service_write(op.service.service.service)
+        return op.service.verb == "get" or authz.service_write(
+            op.service.service.service
+        )
     if op.check is not None:
         check = op.check.check
         if op.check.verb == "get":
             return True
         if check.service_name:
-            return who.service_write(check.service_name)
-        return who.node_write(check.node)
+            return authz.service_write(check.service_name)
+        return authz.node_write(check.node)
     return False
 
 
-def _readable(response: TxnResponse, who: Authorizer) -> TxnResponse:
-    if who.allows_all:
+def _readable(response: TxnResponse, authz: Authorizer) -> TxnResponse:
+    if authz.allows_all:
         return response
-    visible = [result for result in response.results if _can_read(result, who)]
+    visible = [result for result in response.results if _can_read(result, authz)]
     return replace(response, results=visible)
 
 
-def _can_read(result: TxnResult, who: Authorizer) -> bool:
+def _can_read(result: TxnResult, authz: Authorizer) -> bool:
     if result.kv is not None:
-        return who.key_read(result.kv.key)
+        return authz.key_read(result.kv.key)
     if result.node is not None:
-        return who.node_read(result.node.node)
+        return authz.node_read(result.node.node)
     if result.service is not None:
-        return who.service_read(result.service.service)
-    return result.check is None or may_see_check(who, result.check)
+        return authz.service_read(result.service.service)
+    return result.check is None or may_see_check(authz, result.check)
 
 
 WRITES = {"Txn.Apply": apply}

@@ -119,10 +119,10 @@ def _keys(tables: Tables) -> Callable[[], Iterator[bytes]]:
 
 
 def _tombstones(tables: Tables) -> Callable[[], Iterator[bytes]]:
-    stones = tables.kv.tombstones()
+    tombstones = tables.kv.tombstones()
     return lambda: (
         _record(TOMBSTONE, entry_to_plain(DirEntry(key=key, modify_index=index)))
-        for key, index in stones
+        for key, index in tombstones
     )
 
 

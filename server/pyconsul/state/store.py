@@ -120,9 +120,9 @@ class StateStore:
                     self.on_session_invalidated(session, keys)
         journal.commit()
         if journal.news:
-            news, journal.news = journal.news, []
+            changes, journal.news = journal.news, []
             if self.on_changes is not None:
-                self.on_changes(index, news)
+                self.on_changes(index, changes)
         if journal.discarded:
             discarded, journal.discarded = journal.discarded, []
             self.run_deferred(_free(discarded))

@@ -215,11 +215,11 @@ def _make_writer(kind: type) -> Callable[[Any], Plain]:
         elif (convert := _writer_for(hints[field.name])) is not None:
             others.append((wire, convert, never_none))
     template = dict(sorted((_EXTRA.get(kind, {}) | dict.fromkeys(names)).items()))
-    held = _getter(attrgetter, tuple(names.values()))
+    get_fields = _getter(attrgetter, tuple(names.values()))
 
     def write(value: Any) -> Plain:
         plain = template.copy()
-        plain.update(zip(names, held(value), strict=True))
+        plain.update(zip(names, get_fields(value), strict=True))
         for wire, fields, zero in blocks:
             found = plain[wire]
             plain[wire] = complete_block(fields, found) if found else zero
@@ -341,8 +341,11 @@ def _with_node_checks(plain: Any) -> Any:
     if old is None:
         return session
     if checks and isinstance(checks, list) and isinstance(old, list):
-        held = cast("list[Any]", checks)
-        old = [*held, *(one for one in cast("list[Any]", old) if one not in held)]
+        node_checks = cast("list[Any]", checks)
+        old = [
+            *node_checks,
+            *(one for one in cast("list[Any]", old) if one not in node_checks),
+        ]
     return session | {"NodeChecks": old}
 
 

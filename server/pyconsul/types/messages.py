@@ -304,7 +304,7 @@ class Reply:
         index: int = 0,
         cells: Sequence[Cell] = (),
         *,
-        keeps: bool = True,
+        cacheable: bool = True,
         known_leader: bool = True,
         last_contact_ms: int = 0,
         consistency: str = "leader",
@@ -312,7 +312,7 @@ class Reply:
         self.value = value
         self.index = index
         self.cells = cells
-        self.keeps = keeps
+        self.keeps = cacheable
         self.known_leader = known_leader
         self.last_contact_ms = last_contact_ms
         self.consistency = consistency

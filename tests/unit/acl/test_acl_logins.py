@@ -63,7 +63,7 @@ def test_claims_are_texts_under_the_names_they_are_mapped_to():
         ({"nbf": NOW + 151}, {}, "error validating claims: token not valid yet"),
         ({"iat": NOW - 400}, {}, "expired"),
         ({"iat": NOW + 151, "nbf": NOW}, {}, "issued in the future"),
-        ({"iat": "now"}, {}, "iat is no number"),
+        ({"iat": "now"}, {}, "iat is not a number"),
         ({"iat": 0}, {}, "^no issue time, notbefore, or expiration time encoded"),
     ],
 )

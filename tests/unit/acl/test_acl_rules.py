@@ -39,7 +39,7 @@ def test_intentions_about_any_service_go_by_the_widest_rule() -> None:
     ("text", "error"),
     [
         ('operator { policy = "read" }', 'operator: expected operator = "LEVEL"'),
-        ('key "a" { policy = ["read"] }', 'key "a": policy has to be text'),
+        ('key "a" { policy = ["read"] }', 'key "a": policy must be a string'),
         ('key = "read"', 'key: expected key "NAME"'),
         ('key_prefix "a" { policy = "x" }', "Invalid key_prefix policy"),
         ('service { policy = "read" intentions = "read" }', "Invalid service policy"),

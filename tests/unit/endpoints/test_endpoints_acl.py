@@ -115,7 +115,7 @@ def test_the_log_names_the_right_that_is_missing(
             with pytest.raises(PermissionDeniedError):
                 await put(cluster, key, mine.secret_id, op)
         head = "permission denied: method=KVS.Apply missing=key:write:"
-        why = f" accessorID={mine.accessor_id}; to see why, with its token: "
+        why = f" accessorID={mine.accessor_id}; for details, run with the same token: "
         assert caplog.messages == [
             f"{head}b{why}pyconsul acl explain key:write:b",
             f"{head}a/b c{why}pyconsul acl explain 'key:write:a/b c'",

@@ -109,7 +109,7 @@ def test_local_tokens_stay_where_they_were_made() -> None:
         with pytest.raises(AclNotFoundError):
             await put(first, "a", local.secret_id)
         method = ACLAuthMethod(name="m", type="jwt", token_locality="global")
-        with pytest.raises(ConsulError, match='the primary datacenter alone, "dc1"'):
+        with pytest.raises(ConsulError, match='only in the primary datacenter "dc1"'):
             await second.ask(
                 "ACL.AuthMethodSet",
                 ACLAuthMethodSetRequest(auth_method=method, token=ROOT),
@@ -216,7 +216,7 @@ def test_entries_that_a_token_may_not_read_stay() -> None:
         copies = second.server.replication.progress
         assert copies["config entries"].error == (
             'the replication token may not read service-defaults "api" and 1 more; '
-            "kept as copied before"
+            "keeping the last replicated version"
         )
         second.server.replication.use_token(ROOT)
         await write("api", "delete")

@@ -156,7 +156,7 @@ def test_an_issuer_tells_where_its_keys_are(stub: Stub) -> None:
             await login(cluster, signed(OLD, iss="other"))
         stub.pages[DISCOVERY]["issuer"] = "other"
         cluster.server.key_sets = jwks.JwksCache()
-        with pytest.raises(ConsulError, match="calls itself other"):
+        with pytest.raises(ConsulError, match="has the issuer other"):
             await login(cluster, signed(OLD, iss=stub.url))
 
     asyncio.run(main())
@@ -174,18 +174,18 @@ def test_an_issuer_with_https_names_no_keys_by_http(
 
     monkeypatch.setattr(jwks, "fetch_json", ask)
     config = read_config(claims(OIDCDiscoveryURL=issuer))
-    with pytest.raises(ConsulError, match="by https alone"):
+    with pytest.raises(ConsulError, match="must use https"):
         asyncio.run(jwks.JwksCache().find(config))
 
 
 @pytest.mark.parametrize(
     ("page", "error"),
     [
-        (None, "/keys answers with status 404"),
-        (b"<html>", "/keys answers with no JSON object"),
-        ({}, "/keys: no set of public keys"),
-        (b" " * 3000, "/keys answers with more than 2000 bytes"),
-        ("late", "/keys does not answer in 1.0s"),
+        (None, "/keys returned status 404"),
+        (b"<html>", "/keys did not return a JSON object"),
+        ({}, "/keys: invalid JSON Web Key Set"),
+        (b" " * 3000, "/keys returned more than 2000 bytes"),
+        ("late", "/keys did not respond within 1.0s"),
     ],
 )
 def test_an_error_says_who_does_not_answer_and_why(
@@ -224,7 +224,7 @@ def test_accounts_of_kubernetes(stub: Stub) -> None:
         stub.pages[ACCOUNT] = {"metadata": {"annotations": annotations}}
         assert await login(cluster, "theirs") == "shop-front"
         user["username"] = "admin"
-        with pytest.raises(ConsulError, match="not of a service account"):
+        with pytest.raises(ConsulError, match="not belong to a service account"):
             await login(cluster, "theirs")
         stub.pages[REVIEW] = {"status": {"authenticated": False}}
         with pytest.raises(ConsulError, match="service account jwt not valid"):
@@ -240,7 +240,7 @@ def test_accounts_of_kubernetes(stub: Stub) -> None:
 @pytest.mark.parametrize(
     ("kind", "config", "error"),
     [
-        ("jwt", {"JWKSURL": "keys"}, 'JWKSURL "keys" is no URL'),
+        ("jwt", {"JWKSURL": "keys"}, 'JWKSURL "keys" is not a valid URL'),
         ("jwt", {"OIDCDiscoveryURL": "ftp://a"}, "OIDCDiscoveryURL"),
         ("jwt", {"JWKSURL": "https://a", "JWKSCACert": "x"}, "CA certificate"),
         ("kubernetes", {}, "Config.Host is required"),
@@ -259,7 +259,7 @@ def test_keys_may_have_moved_and_secrets_stay(stub: Stub) -> None:
     stub.pages = {"/old": KEYS, KEYS: {"keys": []}}
 
     assert asyncio.run(http_client.fetch_json(f"{stub.url}/old", "")) == {"keys": []}
-    with pytest.raises(ConsulError, match="answers with status 302"):
+    with pytest.raises(ConsulError, match="returned status 302"):
         asyncio.run(http_client.fetch_json(f"{stub.url}/old", "", secret="s", body={}))
     assert [path for path, *_ in stub.asked] == ["/old", KEYS, "/old"]
 
@@ -278,7 +278,7 @@ def test_a_way_with_tls_does_not_lead_to_one_without(
         stub.pages = {KEYS: plain.url + KEYS}
         url = stub.url.replace("http:", "https:") + KEYS
         try:
-            with pytest.raises(ConsulError, match="which has no TLS"):
+            with pytest.raises(ConsulError, match="a URL without TLS"):
                 asyncio.run(
                     http_client.fetch_json(url, Path(files.ca_file).read_text())
                 )

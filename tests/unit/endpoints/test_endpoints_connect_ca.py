@@ -117,7 +117,7 @@ def test_the_log_says_that_the_root_ends_soon(caplog: Any) -> None:
         cluster.log.lead(False)
 
     run(main)
-    assert caplog.text.count("ends soon") == caplog.text.count("days=29") == 1
+    assert caplog.text.count("expires soon") == caplog.text.count("days=29") == 1
 
 
 def test_a_misspelt_setting_is_taken_and_the_log_warns(caplog: Any) -> None:
@@ -345,12 +345,14 @@ def test_an_agent_without_a_certificate_gets_all_it_needs(tmp_path: Path) -> Non
         for name in ("Server.dc1.consul", "*.dc1.consul"):
             with pytest.raises(ConsulError, match="only servers may have the name"):
                 await sign(cluster, unknown, "AutoEncrypt.Sign", name)
-        with pytest.raises(ConsulError, match="only agents"):
+        with pytest.raises(ConsulError, match="only agent certificates"):
             await sign(cluster, WEB, "AutoEncrypt.Sign")
         cluster.server.stop()
 
         cluster = Cluster(connect=ON)
-        with pytest.raises(ConsulError, match=r"no auto_encrypt\.allow_tls"):
+        with pytest.raises(
+            ConsulError, match=r"auto_encrypt\.allow_tls is not enabled"
+        ):
             await sign(cluster, unknown, "AutoEncrypt.Sign")
 
     run(main)

@@ -32,4 +32,6 @@ def test_an_older_primary_is_named_once(caplog):
 
     asyncio.run(run())
     [line] = caplog.messages
-    assert line.endswith('"the servers of the primary datacenter are too old for it"')
+    assert line.endswith(
+        '"the primary datacenter\'s servers are too old to replicate this data"'
+    )

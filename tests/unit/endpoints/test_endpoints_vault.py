@@ -124,7 +124,7 @@ def test_what_is_no_vault_is_named(answer):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         given = {"Address": f"http://127.0.0.1:{server.server_port}"}
         vault = vault_provider.Vault({**given, "Token": "t", "RootPKIPath": "pki"})
-        with pytest.raises(ValueError, match=r"Vault (has no|answers) pki/"):
+        with pytest.raises(ValueError, match=r"Vault( path|'s response for) pki/"):
             vault.root(DOMAIN, Settings())
         server.shutdown()
 
@@ -138,7 +138,7 @@ def test_a_cluster_moves_to_vault_and_back(address):
         await cluster.server.call("ConnectCA.Roots", asked)  # waits for the first
         [first] = authority.roots()
         given = {"Address": address, "Token": "wrong", "RootPKIPath": "pki"}
-        with pytest.raises(ConsulError, match="Vault refused sys/mounts/pki: 403"):
+        with pytest.raises(ConsulError, match="Vault rejected sys/mounts/pki: 403"):
             await authority.configure(CAConfiguration(provider="vault", config=given))
         assert [one.id for one in authority.roots()] == [first.id]
 
@@ -171,7 +171,7 @@ def test_a_root_does_not_vouch_for_one_of_its_name(address):
     """Vault would write that the new root's key has signed, which no one believes."""
     vault = provider(address)
     root = vault.root(DOMAIN, Settings())
-    with pytest.raises(ValueError, match="names have to differ"):
+    with pytest.raises(ValueError, match="names must differ"):
         vault.cross_sign(root, root)
 
 
@@ -181,7 +181,7 @@ def test_a_token_is_renewed_at_half_of_its_time(address):
     Vault.token = {"ttl": 50, "renewable": True}
     assert vault.renew_token() == 30
     Vault.token = {"ttl": 50, "renewable": False}
-    with pytest.raises(ValueError, match="ends in 50s"):
+    with pytest.raises(ValueError, match="expires in 50s"):
         vault.renew_token()
 
 
@@ -207,7 +207,9 @@ def test_a_cluster_from_consul_gets_a_key_of_its_own(address):
         await cluster.log.propose(
             command("delete-provider-state", provider_state=state)
         )
-        with pytest.raises(ConsulError, match="the key of the active root is not here"):
+        with pytest.raises(
+            ConsulError, match="no private key is stored for the active"
+        ):
             authority.signer()
         await authority.renew()
         leads_to(authority.signer().certificate, Vault.root[0])

@@ -118,7 +118,7 @@ def test_wrong_types_are_refused_and_never_crash(name: str):
         ("Catalog.Register", {"Checks": [{"Output": 1}]}, "HealthCheck.Output"),
         ("Txn.Apply", {"Ops": [{"KV": {"Verb": 1}}]}, "TxnKVOp.Verb"),
         ("Health.ServiceNodes", {"ServiceTags": [1]}, "ServiceTags"),
-        ("ConfigEntry.Apply", {}, "no raw"),
+        ("ConfigEntry.Apply", {}, "not a raw value"),
     ],
 )
 def test_an_error_names_the_field(name: str, plain: Any, field: str):

@@ -83,7 +83,7 @@ def test_coordinates_survive_a_snapshot():
 
 
 def test_a_malformed_batch_is_refused():
-    with pytest.raises(CommandError, match="no list"):
+    with pytest.raises(CommandError, match="not a list"):
         Log().apply(bytes((commands.COORDINATES,)) + b"\x80")
 
 

@@ -214,6 +214,6 @@ def test_an_operation_of_a_later_version_is_named_and_changes_nothing(
     parts: dict[str, Any] = {key: {} for key in ("ACL", "Entry", "State")}
     with pytest.raises(UnknownCommandError, match="'later'"):
         write(log, number, Op="later", **parts)
-    with pytest.raises(UnknownCommandError, match="no map"):
+    with pytest.raises(UnknownCommandError, match="not a map"):
         log.apply(bytes((number,)) + pack([]))
     assert image(log.store) == before

@@ -201,7 +201,7 @@ def parts(state: bytes = b"s", meta: bytes = b'{"Size":1}') -> dict[str, bytes]:
         (packed(parts() | {"state.bin": b"t"}), "hash check failed"),
         (packed({"meta.json": b"{}"}), "missing"),
         (packed(parts(meta=b"{")), "metadata"),
-        (packed(parts(state=b"ss")), "another size"),
+        (packed(parts(state=b"ss")), "does not match the size"),
         (packed(parts(state=bytes(LIMIT + 1))), "too large"),
     ],
     # Archives have the time in them, and every worker has to find the same names.

@@ -55,36 +55,36 @@ def find_method(server: Context, name: str) -> ACLAuthMethod | None:
 
 
 def read_method(
-    server: Context, args: ACLAuthMethodGetRequest, who: Authorizer
+    server: Context, args: ACLAuthMethodGetRequest, authz: Authorizer
 ) -> Read:
     """``ACL.AuthMethodRead``: return the named auth method, or ``None``.
 
     As in Consul 1.7, ``acl:read`` is enough to see ``ServiceAccountJWT``, because tools
     that detect configuration drift have only that permission.
     """
-    check_read(server, who)
+    check_read(server, authz)
     found = find_method(server, args.auth_method_name)
     return server.state.table(AUTH_METHODS).answer(found)
 
 
-def list_methods(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_methods(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.AuthMethodList``: return stubs of all auth methods, sorted by name."""
-    check_read(server, who)
+    check_read(server, authz)
     table = server.state.table(AUTH_METHODS)
     return table.answer([from_plain(one, ACLAuthMethodListStub) for one in table.all()])
 
 
 def write_method(
-    server: Context, args: ACLAuthMethodSetRequest, who: Authorizer
+    server: Context, args: ACLAuthMethodSetRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.AuthMethodSet``: create or update an auth method and return it."""
-    check_write(server, who)
+    check_write(server, authz)
     given = args.auth_method
     check_name(given.name, "Auth Method", _NAME_MAX)
-    held = find_method(server, given.name)
-    if held is not None:
-        given = replace(given, type=given.type or held.type)
-        if given.type != held.type:
+    existing = find_method(server, given.name)
+    if existing is not None:
+        given = replace(given, type=given.type or existing.type)
+        if given.type != existing.type:
             raise ConsulError("the Type field of an Auth Method is immutable")
     if given.type not in TYPES:
         known = " ".join(sorted(TYPES))
@@ -123,10 +123,10 @@ def write_method(
 
 
 def delete_method(
-    server: Context, args: ACLAuthMethodDeleteRequest, who: Authorizer
+    server: Context, args: ACLAuthMethodDeleteRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``ACL.AuthMethodDelete``: delete a method with its binding rules and tokens."""
-    check_write(server, who)
+    check_write(server, authz)
     names, options = [args.auth_method_name], server.options
     is_secondary = options.datacenter != (
         options.primary_datacenter or options.datacenter
@@ -139,9 +139,11 @@ def delete_method(
 # -- binding rules
 
 
-def read_rule(server: Context, args: ACLBindingRuleGetRequest, who: Authorizer) -> Read:
+def read_rule(
+    server: Context, args: ACLBindingRuleGetRequest, authz: Authorizer
+) -> Read:
     """``ACL.BindingRuleRead``: return the binding rule with an ID, or ``None``."""
-    check_read(server, who)
+    check_read(server, authz)
     check_id(args.binding_rule_id, "binding rule")
     table = server.state.table(BINDING_RULES)
     record = table.find(args.binding_rule_id)
@@ -149,28 +151,28 @@ def read_rule(server: Context, args: ACLBindingRuleGetRequest, who: Authorizer) 
 
 
 def list_rules(
-    server: Context, args: ACLBindingRuleListRequest, who: Authorizer
+    server: Context, args: ACLBindingRuleListRequest, authz: Authorizer
 ) -> Read:
     """``ACL.BindingRuleList``: return the binding rules, sorted by ID."""
-    check_read(server, who)
+    check_read(server, authz)
     table, method = server.state.table(BINDING_RULES), args.auth_method
     records = table.where("AuthMethod", method) if method else table.all()
     return table.answer([from_plain(one, ACLBindingRule) for one in records])
 
 
 def write_rule(
-    server: Context, args: ACLBindingRuleSetRequest, who: Authorizer
+    server: Context, args: ACLBindingRuleSetRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``ACL.BindingRuleSet``: create or update a binding rule and return it."""
-    check_write(server, who)
+    check_write(server, authz)
     rule, table = args.binding_rule, server.state.table(BINDING_RULES)
     if rule.id:
         check_given_id(rule.id, "Binding Rule")
-        held = table.find(rule.id)
-        if held is None:
+        existing = table.find(rule.id)
+        if existing is None:
             raise ConsulError(f"cannot find binding rule {rule.id}")
-        rule = replace(rule, auth_method=rule.auth_method or held["AuthMethod"])
-        if rule.auth_method != held["AuthMethod"]:
+        rule = replace(rule, auth_method=rule.auth_method or existing["AuthMethod"])
+        if rule.auth_method != existing["AuthMethod"]:
             raise ConsulError("the AuthMethod field of an Binding Rule is immutable")
     else:
         rule = replace(rule, id=str(uuid.uuid4()))
@@ -210,10 +212,10 @@ def _check_rule(server: Context, rule: ACLBindingRule) -> None:
 
 
 def delete_rule(
-    server: Context, args: ACLBindingRuleDeleteRequest, who: Authorizer
+    server: Context, args: ACLBindingRuleDeleteRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``ACL.BindingRuleDelete``: delete a binding rule; an unknown ID is ignored."""
-    check_write(server, who)
+    check_write(server, authz)
     check_id(args.binding_rule_id, "binding rule")
     ids = [args.binding_rule_id]
     done = propose_deletion(server, BINDING_RULES, "BindingRuleIDs", ids)

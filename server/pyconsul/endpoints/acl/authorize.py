@@ -32,14 +32,15 @@ _LEVELS = {"read": Level.READ, "list": Level.LIST, "write": Level.WRITE}
 
 
 def authorize(
-    server: Context, args: RemoteACLAuthorizationRequest, who: Authorizer
+    server: Context, args: RemoteACLAuthorizationRequest, authz: Authorizer
 ) -> Reply:
     """``ACL.Authorize``: check each requested permission and return the results."""
     check_enabled(server)
-    asked = args.requests or []
-    if len(asked) > _REQUESTS_MAX:
+    requests = args.requests or []
+    if len(requests) > _REQUESTS_MAX:
         raise BadRequestError(
-            f"Bad request: Refusing to process more than {_REQUESTS_MAX} authorizations at once"
+            f"Bad request: Refusing to process more than {_REQUESTS_MAX} "
+            "authorizations at once"
         )
     return Reply(
         [
@@ -47,14 +48,14 @@ def authorize(
                 resource=one.resource,
                 segment=one.segment,
                 access=one.access,
-                allow=allows(who, one),
+                allow=allows(authz, one),
             )
-            for one in asked
+            for one in requests
         ]
     )
 
 
-def allows(who: Authorizer, one: ACLAuthorizationRequest) -> bool:
+def allows(authz: Authorizer, one: ACLAuthorizationRequest) -> bool:
     """Return whether a permission is granted; raises ``BadRequestError`` if invalid."""
     if one.resource not in (*NAMED, *SINGLE, INTENTION):
         raise BadRequestError(
@@ -67,27 +68,27 @@ def allows(who: Authorizer, one: ACLAuthorizationRequest) -> bool:
             f"{one.access}"
         )
     if one.resource == INTENTION:
-        asked: Callable[[str], bool] = (
-            who.intention_write if level is Level.WRITE else who.intention_read
+        check: Callable[[str], bool] = (
+            authz.intention_write if level is Level.WRITE else authz.intention_read
         )
-        return asked(one.segment)
-    return who.decide(one.resource, one.segment).level >= level
+        return check(one.segment)
+    return authz.decide(one.resource, one.segment).level >= level
 
 
-def explain(server: Context, args: ACLExplainRequest, who: Authorizer) -> Read:
+def explain(server: Context, args: ACLExplainRequest, authz: Authorizer) -> Read:
     """``ACL.Explain``: explain why the request's token has or lacks a permission."""
     check_enabled(server)
-    asked = args.question
-    if asked.resource == INTENTION and asked.segment == "*":
+    request = args.question
+    if request.resource == INTENTION and request.segment == "*":
         raise BadRequestError(
             "Bad request: intentions can be explained for one service only, not for '*'"
         )
-    allow = allows(who, asked)
-    decision = who.decide(asked.resource, asked.segment)
+    allow = allows(authz, request)
+    decision = authz.decide(request.resource, request.segment)
     needs, replaces = "", False
     if not allow:
-        level = _LEVELS[asked.access.lower()]
-        needs, replaces = remedy(who, asked.resource, asked.segment, level)
+        level = _LEVELS[request.access.lower()]
+        needs, replaces = remedy(authz, request.resource, request.segment, level)
     return server.state.table(TOKENS).answer(
         ACLExplanation(
             allow=allow,
@@ -112,11 +113,11 @@ def _deciders(
         replace(one, policies=named_policies(server, one.policies)) for one in roles
     ]
     token = replace(token, policies=named_policies(server, token.policies))
-    held = [
+    sources = [
         (what, holder_of(server.state, one, server.options.datacenter))
         for what, one in parts(token, roles)
     ]
-    return deciders(decision, held, args.question.resource, args.question.segment)
+    return deciders(decision, sources, args.question.resource, args.question.segment)
 
 
 READS = {"ACL.Explain": explain}

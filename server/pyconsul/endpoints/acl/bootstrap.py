@@ -147,7 +147,7 @@ def _log_failure(done: Future[object]) -> None:
 
 
 def bootstrap(
-    server: Context, args: DCSpecificRequest, who: Authorizer
+    server: Context, args: DCSpecificRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.BootstrapTokens``: create and return the bootstrap management token.
 

@@ -46,29 +46,29 @@ def check_enabled(server: Context) -> None:
         raise AclDisabledError
 
 
-def check_read(server: Context, who: Authorizer) -> None:
+def check_read(server: Context, authz: Authorizer) -> None:
     """Raise ``ConsulError`` unless ACLs are enabled and the token has ``acl:read``."""
     check_enabled(server)
-    if not who.acl_read():
+    if not authz.acl_read():
         raise PermissionDeniedError
 
 
-def check_write(server: Context, who: Authorizer) -> None:
+def check_write(server: Context, authz: Authorizer) -> None:
     """Raise ``ConsulError`` unless ACLs are enabled and the token has ``acl:write``."""
     check_enabled(server)
-    if not who.acl_write():
+    if not authz.acl_write():
         raise PermissionDeniedError
 
 
-def check_name(name: str, what: str, most: int) -> None:
+def check_name(name: str, what: str, limit: int) -> None:
     """Raise ``ConsulError`` unless ``name`` is a valid name for an ACL object.
 
-    ``what`` is the object type for the error message, and ``most`` is the maximum
+    ``what`` is the object type for the error message, and ``limit`` is the maximum
     length.
     """
     if not name:
         raise ConsulError(f"Invalid {what}: no Name is set")
-    if len(name) > most or _NAME.fullmatch(name) is None:
+    if len(name) > limit or _NAME.fullmatch(name) is None:
         raise ConsulError(f"Invalid {what}: invalid Name. {NAME_RULE}")
 
 

@@ -75,7 +75,7 @@ class LeaderTokenLookup:
 
     async def _next_change(self) -> None:
         change = _ChangeWaiter()
-        cells = self._state.table(TOKENS).response(None).cells
+        cells = self._state.table(TOKENS).answer(None).cells
         for cell in cells:
             cell.subscribe(change)
         try:

@@ -70,26 +70,26 @@ def _legacy_form(token: ACLToken | None) -> list[ACL]:
     ]
 
 
-def read(server: Context, args: ACLSpecificRequest, who: Authorizer) -> Read:
+def read(server: Context, args: ACLSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.Get``: return at most one legacy token; knowing the secret is enough."""
     check_enabled(server)
     found = _legacy_form(find_secret(server, args.acl) if args.acl else None)
     return server.state.table(TOKENS).answer(found)
 
 
-def list_tokens(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_tokens(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.List``: return all legacy tokens, sorted by secret."""
-    check_read(server, who)
-    check_write(server, who)  # The result contains secrets.
+    check_read(server, authz)
+    check_write(server, authz)  # The result contains secrets.
     table = server.state.table(TOKENS)
     tokens = [from_plain(record, ACLToken) for record in table.all()]
     found = [acl for one in tokens if not is_over(one) for acl in _legacy_form(one)]
     return table.answer(sorted(found, key=lambda acl: acl.id))
 
 
-def write(server: Context, args: ACLRequest, who: Authorizer) -> Future[Reply]:
+def write(server: Context, args: ACLRequest, authz: Authorizer) -> Future[Reply]:
     """``ACL.Apply``: write or delete a legacy token and return its secret."""
-    check_write(server, who)
+    check_write(server, authz)
     given = args.acl
     if args.op == "set":
         given = replace(given, id=given.id or str(uuid.uuid4()))
@@ -137,10 +137,10 @@ def _check(server: Context, given: ACL) -> None:
     """Validate a legacy token before it is written; raises ``ConsulError``."""
     if given.type not in (CLIENT, MANAGEMENT):
         raise ConsulError("Invalid ACL Type")
-    held = server.state.table(TOKENS).where("SecretID", given.id)
-    if held and not held[0].get("Type"):
+    stored = server.state.table(TOKENS).where("SecretID", given.id)
+    if stored and not stored[0].get("Type"):
         raise ConsulError("Cannot use legacy endpoint to modify a non-legacy token")
-    if not held and server.state.table(TOKENS).find(given.id) is not None:
+    if not stored and server.state.table(TOKENS).find(given.id) is not None:
         raise ConsulError("Invalid ACL ID: it is the AccessorID of another token")
     try:
         parse_old(given.rules)

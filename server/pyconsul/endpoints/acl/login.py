@@ -40,7 +40,7 @@ from pyconsul.types.messages import Reply
 
 
 def login(
-    server: Context, args: ACLLoginRequest, who: Authorizer
+    server: Context, args: ACLLoginRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.Login``: validate a bearer token and create a token from binding rules."""
     check_enabled(server)
@@ -55,7 +55,7 @@ def login(
         if find_method(server, method.name) != method:
             # The auth method changed during the external validation request.
             raise AclNotFoundError
-        return _issue_token(server, method, auth, facts, who)
+        return _issue_token(server, method, auth, facts, authz)
 
     # Bearer tokens read from files often end with a newline.
     bearer = auth.bearer_token.strip()
@@ -67,7 +67,7 @@ def _issue_token(
     method: ACLAuthMethod,
     auth: ACLLoginParams,
     facts: Facts,
-    who: Authorizer,
+    authz: Authorizer,
 ) -> Future[Reply]:
     """Create and store the token for an authenticated identity."""
     token = _apply_binding_rules(server, method, facts)
@@ -90,7 +90,7 @@ def _issue_token(
         # The caller lacks acl:write, so ``store`` redacted the new secret.
         return Reply(replace(reply.value, secret_id=token.secret_id))
 
-    return then(store(server, token, who), stored)
+    return then(store(server, token, authz), stored)
 
 
 def _apply_binding_rules(
@@ -135,7 +135,7 @@ def _description(auth: ACLLoginParams) -> str:
     return f"{text}: {meta}"
 
 
-def logout(server: Context, args: ACLLogoutRequest, who: Authorizer) -> Future[Reply]:
+def logout(server: Context, args: ACLLogoutRequest, authz: Authorizer) -> Future[Reply]:
     """``ACL.Logout``: delete the request's own token, which must come from a login."""
     check_enabled(server)
     token = find_secret(server, args.token) if args.token else None

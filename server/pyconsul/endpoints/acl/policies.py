@@ -58,9 +58,9 @@ POLICY_NAME_MAX, _ROLE_NAME_MAX = 128, 256
 # -- policies
 
 
-def read_policy(server: Context, args: ACLPolicyGetRequest, who: Authorizer) -> Read:
+def read_policy(server: Context, args: ACLPolicyGetRequest, authz: Authorizer) -> Read:
     """``ACL.PolicyRead``: return a policy by ID or name, or ``None``."""
-    check_read(server, who)
+    check_read(server, authz)
     table = server.state.table(POLICIES)
     if args.policy_id:
         check_id(args.policy_id, "policy")
@@ -71,15 +71,15 @@ def read_policy(server: Context, args: ACLPolicyGetRequest, who: Authorizer) -> 
 
 
 def read_policies(
-    server: Context, args: ACLPolicyBatchGetRequest, who: Authorizer
+    server: Context, args: ACLPolicyBatchGetRequest, authz: Authorizer
 ) -> Read:
     """``ACL.PolicyBatchRead``: return the requested policies, skipping unknown IDs."""
-    check_read(server, who)
+    check_read(server, authz)
     return _policies(server, args.policy_ids or ())
 
 
 def resolve_policies(
-    server: Context, args: ACLPolicyBatchGetRequest, who: Authorizer
+    server: Context, args: ACLPolicyBatchGetRequest, authz: Authorizer
 ) -> Read:
     """``ACL.PolicyResolve``: return the requested policies of the caller's own token.
 
@@ -102,31 +102,31 @@ def _policies(server: Context, ids: Iterable[str]) -> Read:
     return table.answer([from_plain(one, ACLPolicy) for one in found if one])
 
 
-def list_policies(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_policies(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.PolicyList``: return stubs of all policies, sorted by ID."""
-    check_read(server, who)
+    check_read(server, authz)
     table = server.state.table(POLICIES)
     return table.answer([from_plain(one, ACLPolicyListStub) for one in table.all()])
 
 
 def write_policy(
-    server: Context, args: ACLPolicySetRequest, who: Authorizer
+    server: Context, args: ACLPolicySetRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.PolicySet``: create or update a policy and return it."""
-    check_write(server, who)
+    check_write(server, authz)
     given, table = args.policy, server.state.table(POLICIES)
     check_name(given.name, "Policy", POLICY_NAME_MAX)
     if given.id:
         check_given_id(given.id, "Policy")
-        held = table.find(given.id)
-        if held is None:
+        existing = table.find(given.id)
+        if existing is None:
             raise ConsulError(f"cannot find policy {given.id}")
         if given.id == MANAGEMENT_ID:
-            _check_management(given, held)
+            _check_management(given, existing)
     same = table.where("Name", given.name.lower())
     if same and same[0]["ID"] != given.id:
         raise ConsulError(
-            f"Invalid Policy: {_name_taken_error('Policy', given.name, new=not given.id)}"
+            f"Invalid Policy: {_name_taken('Policy', given.name, new=not given.id)}"
         )
     parse(given.rules)
     policy = replace(given, id=given.id or str(uuid.uuid4()))
@@ -139,9 +139,9 @@ def write_policy(
     return then_shielded(propose(server, POLICIES, "Policies", [policy]), stored)
 
 
-def _check_management(given: ACLPolicy, held: Plain) -> None:
+def _check_management(given: ACLPolicy, stored: Plain) -> None:
     """Reject changes to the global-management policy's rules or datacenters."""
-    before, changed = from_plain(held, ACLPolicy), ""
+    before, changed = from_plain(stored, ACLPolicy), ""
     if given.rules != before.rules:
         changed = "Rules for"
     elif (given.datacenters or []) != (before.datacenters or []):
@@ -153,7 +153,7 @@ def _check_management(given: ACLPolicy, held: Plain) -> None:
         )
 
 
-def _name_taken_error(what: str, name: str, *, new: bool) -> str:
+def _name_taken(what: str, name: str, *, new: bool) -> str:
     """Return the duplicate name error, which Consul words differently for updates."""
     if new:
         return f'A {what} with Name "{name}" already exists'
@@ -161,18 +161,18 @@ def _name_taken_error(what: str, name: str, *, new: bool) -> str:
 
 
 def delete_policy(
-    server: Context, args: ACLPolicyDeleteRequest, who: Authorizer
+    server: Context, args: ACLPolicyDeleteRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.PolicyDelete``: delete a policy, if it exists, and return its name."""
-    check_write(server, who)
+    check_write(server, authz)
     check_id(args.policy_id, "policy")
     if args.policy_id == MANAGEMENT_ID:
         raise ConsulError(
             "Delete operation not permitted on the builtin global-management policy"
         )
-    held = server.state.table(POLICIES).find(args.policy_id) or {}
+    stored = server.state.table(POLICIES).find(args.policy_id) or {}
     done = propose_deletion(server, POLICIES, "PolicyIDs", [args.policy_id])
-    return then_shielded(done, lambda _: Reply(str(held.get("Name", ""))))
+    return then_shielded(done, lambda _: Reply(str(stored.get("Name", ""))))
 
 
 # -- roles
@@ -183,9 +183,9 @@ def _role(server: Context, record: Plain) -> ACLRole:
     return replace(role, policies=named_policies(server, role.policies))
 
 
-def read_role(server: Context, args: ACLRoleGetRequest, who: Authorizer) -> Read:
+def read_role(server: Context, args: ACLRoleGetRequest, authz: Authorizer) -> Read:
     """``ACL.RoleRead``: return a role by ID or name, or ``None``."""
-    check_read(server, who)
+    check_read(server, authz)
     table = server.state.table(ROLES)
     if args.role_id:
         check_id(args.role_id, "role")
@@ -195,14 +195,16 @@ def read_role(server: Context, args: ACLRoleGetRequest, who: Authorizer) -> Read
     return table.answer(None if record is None else _role(server, record))
 
 
-def read_roles(server: Context, args: ACLRoleBatchGetRequest, who: Authorizer) -> Read:
+def read_roles(
+    server: Context, args: ACLRoleBatchGetRequest, authz: Authorizer
+) -> Read:
     """``ACL.RoleBatchRead``: return the requested roles, skipping unknown IDs."""
-    check_read(server, who)
+    check_read(server, authz)
     return _roles(server, args.role_ids or ())
 
 
 def resolve_roles(
-    server: Context, args: ACLRoleBatchGetRequest, who: Authorizer
+    server: Context, args: ACLRoleBatchGetRequest, authz: Authorizer
 ) -> Read:
     """``ACL.RoleResolve``: return the requested roles of the caller's own token.
 
@@ -222,9 +224,9 @@ def _roles(server: Context, ids: Iterable[str]) -> Read:
     return table.answer([_role(server, one) for one in found if one])
 
 
-def list_roles(server: Context, args: ACLRoleListRequest, who: Authorizer) -> Read:
+def list_roles(server: Context, args: ACLRoleListRequest, authz: Authorizer) -> Read:
     """``ACL.RoleList``: return the roles by ID, optionally filtered by policy."""
-    check_read(server, who)
+    check_read(server, authz)
     if args.policy:
         check_id(args.policy, "role")
     table = server.state.table(ROLES)
@@ -239,10 +241,10 @@ def list_roles(server: Context, args: ACLRoleListRequest, who: Authorizer) -> Re
 
 
 def write_role(
-    server: Context, args: ACLRoleSetRequest, who: Authorizer
+    server: Context, args: ACLRoleSetRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.RoleSet``: create or update a role and return it."""
-    check_write(server, who)
+    check_write(server, authz)
     given, table = args.role, server.state.table(ROLES)
     check_name(given.name, "Role", _ROLE_NAME_MAX)
     if given.id:
@@ -252,7 +254,7 @@ def write_role(
     same = table.where("Name", given.name.lower())
     if same and same[0]["ID"] != given.id:
         raise ConsulError(
-            f"Invalid Role: {_name_taken_error('Role', given.name, new=not given.id)}"
+            f"Invalid Role: {_name_taken('Role', given.name, new=not given.id)}"
         )
     role = replace(
         given,
@@ -279,14 +281,14 @@ def write_role(
 
 
 def delete_role(
-    server: Context, args: ACLRoleDeleteRequest, who: Authorizer
+    server: Context, args: ACLRoleDeleteRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.RoleDelete``: delete a role, if it exists, and return its name."""
-    check_write(server, who)
+    check_write(server, authz)
     check_id(args.role_id, "role")
-    held = server.state.table(ROLES).find(args.role_id) or {}
+    stored = server.state.table(ROLES).find(args.role_id) or {}
     done = propose_deletion(server, ROLES, "RoleIDs", [args.role_id])
-    return then_shielded(done, lambda _: Reply(str(held.get("Name", ""))))
+    return then_shielded(done, lambda _: Reply(str(stored.get("Name", ""))))
 
 
 READS = {

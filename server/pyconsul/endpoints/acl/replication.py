@@ -65,20 +65,20 @@ class _CommandBuilder:
     more: tuple[str, ...] = ()
     """Boolean fields to set in the write command."""
 
-    def changed(self, state: StateStore, theirs: dict[str, _ListEntry]) -> list[str]:
+    def changed(self, state: StateStore, remote: dict[str, _ListEntry]) -> list[str]:
         """Return the keys of the primary's records that are missing or differ
         locally.
         """
         table = state.table(self.kind)
-        held = {key: table.find(key) or {} for key in theirs}
+        stored = {key: table.find(key) or {} for key in remote}
         return [
             key
-            for key, one in theirs.items()
-            if not one.hash or raw_bytes(held[key].get("Hash")) != one.hash
+            for key, one in remote.items()
+            if not one.hash or raw_bytes(stored[key].get("Hash")) != one.hash
         ]
 
     def deletions(
-        self, state: StateStore, theirs: dict[str, _ListEntry]
+        self, state: StateStore, remote: dict[str, _ListEntry]
     ) -> list[bytes]:
         """Return the commands that delete global records that the primary no longer
         has.
@@ -86,7 +86,7 @@ class _CommandBuilder:
         gone = [
             key
             for record in state.table(self.kind).all()
-            if not record.get("Local") and (key := self.kind.key(record)) not in theirs
+            if not record.get("Local") and (key := self.kind.key(record)) not in remote
         ]
         return [
             commands.encode_plain(self.kind.number + 1, {self.keys: batch})
@@ -112,10 +112,10 @@ class PolicyReplicator:
     _writer = _CommandBuilder(POLICIES, "Policies", "PolicyIDs")
 
     async def changes(
-        self, state: StateStore, theirs: list[ACLPolicyListStub], ask: Ask
+        self, state: StateStore, remote: list[ACLPolicyListStub], ask: Ask
     ) -> Sequence[bytes]:
         """Return the commands that make the local policies match the primary's."""
-        listed: dict[str, _ListEntry] = {one.id: one for one in theirs}
+        listed: dict[str, _ListEntry] = {one.id: one for one in remote}
         changes = self._writer.deletions(state, listed)
         for ids in _batches(self._writer.changed(state, listed)):
             args = ACLPolicyBatchGetRequest(policy_ids=ids)
@@ -131,13 +131,13 @@ class RoleReplicator:
     _writer = _CommandBuilder(ROLES, "Roles", "RoleIDs", ("AllowMissingLinks",))
 
     async def changes(
-        self, state: StateStore, theirs: list[ACLRole], ask: Ask
+        self, state: StateStore, remote: list[ACLRole], ask: Ask
     ) -> Sequence[bytes]:
         """Return the commands that make the local roles match the primary's."""
-        listed: dict[str, _ListEntry] = {one.id: one for one in theirs}
+        listed: dict[str, _ListEntry] = {one.id: one for one in remote}
         changed = set(self._writer.changed(state, listed))
         changes = self._writer.deletions(state, listed)
-        for batch in _batches([one for one in theirs if one.id in changed]):
+        for batch in _batches([one for one in remote if one.id in changed]):
             changes.append(self._writer.write(batch))
             await asyncio.sleep(0)
         return changes
@@ -157,13 +157,13 @@ class TokenReplicator:
     )
 
     async def changes(
-        self, state: StateStore, theirs: list[ACLTokenListStub], ask: Ask
+        self, state: StateStore, remote: list[ACLTokenListStub], ask: Ask
     ) -> Sequence[bytes]:
         """Return the commands that make the local global tokens match the primary's."""
         # Legacy (pre-1.4) tokens have no accessor ID and are keyed by their secret.
-        old = {one.secret_id for one in theirs if not one.accessor_id}
+        old = {one.secret_id for one in remote if not one.accessor_id}
         listed: dict[str, _ListEntry] = {
-            one.accessor_id or one.secret_id: one for one in theirs
+            one.accessor_id or one.secret_id: one for one in remote
         }
         changed = self._writer.changed(state, listed)
         changes = self._writer.deletions(state, listed)
@@ -173,10 +173,11 @@ class TokenReplicator:
         keys.sort(key=lambda key: key == ANONYMOUS_ID)
         for ids in _batches(keys):
             args = ACLTokenBatchGetRequest(accessor_ids=ids)
-            answer: TokenBatchAnswer = await ask("ACL.TokenBatchRead", args)
-            _check_secrets(redacted=answer.redacted)
+            response: TokenBatchAnswer = await ask("ACL.TokenBatchRead", args)
+            _check_secrets(redacted=response.redacted)
             tokens = sorted(
-                answer.tokens or (), key=lambda token: token.accessor_id == ANONYMOUS_ID
+                response.tokens or (),
+                key=lambda token: token.accessor_id == ANONYMOUS_ID,
             )
             changes.append(self._writer.write(tokens))
             await asyncio.sleep(0)
@@ -185,9 +186,9 @@ class TokenReplicator:
 
 async def _fetch_legacy_token(secret: str, ask: Ask) -> list[ACLToken]:
     args = ACLTokenGetRequest(token_id=secret, token_id_type="secret")
-    answer: TokenAnswer = await ask("ACL.TokenRead", args)
-    _check_secrets(redacted=answer.redacted)
-    return [] if answer.token is None else [answer.token]
+    response: TokenAnswer = await ask("ACL.TokenRead", args)
+    _check_secrets(redacted=response.redacted)
+    return [] if response.token is None else [response.token]
 
 
 def _check_secrets(*, redacted: bool) -> None:

@@ -27,7 +27,7 @@ class ReplicatingContext(Context, Protocol):
 
 
 def status(
-    server: ReplicatingContext, args: DCSpecificRequest, who: Authorizer
+    server: ReplicatingContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
     """``ACL.ReplicationStatus``: report replication progress, without blocking.
 

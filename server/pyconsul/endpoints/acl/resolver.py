@@ -150,5 +150,5 @@ class TokenResolver:
 
     def rights_of(self, token: ACLToken) -> Authorizer:
         """Return the authorizer for a token's policies, roles and identities."""
-        holder = holder_of(self._state, token, self._datacenter)
-        return holder.shared_rights(self._authorizers, opens=self._default_allow)
+        rules = holder_of(self._state, token, self._datacenter)
+        return rules.shared_rights(self._authorizers, opens=self._default_allow)

@@ -37,11 +37,11 @@ class SecondaryAclResolver:
     """A ``Resolver`` that uses local state and falls back to the primary datacenter."""
 
     def __init__(
-        self, state: StateStore, own: TokenResolver, asked: CachingAclResolver
+        self, state: StateStore, own: TokenResolver, primary: CachingAclResolver
     ) -> None:
         self._state = state
         self._local = own
-        self._primary = asked
+        self._primary = primary
 
     @property
     def known(self) -> Mapping[str, Authorizer]:
@@ -122,8 +122,8 @@ READS: Mapping[str, Callable[[Context, Any], bool]] = {
 
 def _is_local(server: Context, accessor_id: str) -> bool:
     """Return whether an accessor ID belongs to a local token of this datacenter."""
-    held = server.state.table(TOKENS).find(accessor_id)
-    return held is not None and bool(held.get("Local"))
+    stored = server.state.table(TOKENS).find(accessor_id)
+    return stored is not None and bool(stored.get("Local"))
 
 
 def _writes_token(server: Context, args: ACLTokenSetRequest) -> bool:

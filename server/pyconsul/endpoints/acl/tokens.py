@@ -91,11 +91,11 @@ def find_secret(server: Context, secret: str) -> ACLToken | None:
     return None if token is None or is_over(token) else token
 
 
-def _for_response(server: Context, token: ACLToken, who: Authorizer) -> ACLToken:
+def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLToken:
     """Return a token with link names, hiding its secret without ``acl:write``."""
     return replace(
         token,
-        secret_id=token.secret_id if who.acl_write() else HIDDEN,
+        secret_id=token.secret_id if authz.acl_write() else HIDDEN,
         policies=named_policies(server, token.policies),
         roles=named_roles(server, token.roles),
         # The legacy token command stores no hash.
@@ -106,21 +106,21 @@ def _for_response(server: Context, token: ACLToken, who: Authorizer) -> ACLToken
 # -- reads
 
 
-def read(server: Context, args: ACLTokenGetRequest, who: Authorizer) -> Read:
+def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
     """``ACL.TokenRead``: return a token; a lookup by secret needs no permission."""
     check_enabled(server)
     table = server.state.table(TOKENS)
     if args.token_id_type == "secret":
         token = find_secret(server, args.token_id)
         if token is not None:
-            shown = _for_response(server, token, who)
+            shown = _for_response(server, token, authz)
             token = replace(shown, secret_id=token.secret_id)
     else:
-        if not who.acl_read():
+        if not authz.acl_read():
             raise PermissionDeniedError
         check_id(args.token_id, "token")
         token = find_token(server, args.token_id)
-        token = None if token is None else _for_response(server, token, who)
+        token = None if token is None else _for_response(server, token, authz)
     redacted = token is not None and token.secret_id == HIDDEN
     return table.answer(
         TokenAnswer(
@@ -131,30 +131,32 @@ def read(server: Context, args: ACLTokenGetRequest, who: Authorizer) -> Read:
     )
 
 
-def read_batch(server: Context, args: ACLTokenBatchGetRequest, who: Authorizer) -> Read:
+def read_batch(
+    server: Context, args: ACLTokenBatchGetRequest, authz: Authorizer
+) -> Read:
     """``ACL.TokenBatchRead``: return tokens by accessor ID, for replication."""
     check_enabled(server)
-    if not who.acl_read():
+    if not authz.acl_read():
         raise PermissionDeniedError
     wanted = args.accessor_ids or ()
     found = [find_token(server, one) for one in wanted]
-    tokens = [_for_response(server, one, who) for one in found if one is not None]
+    tokens = [_for_response(server, one, authz) for one in found if one is not None]
     return server.state.table(TOKENS).answer(
         TokenBatchAnswer(
             tokens=tokens,
-            redacted=not who.acl_write(),
+            redacted=not authz.acl_write(),
             removed=len(tokens) < len(wanted),
         )
     )
 
 
-def list_tokens(server: Context, args: ACLTokenListRequest, who: Authorizer) -> Read:
+def list_tokens(server: Context, args: ACLTokenListRequest, authz: Authorizer) -> Read:
     """``ACL.TokenList``: return stubs of the matching tokens, sorted by accessor ID."""
     check_enabled(server)
-    if not who.acl_read():
+    if not authz.acl_read():
         raise PermissionDeniedError
     found = list(_selected(server, args))
-    listing = _stubs(server, found, who)
+    listing = _stubs(server, found, authz)
     # Secondary datacenters list tokens after every change, so a long list is built in
     # slices to avoid blocking the event loop.
     stubs = LazyValue(listing) if len(found) > _BATCH else run_to_end(listing)
@@ -162,13 +164,15 @@ def list_tokens(server: Context, args: ACLTokenListRequest, who: Authorizer) -> 
 
 
 def _stubs(
-    server: Context, records: list[Plain], who: Authorizer
+    server: Context, records: list[Plain], authz: Authorizer
 ) -> SlicedWork[list[ACLTokenListStub]]:
     stubs: list[ACLTokenListStub] = []
     for at in range(0, len(records), _BATCH):
         tokens = [from_plain(one, ACLToken) for one in records[at : at + _BATCH]]
         stubs += [
-            _stub(_for_response(server, one, who)) for one in tokens if not is_over(one)
+            _stub(_for_response(server, one, authz))
+            for one in tokens
+            if not is_over(one)
         ]
         yield
     return stubs
@@ -199,70 +203,70 @@ def _links_to(record: Plain, field: str, wanted: str) -> bool:
 
 def _stub(token: ACLToken) -> ACLTokenListStub:
     fields = ACLTokenListStub.__struct_fields__
-    held = {name: getattr(token, name) for name in fields if name != "legacy"}
-    return ACLTokenListStub(**held, legacy=bool(token.type))
+    values = {name: getattr(token, name) for name in fields if name != "legacy"}
+    return ACLTokenListStub(**values, legacy=bool(token.type))
 
 
 # -- writes
 
 
 def write(
-    server: Context, args: ACLTokenSetRequest, who: Authorizer
+    server: Context, args: ACLTokenSetRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.TokenSet``: create or update a token and return it."""
     check_enabled(server)
-    if not who.acl_write():
+    if not authz.acl_write():
         raise PermissionDeniedError
     given = args.acl_token
     if given.accessor_id:
         _check_accessor(given.accessor_id)
-    held = find_token(server, given.accessor_id) if given.accessor_id else None
+    stored = find_token(server, given.accessor_id) if given.accessor_id else None
     if args.create or not given.accessor_id:
         token = _new_token(server, given)
-    elif held is None:
+    elif stored is None:
         raise ConsulError(f'Cannot find token "{given.accessor_id}"')
     else:
-        token = _updated_token(given, held)
-    return store(server, token, who)
+        token = _updated_token(given, stored)
+    return store(server, token, authz)
 
 
 def clone(
-    server: Context, args: ACLTokenSetRequest, who: Authorizer
+    server: Context, args: ACLTokenSetRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.TokenClone``: create a new token with the same permissions."""
     check_enabled(server)
-    if not who.acl_write():
+    if not authz.acl_write():
         raise PermissionDeniedError
-    held = find_token(server, args.acl_token.accessor_id)
-    if held is None:
+    stored = find_token(server, args.acl_token.accessor_id)
+    if stored is None:
         raise AclNotFoundError
-    if held.auth_method:
+    if stored.auth_method:
         raise ConsulError("Cannot clone a token created from an auth method")
-    if held.type:
+    if stored.type:
         raise ConsulError("Cannot clone a legacy ACL with this endpoint")
     new = replace(
-        held,
+        stored,
         accessor_id=str(uuid.uuid4()),
         secret_id=str(uuid.uuid4()),
-        description=args.acl_token.description or held.description,
+        description=args.acl_token.description or stored.description,
         create_time=Time(time.time_ns()),
     )
-    return store(server, new, who)
+    return store(server, new, authz)
 
 
 def delete(
-    server: Context, args: ACLTokenDeleteRequest, who: Authorizer
+    server: Context, args: ACLTokenDeleteRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ACL.TokenDelete``: delete a token, if it exists, and return its accessor ID."""
     check_enabled(server)
-    if not who.acl_write():
+    if not authz.acl_write():
         raise PermissionDeniedError
     if not is_uuid(args.token_id):
         raise ConsulError("Accessor ID is missing or an invalid UUID")
     if args.token_id == ANONYMOUS_ID:
         raise ConsulError("Delete operation not permitted on the anonymous token")
-    held = find_token(server, args.token_id)
-    if held is not None and held.secret_id == args.token:
+    stored = find_token(server, args.token_id)
+    if stored is not None and stored.secret_id == args.token:
         raise ConsulError(
             "Deletion of the request's authorization token is not permitted"
         )
@@ -270,7 +274,7 @@ def delete(
     return then_shielded(done, lambda _: Reply(args.token_id))
 
 
-def store(server: Context, token: ACLToken, who: Authorizer) -> Future[Reply]:
+def store(server: Context, token: ACLToken, authz: Authorizer) -> Future[Reply]:
     """Validate a token's links and identities, then write it through Raft."""
     _check_links("policy", token.policies)
     _check_links("role", token.roles)
@@ -289,7 +293,7 @@ def store(server: Context, token: ACLToken, who: Authorizer) -> Future[Reply]:
     def stored(result: object) -> Reply:
         record = server.state.table(TOKENS).find(token.accessor_id)
         now = token if record is None else from_plain(record, ACLToken)
-        return Reply(_for_response(server, now, who))
+        return Reply(_for_response(server, now, authz))
 
     return then_shielded(written, stored)
 
@@ -370,26 +374,26 @@ def _expiration_time(given: ACLToken, now: int) -> Time | None:
     return Time(now + ttl)
 
 
-def _updated_token(given: ACLToken, held: ACLToken) -> ACLToken:
+def _updated_token(given: ACLToken, stored: ACLToken) -> ACLToken:
     """Return the stored token with the requested changes, rejecting immutable
     fields.
     """
-    accessor = held.accessor_id
+    accessor = stored.accessor_id
     if given.rules:
         raise ConsulError("Rules cannot be specified for this token")
-    if given.secret_id and given.secret_id != held.secret_id:
+    if given.secret_id and given.secret_id != stored.secret_id:
         raise ConsulError("Changing a tokens SecretID is not permitted")
-    if given.local != held.local:
+    if given.local != stored.local:
         raise ConsulError(f"cannot toggle local mode of {accessor}")
-    if given.auth_method not in ("", held.auth_method):
+    if given.auth_method not in ("", stored.auth_method):
         raise ConsulError(f"Cannot change AuthMethod of {accessor}")
     if given.expiration_ttl or given.expiration_time not in (
         None,
-        held.expiration_time,
+        stored.expiration_time,
     ):
         raise ConsulError(f"Cannot change expiration time of {accessor}")
     return replace(
-        held,
+        stored,
         description=given.description,
         policies=given.policies,
         roles=given.roles,

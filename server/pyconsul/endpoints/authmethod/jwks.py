@@ -65,7 +65,7 @@ async def _fetch_keys(config: JwtConfig) -> list[AllowedPublicKeys]:
         url = str(discovery.get("jwks_uri"))
         check_url("jwks_uri", url, "")
         if base.startswith("https:") and not url.startswith("https:"):
-            # An attacker who can replace the keys in transit could forge any token.
+            # Keys replaced in transit would let an attacker forge any token.
             raise ConsulError(
                 f"{base} publishes its keys at {url}, but jwks_uri must use https"
             )

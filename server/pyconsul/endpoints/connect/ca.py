@@ -37,13 +37,13 @@ class CAContext(Context, Protocol):
     signing: LeafSigner
 
 
-def roots(server: CAContext, args: DCSpecificRequest, who: Authorizer) -> Read:
+def roots(server: CAContext, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ConnectCA.Roots``: return the CA roots without keys; no ACL is required."""
     server.authority.check_enabled()
     found = known_roots(server.authority)
     if not found.roots and not server.authority.is_primary:
         raise ConsulError("CA has not finished initializing")
-    return server.state.table(CA_ROOTS).issue(found)
+    return server.state.table(CA_ROOTS).answer(found)
 
 
 def known_roots(authority: CAManager) -> CARoots:
@@ -57,38 +57,42 @@ def known_roots(authority: CAManager) -> CARoots:
     )
 
 
-def configuration(server: CAContext, args: DCSpecificRequest, who: Authorizer) -> Read:
+def configuration(
+    server: CAContext, args: DCSpecificRequest, authz: Authorizer
+) -> Read:
     """``ConnectCA.ConfigurationGet``: return the CA config without its private key."""
     server.authority.check_enabled()
-    if not who.operator_write():
+    if not authz.operator_write():
         raise PermissionDeniedError
     found = server.authority.config() or CAConfiguration()
     shown = replace(found, config=without_key(found.config or {}))
-    return server.state.table(CA_CONFIG).issue(shown)
+    return server.state.table(CA_CONFIG).answer(shown)
 
 
 def configure(
-    server: CAContext, args: CARequest, who: Authorizer
+    server: CAContext, args: CARequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ConnectCA.ConfigurationSet``: apply a CA config, rotating the root if
     needed.
     """
     server.authority.check_enabled()
-    if not who.operator_write():
+    if not authz.operator_write():
         raise PermissionDeniedError
     change = server.authority.configure(args.config or CAConfiguration())
     # A started change runs to completion even if the client disconnects.
     return then_shielded(asyncio.get_running_loop().create_task(change), Reply)
 
 
-def sign(server: CAContext, args: CASignRequest, who: Authorizer) -> Future[Reply]:
+def sign(server: CAContext, args: CASignRequest, authz: Authorizer) -> Future[Reply]:
     """``ConnectCA.Sign``: issue a leaf certificate for a signing request."""
-    signed = asyncio.get_running_loop().create_task(server.signing.sign(args.csr, who))
+    signed = asyncio.get_running_loop().create_task(
+        server.signing.sign(args.csr, authz)
+    )
     return then(signed, Reply)
 
 
 def sign_intermediate(
-    server: CAContext, args: CASignRequest, who: Authorizer
+    server: CAContext, args: CASignRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``ConnectCA.SignIntermediate``: issue a secondary datacenter's CA cert as PEM."""
     server.authority.check_enabled()
@@ -96,7 +100,7 @@ def sign_intermediate(
         raise ConsulError(
             "only the primary datacenter can sign intermediate CA certificates"
         )
-    if not who.operator_write():
+    if not authz.operator_write():
         raise PermissionDeniedError
     signed = asyncio.get_running_loop().create_task(
         server.signing.sign_authority(args.csr)
@@ -105,7 +109,7 @@ def sign_intermediate(
 
 
 def sign_agent(
-    server: CAContext, args: CASignRequest, who: Authorizer
+    server: CAContext, args: CASignRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``AutoEncrypt.Sign``: issue a TLS certificate to a client agent.
 
@@ -117,7 +121,7 @@ def sign_agent(
         raise ConsulError("auto_encrypt.allow_tls is not enabled on this server")
 
     async def issue() -> Reply:
-        issued = await server.signing.sign(args.csr, who, agents_only=True)
+        issued = await server.signing.sign(args.csr, authz, agents_only=True)
         trusted = await trusted_authorities(options)
         response = SignedResponse(
             issued_cert=issued,

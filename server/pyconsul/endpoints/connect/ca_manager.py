@@ -227,10 +227,10 @@ class CAManager:
                     cluster_id=config.cluster_id, provider=BUILT_IN, config={}
                 )
                 await self._propose("set-config", config=named)
-            held = self.config() or config
+            stored = self.config() or config
             # Consul's servers reject the write unless it has the stored modify index.
             config = replace(
-                config, cluster_id=held.cluster_id, modify_index=held.modify_index
+                config, cluster_id=stored.cluster_id, modify_index=stored.modify_index
             )
             root, state = await self._create_root(config, settings_of(config))
             await self._propose("set-provider-state", provider_state=state)
@@ -285,24 +285,24 @@ class CAManager:
                 f'the CA must be configured in the primary datacenter, "{primary}"'
             )
         async with self._change_lock:
-            held = self.config()
-            if held is None or self._active() is None:
+            stored = self.config()
+            if stored is None or self._active() is None:
                 raise ConsulError('CA is already in state "INITIALIZING"')
-            if given.state and given.state != (held.state or {}):
+            if given.state and given.state != (stored.state or {}):
                 raise BadRequestError(
                     "Bad request: Provider State is read-only. It must be omitted "
                     "or identical to the current value"
                 )
             wanted = replace(
                 given,
-                cluster_id=held.cluster_id,
-                config=with_key(given.config or {}, held.config),
-                state=held.state,
-                modify_index=held.modify_index,
+                cluster_id=stored.cluster_id,
+                config=with_key(given.config or {}, stored.config),
+                state=stored.state,
+                modify_index=stored.modify_index,
             )
             settings = settings_of(wanted)
             _warn(given.config)
-            if _is_same(wanted, held):
+            if _is_same(wanted, stored):
                 await self._propose("set-config", config=wanted)
             else:
                 is_forced = given.force_without_cross_signing
@@ -450,13 +450,13 @@ def _provider_id(settings: Settings) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _is_same(wanted: CAConfiguration, held: CAConfiguration) -> bool:
+def _is_same(wanted: CAConfiguration, stored: CAConfiguration) -> bool:
     """Return whether a new configuration keeps the same root and provider access."""
-    if wanted.provider != held.provider:
+    if wanted.provider != stored.provider:
         return False
-    new, old = provider_of(wanted), provider_of(held)
+    new, old = provider_of(wanted), provider_of(stored)
     if new is None or old is None:
-        return _provider_id(settings_of(wanted)) == _provider_id(settings_of(held))
+        return _provider_id(settings_of(wanted)) == _provider_id(settings_of(stored))
     # A forced update checks Vault again, because it may have lost the root.
     return new.identity == old.identity and not wanted.force_without_cross_signing
 

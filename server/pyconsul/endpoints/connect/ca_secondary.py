@@ -36,23 +36,23 @@ class CAReplicator:
         self._ca = authority
 
     async def changes(
-        self, state: StateStore, theirs: CARoots, ask: Ask
+        self, state: StateStore, remote: CARoots, ask: Ask
     ) -> Sequence[bytes]:
         """Return the commands that update the roots and renew the intermediate if
         due.
         """
-        active = next((root for root in theirs.roots or () if root.active), None)
+        active = next((root for root in remote.roots or () if root.active), None)
         if active is None:
             raise ConsulError("the primary datacenter has no CA root yet")
         authority = self._ca
         config = authority.config() or authority.initial_config()
-        config = replace(config, cluster_id=cluster_of(theirs.trust_domain))
+        config = replace(config, cluster_id=cluster_of(remote.trust_domain))
         states = authority.states()
         own = next((one for one in states if _is_current(one, active)), None)
         changes: list[bytes] = []
         if own is None:
             settings = settings_of(config)
-            own = await _new_intermediate(active, theirs.trust_domain, settings, ask)
+            own = await _new_intermediate(active, remote.trust_domain, settings, ask)
             changes.append(command("set-provider-state", provider_state=own))
         roots = [
             replace(
@@ -61,16 +61,16 @@ class CAReplicator:
                 create_index=0,
                 modify_index=0,
             )
-            for root in theirs.roots or ()
+            for root in remote.roots or ()
         ]
         for at, root in enumerate(roots):
             if root.active:
                 chain = [own.intermediate_cert, *(root.intermediate_certs or ())]
                 roots[at] = replace(root, intermediate_certs=chain)
-        held = [
+        stored = [
             replace(one, create_index=0, modify_index=0) for one in authority.roots()
         ]
-        if changes or held != sorted(roots, key=lambda root: root.id):
+        if changes or stored != sorted(roots, key=lambda root: root.id):
             changes.append(authority.roots_command(roots, config))
         changes += [
             command("delete-provider-state", provider_state=one)
@@ -80,15 +80,15 @@ class CAReplicator:
         return changes
 
 
-def _is_current(held: CAProviderState, active: CARoot) -> bool:
+def _is_current(stored: CAProviderState, active: CARoot) -> bool:
     """Return whether an intermediate is from the active root and not due for
     renewal.
     """
     from pyconsul.mesh import certificates
 
-    if held.root_cert != active.root_cert or not held.intermediate_cert:
+    if stored.root_cert != active.root_cert or not stored.intermediate_cert:
         return False
-    facts = certificates.facts_of(held.intermediate_cert)
+    facts = certificates.facts_of(stored.intermediate_cert)
     return time.time_ns() < (facts.not_before + facts.not_after) // 2
 
 

@@ -45,7 +45,7 @@ class LeafSigner:
         self._next_at = 0.0
 
     async def sign(
-        self, csr: str, who: Authorizer, *, agents_only: bool = False
+        self, csr: str, authz: Authorizer, *, agents_only: bool = False
     ) -> IssuedCert:
         """Authorize a CSR and issue its leaf certificate; raises ``ConsulError``."""
         signer = self._ca.signer()
@@ -58,7 +58,7 @@ class LeafSigner:
             raise ConsulError(
                 "auto-encrypt and auto-config issue only agent certificates"
             )
-        if not _is_authorized(who, name):
+        if not _is_authorized(authz, name):
             raise PermissionDeniedError
         await self._throttle(signer.settings.csr_per_second)
         serial = await self._ca.next_serial()
@@ -140,10 +140,10 @@ class LeafSigner:
             self._waiting -= 1
 
 
-def _is_authorized(who: Authorizer, name: Name) -> bool:
+def _is_authorized(authz: Authorizer, name: Name) -> bool:
     if isinstance(name, ServiceName):
-        return who.service_write(name.service)
-    return who.node_write(name.node)
+        return authz.service_write(name.service)
+    return authz.node_write(name.node)
 
 
 # -- in worker threads, because the first import and RSA are slow

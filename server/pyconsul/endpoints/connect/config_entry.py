@@ -51,36 +51,38 @@ _WRITE_BY_SERVICE = frozenset(
 # -- reads
 
 
-def get(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
+def get(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
     """``ConfigEntry.Get``: return the row of a config entry, or ``None``."""
     _check_kind(args.kind)
-    if not _may_read(who, args.kind, args.name):
+    if not _may_read(authz, args.kind, args.name):
         raise PermissionDeniedError
     return server.state.config_entry(args.kind, args.name)
 
 
-def list_entries(server: Context, args: ConfigEntryQuery, who: Authorizer) -> Read:
+def list_entries(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
     """``ConfigEntry.List``: return the readable entries of one kind, or of all
     kinds.
     """
     if args.kind:
         _check_kind(args.kind)
     read = server.state.config_entries(args.kind)
-    if not who.allows_all:
+    if not authz.allows_all:
         read.value = [
             row
             for row in read.value
-            if _may_read(who, row.record.kind, row.record.name)
+            if _may_read(authz, row.record.kind, row.record.name)
         ]
     return read
 
 
-def list_all(server: Context, args: ConfigEntryListAllRequest, who: Authorizer) -> Read:
+def list_all(
+    server: Context, args: ConfigEntryListAllRequest, authz: Authorizer
+) -> Read:
     """``ConfigEntry.ListAll``: return the readable entries of the requested kinds.
 
     Unknown kinds are ignored, and an empty list selects all kinds.
     """
-    read = list_entries(server, ConfigEntryQuery(), who)
+    read = list_entries(server, ConfigEntryQuery(), authz)
     if args.kinds:
         wanted = frozenset(args.kinds)
         read.value = [row for row in read.value if row.record.kind in wanted]
@@ -88,14 +90,14 @@ def list_all(server: Context, args: ConfigEntryListAllRequest, who: Authorizer) 
 
 
 def gateway_services(
-    server: Context, args: ServiceSpecificRequest, who: Authorizer
+    server: Context, args: ServiceSpecificRequest, authz: Authorizer
 ) -> Read:
     """``Catalog.GatewayServices``: return the services linked to a gateway."""
-    if not who.service_read(args.service_name):
+    if not authz.service_read(args.service_name):
         raise PermissionDeniedError
     read = server.state.gateway_services(args.service_name)
-    if not who.allows_all:
-        read.value = [s for s in read.value if who.service_read(s.service)]
+    if not authz.allows_all:
+        read.value = [s for s in read.value if authz.service_read(s.service)]
     return read
 
 
@@ -104,10 +106,10 @@ def _check_kind(kind: str) -> None:
         raise ConsulError(f"{_NO_SUCH_KIND}: {kind}")
 
 
-def _may_read(who: Authorizer, kind: str, name: str) -> bool:
+def _may_read(authz: Authorizer, kind: str, name: str) -> bool:
     if kind == _INTENTIONS:
-        return who.intention_read(name)
-    return kind not in _READ_BY_SERVICE or who.service_read(name)
+        return authz.intention_read(name)
+    return kind not in _READ_BY_SERVICE or authz.service_read(name)
 
 
 # -- writes
@@ -120,13 +122,13 @@ class WithIntentions(Context, Protocol):
 
 
 def apply(
-    server: WithIntentions, args: ConfigEntryRequest, who: Authorizer
+    server: WithIntentions, args: ConfigEntryRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ConfigEntry.Apply``: write an entry; return ``False`` if a CAS check fails."""
     if args.op not in ("upsert", "upsert-cas"):
         raise ConsulError(f"invalid config entry operation type: {args.op}")
     request = replace(args, entry=normalise(args.entry))
-    _authorize_write(request.entry, who)
+    _authorize_write(request.entry, authz)
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
@@ -141,15 +143,15 @@ def _is_stale(server: Context, entry: ConfigEntry) -> bool:
 
 
 def delete(
-    server: Context, args: ConfigEntryRequest, who: Authorizer
+    server: Context, args: ConfigEntryRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ConfigEntry.Delete``: delete an entry; a missing entry is not an error."""
     entry = args.entry
     _check_kind(entry.kind)
     # Some kinds have a single entry, whatever name is given.
     entry = replace(entry, name=FIXED_NAMES.get(entry.kind, entry.name))
-    _authorize_write(entry, who)
-    server.state.check_change(entry, server.options.datacenter, deletions=True)
+    _authorize_write(entry, authz)
+    server.state.check_change(entry, server.options.datacenter, gone=True)
     return _propose(server, replace(args, op="delete", entry=entry))
 
 
@@ -158,14 +160,14 @@ def _propose(server: Context, request: ConfigEntryRequest) -> Future[Reply]:
     return then_shielded(proposed, lambda result: Reply(result is not False))
 
 
-def _authorize_write(entry: ConfigEntry, who: Authorizer) -> None:
+def _authorize_write(entry: ConfigEntry, authz: Authorizer) -> None:
     """Require intention, service or operator write access, depending on the kind."""
     if entry.kind == _INTENTIONS:
-        allowed = who.intention_write(entry.name)
+        allowed = authz.intention_write(entry.name)
     elif entry.kind in _WRITE_BY_SERVICE:
-        allowed = who.service_write(entry.name)
+        allowed = authz.service_write(entry.name)
     else:
-        allowed = who.operator_write()
+        allowed = authz.operator_write()
     if not allowed:
         raise PermissionDeniedError
 
@@ -206,7 +208,7 @@ class ConfigEntryReplicator:
         self._intentions = intentions
 
     async def changes(
-        self, state: StateStore, theirs: list[Row], ask: Ask
+        self, state: StateStore, remote: list[Row], ask: Ask
     ) -> list[bytes]:
         """Return upserts, then deletions, ordered so that no discovery chain breaks.
 
@@ -218,10 +220,10 @@ class ConfigEntryReplicator:
             kinds = kinds - {_INTENTIONS}
         wanted = {
             entry_key(row.record.kind, row.record.name): row.record
-            for row in theirs
+            for row in remote
             if row.record.kind in kinds
         }
-        held = {
+        stored = {
             entry_key(row.record.kind, row.record.name): row.record
             for row in state.config_entries("").value
             if row.record.kind in kinds
@@ -229,10 +231,10 @@ class ConfigEntryReplicator:
         upserts = [
             ConfigEntryRequest(op="upsert", entry=entry)
             for key, entry in wanted.items()
-            if key not in held or held[key].fields != entry.fields
+            if key not in stored or stored[key].fields != entry.fields
         ]
         upserts.sort(key=lambda request: _rank(request.entry))
-        missing = [entry for key, entry in held.items() if key not in wanted]
+        missing = [entry for key, entry in stored.items() if key not in wanted]
         hidden, absent = await _partition_hidden(missing, ask)
         deletions = [ConfigEntryRequest(op="delete", entry=entry) for entry in absent]
         deletions.sort(key=lambda request: _rank(request.entry), reverse=True)

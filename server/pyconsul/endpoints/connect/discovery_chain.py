@@ -12,12 +12,12 @@ from pyconsul.types.discovery_chain import DiscoveryChain, DiscoveryChainRequest
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 
 
-def get(server: CAContext, args: DiscoveryChainRequest, who: Authorizer) -> Read:
+def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Read:
     """``DiscoveryChain.Get``: compile the chain of a service, registered or not."""
     server.authority.check_enabled()
     if not args.name:
         raise ConsulError("Must provide service name")
-    if not (who.allows_all or who.service_read(args.name)):
+    if not (authz.allows_all or authz.service_read(args.name)):
         raise PermissionDeniedError
     config = server.authority.config()
     request = CompileRequest(

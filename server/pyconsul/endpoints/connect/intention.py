@@ -29,12 +29,12 @@ from pyconsul.types.intentions import (
 
 
 def list_intentions(
-    server: Context, args: IntentionListRequest, who: Authorizer
+    server: Context, args: IntentionListRequest, authz: Authorizer
 ) -> Read:
     """``Intention.List``: return the readable intentions in precedence order."""
     read = server.state.intentions()
     found: list[Intention] = read.value
-    found = [intention for intention in found if _can_read(who, intention)]
+    found = [intention for intention in found if _can_read(authz, intention)]
     if args.legacy:
         found = [intention for intention in found if intention.id]
     if args.filter:
@@ -44,7 +44,7 @@ def list_intentions(
     return read
 
 
-def get(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
+def get(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Read:
     """``Intention.Get``: return one intention, by ID or by source and destination."""
     exact = args.exact
     if exact is None and not args.intention_id:
@@ -59,19 +59,19 @@ def get(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
         found = [i for i in read.value if i.id == args.intention_id]
     if not found:
         raise NotFoundError("Intention not found")
-    if not all(_can_read(who, one) for one in found):
+    if not all(_can_read(authz, one) for one in found):
         raise PermissionDeniedError
     read.value = Intentions(intentions=found, data_origin=_origin(server))
     return read
 
 
-def match(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
+def match(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Read:
     """``Intention.Match``: return the matching intentions for each requested name."""
     wanted = args.match
     if wanted is None or wanted.type not in ("source", "destination"):
         kind = "" if wanted is None else wanted.type
         raise ConsulError(f"invalid intention match type: {kind}")
-    if not all(who.intention_read(one.name) for one in wanted.entries or ()):
+    if not all(authz.intention_read(one.name) for one in wanted.entries or ()):
         raise PermissionDeniedError
     entries = wanted.entries or []
     destinations: list[str] = []
@@ -92,7 +92,7 @@ def match(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read
 
 
 def gateway_intentions(
-    server: Context, args: IntentionQueryRequest, who: Authorizer
+    server: Context, args: IntentionQueryRequest, authz: Authorizer
 ) -> Read:
     """``Internal.GatewayIntentions``: list a terminating gateway's intentions.
 
@@ -102,7 +102,7 @@ def gateway_intentions(
     if len(entries) != 1:
         raise ConsulError(f"Expected 1 gateway name, got {len(entries)}")
     check_namespace("destination", entries[0].namespace)
-    if not (who.allows_all or who.service_read(entries[0].name)):
+    if not (authz.allows_all or authz.service_read(entries[0].name)):
         raise PermissionDeniedError
     linked = server.state.gateway_services(entries[0].name)
     names = {
@@ -114,7 +114,7 @@ def gateway_intentions(
     found = [
         one
         for one in read.value
-        if _can_read(who, one)
+        if _can_read(authz, one)
         and names
         and one.destination_name.lower() in (*names, WILDCARD)
     ]
@@ -125,7 +125,7 @@ def gateway_intentions(
     )
 
 
-def check(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read:
+def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Read:
     """``Intention.Check``: return whether the source may connect to the destination.
 
     The matching intention with the highest precedence decides, and an L7 intention
@@ -140,7 +140,7 @@ def check(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read
         raise ConsulError(f'unsupported SourceType: "{wanted.source_type}"')
     check_namespace("source", wanted.source_ns)
     check_namespace("destination", wanted.destination_ns)
-    if not who.service_read(wanted.destination_name):
+    if not authz.service_read(wanted.destination_name):
         raise PermissionDeniedError
     read = server.state.intentions((wanted.destination_name, WILDCARD))
     acl = server.options.acl
@@ -149,9 +149,9 @@ def check(server: Context, args: IntentionQueryRequest, who: Authorizer) -> Read
     return read
 
 
-def _can_read(who: Authorizer, intention: Intention) -> bool:
+def _can_read(authz: Authorizer, intention: Intention) -> bool:
     """Return whether the token may read the intentions of the source or destination."""
-    return who.intention_read(intention.source_name) or who.intention_read(
+    return authz.intention_read(intention.source_name) or authz.intention_read(
         intention.destination_name
     )
 

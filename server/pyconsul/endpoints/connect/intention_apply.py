@@ -58,7 +58,7 @@ class IntentionContext(ClusterContext, Protocol):
 
 
 def apply(
-    server: IntentionContext, args: IntentionRequest, who: Authorizer
+    server: IntentionContext, args: IntentionRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Intention.Apply``: change an intention; return its ID, or ``""`` by name."""
     server.authority.check_enabled()
@@ -68,16 +68,16 @@ def apply(
     write = _WRITES.get((args.op, bool(given.id)))
     if write is None:
         raise ConsulError(f"Invalid Intention operation: {args.op}")
-    return write(server, given, who)
+    return write(server, given, authz)
 
 
 # -- by id
 
 
 def _create(
-    server: IntentionContext, given: Intention, who: Authorizer
+    server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
-    _authorize(who, given.destination_name)
+    _authorize(authz, given.destination_name)
     if given.id:
         raise ConsulError("ID must be empty when creating a new intention")
     _check(given)
@@ -97,19 +97,19 @@ def _create(
 
 
 def _update(
-    server: IntentionContext, given: Intention, who: Authorizer
+    server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
-    held = _by_id(server, given.id)
-    if held is None:
+    stored = _by_id(server, given.id)
+    if stored is None:
         raise ConsulError(f"Cannot modify non-existent intention: '{given.id}'")
-    _authorize(who, held.destination_name)
-    if given.destination_name != held.destination_name:
+    _authorize(authz, stored.destination_name)
+    if given.destination_name != stored.destination_name:
         raise ConsulError(
             "Cannot modify DestinationNS or DestinationName for an intention once it"
             " exists."
         )
     _check(given)
-    new = _complete(replace(given, created_at=held.created_at))
+    new = _complete(replace(given, created_at=stored.created_at))
     if server.intentions.is_old():
         return _write_legacy(server, "update", new)
     value = _validated_source(server, new.destination_name, as_source(new))
@@ -117,14 +117,14 @@ def _update(
 
 
 def _delete(
-    server: IntentionContext, given: Intention, who: Authorizer
+    server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
-    held = _by_id(server, given.id)
-    if held is None:
+    stored = _by_id(server, given.id)
+    if stored is None:
         raise ConsulError(f"Cannot delete non-existent intention: '{given.id}'")
-    _authorize(who, held.destination_name)
+    _authorize(authz, stored.destination_name)
     if server.intentions.is_old():
-        return _write_legacy(server, "delete", held)
+        return _write_legacy(server, "delete", stored)
     return _propose(server, "delete", IntentionMutation(id=given.id), given.id)
 
 
@@ -167,21 +167,21 @@ def _complete(given: Intention) -> Intention:
 
 
 def _upsert(
-    server: IntentionContext, given: Intention, who: Authorizer
+    server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
-    _authorize(who, given.destination_name)
+    _authorize(authz, given.destination_name)
     refuse_partial("Name", given.destination_name)
-    held = _by_names(server, given)
-    if given.meta and held is None:
+    stored = _by_names(server, given)
+    if given.meta and stored is None:
         raise ConsulError("Meta must not be specified")
-    if given.meta and held is not None and given.meta != held.meta:
+    if given.meta and stored is not None and given.meta != stored.meta:
         raise ConsulError(
             "Meta must not be specified, or should be unchanged during an update."
         )
     if server.intentions.is_old():
-        if held is None:
-            return _create(server, given, who)
-        return _update(server, replace(given, id=held.id, meta=held.meta), who)
+        if stored is None:
+            return _create(server, given, authz)
+        return _update(server, replace(given, id=stored.id, meta=stored.meta), authz)
     value = SourceIntention(
         name=given.source_name,
         action=given.action,
@@ -194,14 +194,14 @@ def _upsert(
 
 
 def _remove(
-    server: IntentionContext, given: Intention, who: Authorizer
+    server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    _authorize(who, given.destination_name)
-    held = _by_names(server, given)
-    if held is None:
+    _authorize(authz, given.destination_name)
+    stored = _by_names(server, given)
+    if stored is None:
         return Reply("")  # Deleting a missing intention succeeds.
     if server.intentions.is_old():
-        return _write_legacy(server, "delete", held)
+        return _write_legacy(server, "delete", stored)
     return _propose(server, "delete", _mutation_by_name(given))
 
 
@@ -218,9 +218,9 @@ def _mutation_by_name(
 # -- shared helpers
 
 
-def _authorize(who: Authorizer, destination: str) -> None:
+def _authorize(authz: Authorizer, destination: str) -> None:
     """Require write access to the destination's intentions, not the source's."""
-    if not who.intention_write(destination):
+    if not authz.intention_write(destination):
         raise PermissionDeniedError
 
 

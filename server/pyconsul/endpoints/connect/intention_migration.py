@@ -137,9 +137,9 @@ class IntentionMigration:
             for one in found:
                 sources[one.destination_name].append(to_plain(as_source(one)))
             log = self._server.log
-            for name, held in sources.items() if writes else ():
-                held.sort(key=lambda source: -source["Precedence"])
-                fields: Plain = {"Meta": None, "Name": name, "Sources": held}
+            for name, entry_sources in sources.items() if writes else ():
+                entry_sources.sort(key=lambda source: -source["Precedence"])
+                fields: Plain = {"Meta": None, "Name": name, "Sources": entry_sources}
                 entry = ConfigEntry(kind=KIND, name=name, fields=fields)
                 await log.propose(encode_config_entry(ConfigEntryRequest(entry=entry)))
             await log.propose(command_of(IntentionRequest(op="delete-all")))

@@ -48,9 +48,9 @@ _SETTINGS = {
 }
 
 
-def resolve(server: Context, args: ServiceConfigRequest, who: Authorizer) -> Read:
+def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> Read:
     """``ConfigEntry.ResolveServiceConfig``: return a proxy's merged central config."""
-    if not (who.allows_all or who.service_read(args.name)):
+    if not (authz.allows_all or authz.service_read(args.name)):
         raise PermissionDeniedError
     service = _fields(server.state.config_entry("service-defaults", args.name))
     proxies = _fields(server.state.config_entry("proxy-defaults", _PROXIES))

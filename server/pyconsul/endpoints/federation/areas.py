@@ -66,10 +66,10 @@ def read_areas(rows: Iterable[Row]) -> list[Area]:
 
 
 def list_areas(
-    server: FederationContext, args: AreaQuery, who: Authorizer
+    server: FederationContext, args: AreaQuery, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Area.List``: return the areas, or raise ``NotFoundError`` for an unknown ID."""
-    _check_operator(who)
+    _check_operator(authz)
     options = {
         name: getattr(args, name)
         for name in KeyRequest.__struct_fields__
@@ -89,7 +89,7 @@ def list_areas(
             areas,
             reply.index,
             reply.cells,
-            keeps=reply.keeps,
+            cacheable=reply.keeps,
             known_leader=reply.known_leader,
             last_contact_ms=reply.last_contact_ms,
             consistency=reply.consistency,
@@ -200,8 +200,8 @@ def _unknown(area_id: str) -> NotFoundError:
     return NotFoundError(f'No area with ID "{area_id}"')
 
 
-def _check_operator(who: Authorizer, *, changes: bool = False) -> None:
-    if not (who.operator_write() if changes else who.operator_read()):
+def _check_operator(authz: Authorizer, *, changes: bool = False) -> None:
+    if not (authz.operator_write() if changes else authz.operator_read()):
         raise PermissionDeniedError
 
 
@@ -210,8 +210,8 @@ def _task(
 ) -> Callable[[Any, Any, Authorizer], Future[Reply]]:
     """Wrap a coroutine function as an RPC handler that checks operator permission."""
 
-    def method(server: Any, args: Any, who: Authorizer) -> Future[Reply]:
-        _check_operator(who, changes=changes)
+    def method(server: Any, args: Any, authz: Authorizer) -> Future[Reply]:
+        _check_operator(authz, changes=changes)
         return asyncio.get_running_loop().create_task(work(server, args))
 
     return method

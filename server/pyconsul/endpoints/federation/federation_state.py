@@ -27,23 +27,23 @@ from pyconsul.types.messages import DCSpecificRequest, Reply
 _COMMAND = 30
 
 
-def list_states(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def list_states(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``FederationState.List``: return all federation states, sorted by datacenter."""
-    if not who.operator_read():
+    if not authz.operator_read():
         raise PermissionDeniedError
     return server.state.table(FEDERATION_STATES).list()
 
 
-def get(server: Context, args: FederationStateQuery, who: Authorizer) -> Read:
+def get(server: Context, args: FederationStateQuery, authz: Authorizer) -> Read:
     """``FederationState.Get``: return one datacenter's federation state, or
     ``None``.
     """
-    if not who.operator_read():
+    if not authz.operator_read():
         raise PermissionDeniedError
     return server.state.table(FEDERATION_STATES).get(args.target_datacenter)
 
 
-def mesh_gateways(server: Context, args: DCSpecificRequest, who: Authorizer) -> Read:
+def mesh_gateways(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``FederationState.ListMeshGateways``: return each datacenter's mesh gateways.
 
     Only instances whose node and service the token may read are included.
@@ -54,10 +54,10 @@ def mesh_gateways(server: Context, args: DCSpecificRequest, who: Authorizer) -> 
         state.datacenter: [
             found
             for found in state.mesh_gateways
-            if who.allows_all
+            if authz.allows_all
             or (
-                who.node_read(found.node.node)
-                and who.service_read(found.service.service)
+                authz.node_read(found.node.node)
+                and authz.service_read(found.service.service)
             )
         ]
         for state in states
@@ -66,10 +66,10 @@ def mesh_gateways(server: Context, args: DCSpecificRequest, who: Authorizer) -> 
 
 
 def apply(
-    server: Context, args: FederationStateRequest, who: Authorizer
+    server: Context, args: FederationStateRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``FederationState.Apply``: upsert or delete a datacenter's federation state."""
-    if not who.operator_write():
+    if not authz.operator_write():
         raise PermissionDeniedError
     if not args.state.datacenter:
         raise ConsulError("invalid request: missing datacenter")
@@ -86,23 +86,23 @@ class FederationStateReplicator:
     question = "FederationState.List", DCSpecificRequest()
 
     async def changes(
-        self, state: StateStore, theirs: list[FederationState], ask: Ask
+        self, state: StateStore, remote: list[FederationState], ask: Ask
     ) -> Sequence[bytes]:
         """Return the commands that make the local federation states match the
         primary's.
         """
-        held = {one.datacenter: one for one in _all(state)}
+        stored = {one.datacenter: one for one in _all(state)}
         wanted = {
             one.datacenter: replace(one, primary_modify_index=one.modify_index)
-            for one in theirs
+            for one in remote
         }
         changed = [
             _command("upsert", one)
             for name, one in wanted.items()
-            if name not in held
-            or held[name].primary_modify_index != one.primary_modify_index
+            if name not in stored
+            or stored[name].primary_modify_index != one.primary_modify_index
         ]
-        gone = [held[name] for name in held if name not in wanted]
+        gone = [stored[name] for name in stored if name not in wanted]
         return [*changed, *(_command("delete", one) for one in gone)]
 
 

@@ -63,7 +63,7 @@ class Replicator(Protocol):
         ...
 
     async def changes(
-        self, state: StateStore, theirs: Any, ask: Ask
+        self, state: StateStore, remote: Any, ask: Ask
     ) -> Sequence[bytes]:
         """Return the ordered commands that make local state match the primary's list.
 
@@ -200,9 +200,9 @@ class Replication:
     async def _replicate_once(self, replicator: Replicator, index: int) -> int:
         """Run one blocking replication round and return the primary's index."""
         server = self._server
-        method, question = replicator.question
+        method, request = replicator.question
         reply = await self._call_primary(
-            method, replace(question, min_query_index=index)
+            method, replace(request, min_query_index=index)
         )
 
         async def ask(method: str, args: QueryOptions | WriteOptions) -> Any:
@@ -240,5 +240,5 @@ class Replication:
         args = replace(args, datacenter=primary, token=self._token)
         if isinstance(args, QueryOptions):
             args = replace(args, allow_stale=True)
-        answer = self._server.call(method, args)
-        return answer if isinstance(answer, Reply) else await answer
+        response = self._server.call(method, args)
+        return response if isinstance(response, Reply) else await response

@@ -187,13 +187,15 @@ class OrderedTable(Generic[V]):
         while at < len(self._chunks):
             chunk = self._chunks[at]
             last = chunk.keys[-1]
-            kept = [i for i, v in enumerate(chunk.values) if self._index_of(v) > up_to]
-            self._count -= len(chunk.keys) - len(kept)
-            if not kept:
+            retained = [
+                i for i, v in enumerate(chunk.values) if self._index_of(v) > up_to
+            ]
+            self._count -= len(chunk.keys) - len(retained)
+            if not retained:
                 del self._chunks[at], self._first_keys[at]
-            elif len(kept) < len(chunk.keys):
-                chunk.keys = [chunk.keys[i] for i in kept]
-                chunk.values = [chunk.values[i] for i in kept]
+            elif len(retained) < len(chunk.keys):
+                chunk.keys = [chunk.keys[i] for i in retained]
+                chunk.values = [chunk.values[i] for i in retained]
                 self._first_keys[at] = chunk.keys[0]
             yield
             at = bisect_right(self._first_keys, last)
@@ -244,12 +246,12 @@ class OrderedTable(Generic[V]):
         return chunk.newest
 
     def cut_keys(
-        self, prefix: str, separator: str, most: int
+        self, prefix: str, separator: str, limit: int
     ) -> tuple[list[str], list[str]]:
         """List the keys under a prefix, truncated after the next separator.
 
         Keys that truncate to the same name are skipped in bulk. The scan stops after
-        about ``most`` results. The second list holds the remaining keys, for
+        about ``limit`` results. The second list holds the remaining keys, for
         ``cut_on``.
         """
         found: list[str] = []
@@ -257,7 +259,7 @@ class OrderedTable(Generic[V]):
         below = self._prefix_ranges(prefix)
         for chunk, low, high in below:
             keys = chunk.keys[low:high]
-            if len(found) >= most:
+            if len(found) >= limit:
                 for other, first, last in below:
                     keys += other.keys[first:last]
                 return found, keys

@@ -31,12 +31,12 @@ class Read:
     __slots__ = ("cells", "index", "keeps", "value")
 
     def __init__(
-        self, value: Any, index: int, cells: tuple[Cell, ...], *, keeps: bool = True
+        self, value: Any, index: int, cells: tuple[Cell, ...], *, cacheable: bool = True
     ) -> None:
         self.value = value
         self.index = index
         self.cells = cells
-        self.keeps = keeps
+        self.keeps = cacheable
 
     def __repr__(self) -> str:
         return f"Read({self.value!r}, index={self.index})"

@@ -251,9 +251,9 @@ class Catalog:
         if entry.checks:
             journal.bump("checks", index)
         journal.bump("nodes", index)
-        news = journal.news
-        news += [("", row.record, None) for row in entry.checks.values()]
-        news.append(("", entry.node, None))
+        changes = journal.news
+        changes += [("", row.record, None) for row in entry.checks.values()]
+        changes.append(("", entry.node, None))
         journal.discarded += entry.parts()
         if self.sessions is not None:
             self.sessions.node_gone(index, name)

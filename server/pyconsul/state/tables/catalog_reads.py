@@ -96,7 +96,7 @@ class CatalogReads:
         rows = [one.service_row() for one in group.ordered()] if group else []
         journal = self._catalog.journal
         cell = Cell(journal.watch.tables, CALLERS + name)
-        return Read(rows, journal.index("services"), (cell,), keeps=False)
+        return Read(rows, journal.index("services"), (cell,), cacheable=False)
 
     def mesh_services(self) -> Read:
         """Return the names of the services that have a proxy or are Connect-native."""
@@ -146,7 +146,7 @@ class CatalogReads:
             prefix, space = "service.", journal.watch.services
         own = journal.indexes.get(prefix + name, 0)
         index = own or journal.index(EXTINCTION)
-        return Read(rows, index, (Cell(space, name),), keeps=bool(own))
+        return Read(rows, index, (Cell(space, name),), cacheable=bool(own))
 
     def node_services(self, node: str) -> Read:
         """Return a node, by name or unique ID prefix, with its services."""

@@ -173,7 +173,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         space = journal.watch.tables
         cells = tuple(Cell(space, _ROUTING_OF + name.lower()) for name in names)
         index = journal.index(self.schema.name)
-        return Read(value, index, cells, keeps=False)
+        return Read(value, index, cells, cacheable=False)
 
     def gateway_services(self, gateway: str) -> Read:
         """Read a gateway's ``GatewayService`` links, sorted by service and port.

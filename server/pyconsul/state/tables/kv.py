@@ -76,7 +76,7 @@ class KVTable:
         row = self.rows.get(name)
         cells = (Cell(self._journal.watch.keys, name),)
         if row is None:
-            return Read(None, self._table_index(), cells, keeps=False)
+            return Read(None, self._table_index(), cells, cacheable=False)
         return Read(row, row.record.modify_index, cells)
 
     def everything(self) -> Sequence[Row]:
@@ -143,8 +143,10 @@ class KVTable:
 
     def tombstones(self) -> list[tuple[str, int]]:
         """Return each deleted key or prefix with the index of its deletion."""
-        stones = zip(self._tombstones.keys(), self._tombstones.values(), strict=True)
-        return [(as_text(name), at) for name, at in stones if at > self._reaped]
+        tombstones = zip(
+            self._tombstones.keys(), self._tombstones.values(), strict=True
+        )
+        return [(as_text(name), at) for name, at in tombstones if at > self._reaped]
 
     def newest_tombstone(self, prefix: str = "") -> int:
         """Return the index of the last deletion under a byte-form prefix, or 0."""
@@ -162,9 +164,9 @@ class KVTable:
         index, deleted_at = self.rows.newest(prefix), self.newest_tombstone(prefix)
         # Reaping a tombstone or changing the table's index fires no prefix cell, so
         # such an index is not cacheable.
-        keeps = index > deleted_at
+        cacheable = index > deleted_at
         index = max(index, deleted_at) or self._table_index()
-        return Read(value, index, cells, keeps=keeps)
+        return Read(value, index, cells, cacheable=cacheable)
 
     # -- writes ----------------------------------------------------------
 
@@ -270,8 +272,8 @@ class KVTable:
             else:
                 row = self.find(key)
                 assert row is not None
-                held: DirEntry = row.record
-                self._write(index, held, row, "", held.lock_index)
+                stored: DirEntry = row.record
+                self._write(index, stored, row, "", stored.lock_index)
         return keys
 
     def load(self, entry: DirEntry) -> None:
@@ -356,16 +358,16 @@ class KVTable:
         else:
             self.rows.put(name, row)
 
-    def _track_lock(self, session: str, key: str, held: bool) -> None:
+    def _track_lock(self, session: str, key: str, locked: bool) -> None:
         if not session:
             return
         if self._journal.undo is not None:
-            self._journal.undo.append(lambda: self._set_held(session, key, not held))
-        self._set_held(session, key, held)
+            self._journal.undo.append(lambda: self._set_held(session, key, not locked))
+        self._set_held(session, key, locked)
 
-    def _set_held(self, session: str, key: str, held: bool) -> None:
-        self._lock_count += 1 if held else -1
-        if held:
+    def _set_held(self, session: str, key: str, locked: bool) -> None:
+        self._lock_count += 1 if locked else -1
+        if locked:
             self.held.setdefault(session, {})[key] = None
             return
         keys = self.held[session]
