@@ -108,9 +108,9 @@ def strictest(levels: list[str]) -> str:
 class Model:
     """Decides by looking at every rule."""
 
-    def __init__(self, rules: list[Said], *, opens: bool) -> None:
+    def __init__(self, rules: list[Said], *, default_allow: bool) -> None:
         self.rules = rules
-        self.default = "write" if opens else "deny"
+        self.default = "write" if default_allow else "deny"
 
     def _about(self, resource: str, name: str, prefix: bool) -> str | None:
         """Return what rules with exactly this name say."""
@@ -222,9 +222,15 @@ def check(seed: int) -> None:
         service_identities=draw_services(),
         node_identities=draw_nodes(),
     )
-    opens = random.random() < 0.3
+    default_allow = random.random() < 0.3
     holder = TokenRules(token, policies.get, {"r": role}.get, HERE)
     try:
-        compare(holder.rights(opens=opens), Model(rules, opens=opens), random)
+        compare(
+            holder.rights(default_allow=default_allow),
+            Model(rules, default_allow=default_allow),
+            random,
+        )
     except AssertionError as error:
-        raise AssertionError(f"seed {seed}: {error}; {rules}; {opens=}") from None
+        raise AssertionError(
+            f"seed {seed}: {error}; {rules}; {default_allow=}"
+        ) from None

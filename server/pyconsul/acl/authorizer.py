@@ -96,18 +96,18 @@ def _takes_precedence(one: Level, other: Level) -> bool:
 class Authorizer:
     """Checks permissions against a token's rules, with one method per permission.
 
-    ``opens`` is true if the default policy is ``allow``. The default policy never
-    grants access to the ACL system itself.
+    ``default_allow`` is true if the default policy is ``allow``. The default policy
+    never grants access to the ACL system itself.
     """
 
     __slots__ = ("_default", "_names", "_unnamed", "allows_all", "refused", "told")
 
-    def __init__(self, rules: Iterable[Rule], *, opens: bool) -> None:
+    def __init__(self, rules: Iterable[Rule], *, default_allow: bool) -> None:
         self.refused: Refused | None = None
         """The permission that was most recently denied."""
         self.told: dict[tuple[str, Refused], float] = {}
         """When each denial was last logged; used by ``denial_log.py``."""
-        self._default = Decision(Level.WRITE if opens else Level.DENY)
+        self._default = Decision(Level.WRITE if default_allow else Level.DENY)
         self._unnamed: dict[str, Rule] = {}
         named: dict[str, list[Rule]] = {kind: [] for kind in (*NAMED, INTENTION)}
         for rule in rules:
@@ -310,5 +310,5 @@ def _implied_intention_rules(
             yield Rule(INTENTION, name, min(level, _READ), prefix)
 
 
-ALLOW_ALL = Authorizer([Rule("acl", "", Level.WRITE)], opens=True)
+ALLOW_ALL = Authorizer([Rule("acl", "", Level.WRITE)], default_allow=True)
 """The authorizer that grants every permission, as when ACLs are disabled."""

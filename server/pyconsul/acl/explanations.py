@@ -44,7 +44,7 @@ def deciders(
     """Return the descriptions of the sources that contain the deciding rule."""
     found: list[str] = []
     for what, holder in sources:
-        own = holder.rights(opens=False).decide(resource, name)
+        own = holder.rights(default_allow=False).decide(resource, name)
         if own == decision and (own.rule or own.level is Level.WRITE):
             found.append(what)
     return found

@@ -61,14 +61,14 @@ class TokenRules:
         identities = sorted(map(repr, [*self._services, *self._nodes]))
         return self._is_management, self._legacy_rules, *rules, "", *identities
 
-    def rights(self, *, opens: bool) -> Authorizer:
+    def rights(self, *, default_allow: bool) -> Authorizer:
         """Build the token's authorizer; raises ``ConsulError`` for invalid rules."""
         if self._is_management:
             return ALLOW_ALL
-        return Authorizer(self._rules(), opens=opens)
+        return Authorizer(self._rules(), default_allow=default_allow)
 
     def shared_rights(
-        self, known: dict[tuple[object, ...], Authorizer], *, opens: bool
+        self, known: dict[tuple[object, ...], Authorizer], *, default_allow: bool
     ) -> Authorizer:
         """Return the authorizer shared by tokens with equal rules, cached in ``known``.
 
@@ -80,7 +80,7 @@ class TokenRules:
         if authorizer is None:
             if len(known) >= _SHARED_MAX:
                 known.clear()
-            authorizer = known[key] = self.rights(opens=opens)
+            authorizer = known[key] = self.rights(default_allow=default_allow)
         return authorizer
 
     def _rules(self) -> Iterator[Rule]:

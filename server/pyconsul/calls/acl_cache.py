@@ -48,7 +48,7 @@ P = TypeVar("P", ACLPolicy, ACLRole)
 class AclCacheSettings:
     """The ``acl`` settings that control remote token resolution."""
 
-    opens: bool = True
+    default_allow: bool = True
     down_policy: str = "extend-cache"
     token_ttl_s: float = 30.0
 
@@ -205,7 +205,9 @@ class CachingAclResolver:
             lambda role: roles[role][1],
             self._datacenter,
         )
-        authorizer = rules.shared_rights(self._authorizers, opens=self.settings.opens)
+        authorizer = rules.shared_rights(
+            self._authorizers, default_allow=self.settings.default_allow
+        )
         times = [at for at, _ in (*roles.values(), *policies.values())]
         return authorizer, min([at, *times])
 
@@ -243,7 +245,9 @@ class CachingAclResolver:
         if policy == "allow":
             entry = _CacheEntry(ALLOW_ALL, 0.0)
         elif entry is None:
-            entry = _CacheEntry(Authorizer((), opens=self.settings.opens), 0.0)
+            entry = _CacheEntry(
+                Authorizer((), default_allow=self.settings.default_allow), 0.0
+            )
         # Backdate the entry so that the lookup is retried after _RETRY_AFTER_S.
         entry.at = self._clock() - self._ttl_s + _RETRY_AFTER_S
         self._cache[token] = entry

@@ -111,7 +111,9 @@ async def _authorize(server: CAContext, args: AutoConfigRequest) -> None:
 
 def _node_authorizer(server: CAContext, identity: ACLNodeIdentity) -> Authorizer:
     """Return an authorizer that allows a certificate for this node name only."""
-    return Authorizer(node_rules(identity, server.options.datacenter), opens=False)
+    return Authorizer(
+        node_rules(identity, server.options.datacenter), default_allow=False
+    )
 
 
 async def _new_token(

@@ -119,7 +119,7 @@ class AclOptions:
     """The token cache settings for servers in secondary datacenters."""
 
     enabled: bool = False
-    opens: bool = True
+    default_allow: bool = True
     """Whether the default ACL policy is ``allow``."""
     copies_tokens: bool = False
     """Whether a secondary datacenter replicates global tokens and allows local tokens

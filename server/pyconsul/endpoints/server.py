@@ -300,13 +300,15 @@ class Server:
         if not acl.enabled:
             return OpenResolver()
         if self._primary != datacenter:
-            settings = replace(acl.asked, opens=acl.opens)
+            settings = replace(acl.asked, default_allow=acl.default_allow)
             remote = CachingAclResolver(self, datacenter, settings, self._primary)
             if not acl.copies_tokens:
                 return remote
-            own = TokenResolver(self.state, datacenter, opens=acl.opens)
+            own = TokenResolver(self.state, datacenter, default_allow=acl.default_allow)
             return acl_secondary.SecondaryAclResolver(self.state, own, remote)
-        resolver = TokenResolver(self.state, datacenter, opens=acl.opens)
+        resolver = TokenResolver(
+            self.state, datacenter, default_allow=acl.default_allow
+        )
         resolver.ask = LeaderTokenLookup(self.state, resolver, self.ask_leader).find
         return resolver
 

@@ -67,7 +67,7 @@ class _TopologyBuilder:
         self._cells: dict[Cell, None] = {}
         self._hidden = False
         acl = server.options.acl
-        self._default = Default(allows=acl.opens, has_acls=acl.enabled)
+        self._default = Default(allows=acl.default_allow, has_acls=acl.enabled)
         self._intentions: dict[str, list[Intention]] = {}
         for one in self._track(server.state.intentions()):
             self._intentions.setdefault(one.destination_name, []).append(one)

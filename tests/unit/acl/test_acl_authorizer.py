@@ -14,14 +14,14 @@ from pyconsul.types.errors import ConsulError
 ROUNDS = 4000
 
 
-def model(rules: Sequence[Rule], opens: bool, name: str) -> Level:
+def model(rules: Sequence[Rule], default_allow: bool, name: str) -> Level:
     """Look at every rule, as the documentation says it."""
     exact = [rule.level for rule in rules if not rule.prefix and rule.name == name]
     prefixes = [rule for rule in rules if rule.prefix and name.startswith(rule.name)]
     longest = max((len(rule.name) for rule in prefixes), default=0)
     levels = exact or [rule.level for rule in prefixes if len(rule.name) == longest]
     if not levels:
-        return Level.WRITE if opens else Level.DENY
+        return Level.WRITE if default_allow else Level.DENY
     return Level.DENY if Level.DENY in levels else max(levels)
 
 
@@ -36,21 +36,27 @@ def test_decisions_are_those_of_the_model() -> None:
             Rule("key", names(rng), rng.choice(list(Level)), rng.random() < 0.6)
             for _ in range(rng.randrange(8))
         ]
-        opens = rng.random() < 0.5
-        rights = Authorizer(rules, opens=opens)
+        default_allow = rng.random() < 0.5
+        rights = Authorizer(rules, default_allow=default_allow)
         for _ in range(25):
             name = names(rng)
-            expected = model(rules, opens, name)
-            assert rights.decide("key", name).level is expected, (rules, opens, name)
+            expected = model(rules, default_allow, name)
+            assert rights.decide("key", name).level is expected, (
+                rules,
+                default_allow,
+                name,
+            )
             # Whoever may write all below a name may write whatever is there.
             if rights.key_write_prefix(name):
                 below = [name, *(name + names(rng) for _ in range(5))]
-                assert {model(rules, opens, one) for one in below} == {Level.WRITE}
+                assert {model(rules, default_allow, one) for one in below} == {
+                    Level.WRITE
+                }
 
 
 def test_all_below_a_prefix_needs_every_rule_there() -> None:
     text = 'key_prefix "a/" { policy = "write" } key "a/b/c" { policy = "read" }'
-    rights = Authorizer(parse(text), opens=False)
+    rights = Authorizer(parse(text), default_allow=False)
     assert rights.key_write_prefix("a/x")
     assert not rights.key_write_prefix("a/b")
     assert not rights.key_write_prefix("")
@@ -71,7 +77,7 @@ def test_intentions_follow_the_service(
 ) -> None:
     more = f'intentions = "{intentions}"' if intentions else ""
     text = f'service "web" {{ policy = "{service}" {more} }}'
-    rights = Authorizer(parse(text), opens=False)
+    rights = Authorizer(parse(text), default_allow=False)
     found = rights.intention_read("web"), rights.intention_write("web")
     assert found == expected
     assert rights.intention_read("*") == expected[0]
@@ -79,7 +85,7 @@ def test_intentions_follow_the_service(
 
 
 def test_the_default_does_not_open_the_acl_system() -> None:
-    rights = Authorizer((), opens=True)
+    rights = Authorizer((), default_allow=True)
     assert rights.allows_all
     assert rights.operator_write()
     assert rights.keyring_write()
@@ -88,9 +94,9 @@ def test_the_default_does_not_open_the_acl_system() -> None:
 
 
 def test_mesh_is_the_operators_unless_a_rule_says() -> None:
-    rights = Authorizer(parse('operator = "write" mesh = "read"'), opens=False)
+    rights = Authorizer(parse('operator = "write" mesh = "read"'), default_allow=False)
     assert (rights.mesh_read(), rights.mesh_write()) == (True, False)
-    assert Authorizer(parse('operator = "write"'), opens=False).mesh_write()
+    assert Authorizer(parse('operator = "write"'), default_allow=False).mesh_write()
 
 
 def test_rules_are_read_as_hcl_and_json() -> None:

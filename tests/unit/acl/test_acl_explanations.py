@@ -23,7 +23,7 @@ def test_what_is_said_to_help_does() -> None:
             name = "" if alone else random.choice(names)
             rules.append(Rule(kind, name, level, not alone and random.random() < 0.5))
         asked = "" if resource in SINGLE else random.choice(names)
-        who = Authorizer(rules, opens=random.random() < 0.3)
+        who = Authorizer(rules, default_allow=random.random() < 0.3)
         level = random.choice([Level.READ, Level.WRITE])
         if who.decide(resource, asked).level >= level:
             continue
@@ -32,7 +32,7 @@ def test_what_is_said_to_help_does() -> None:
             decided = who.decide(resource, asked).rule
             rules = [rule for rule in rules if rule != decided]
             replaced += 1
-        after = Authorizer([*rules, *parse(text)], opens=False)
+        after = Authorizer([*rules, *parse(text)], default_allow=False)
         assert after.decide(resource, asked).level >= level, (rules, text)
         helped += 1
     assert helped > 500

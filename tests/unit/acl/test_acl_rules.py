@@ -12,7 +12,7 @@ from pyconsul.types.errors import ConsulError
 
 def test_words_come_in_any_case() -> None:
     text = 'node_prefix "" { policy = "read" } NODE "a" { Policy = "Deny" }'
-    rights = Authorizer(parse(text), opens=False)
+    rights = Authorizer(parse(text), default_allow=False)
     assert rights.node_read("b")
     assert not rights.node_read("a")
     assert parse('operator = "write" Operator = "read"') == parse('operator = "read"')
@@ -29,9 +29,9 @@ def test_a_rule_without_a_name_spoils_no_policy() -> None:
 
 def test_intentions_about_any_service_go_by_the_widest_rule() -> None:
     text = 'service_prefix "" { policy = "write" intentions = "deny" }'
-    assert not Authorizer(parse(text), opens=True).intention_read("*")
+    assert not Authorizer(parse(text), default_allow=True).intention_read("*")
     assert Authorizer(
-        parse('service "a" { policy = "deny" }'), opens=True
+        parse('service "a" { policy = "deny" }'), default_allow=True
     ).intention_read("*")
 
 

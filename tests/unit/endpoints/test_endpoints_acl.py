@@ -46,7 +46,9 @@ ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 
 
 async def founded(**acl: Any) -> Cluster:
-    options = AclOptions(enabled=True, opens=False, initial_management=ROOT, **acl)
+    options = AclOptions(
+        enabled=True, default_allow=False, initial_management=ROOT, **acl
+    )
     cluster = Cluster(acl=options)
     AclInitializer(cluster.server).start()
     await settle()
@@ -92,8 +94,10 @@ def test_a_token_of_this_agent_that_is_stored_has_the_rights_stored() -> None:
 
     async def main() -> None:
         cluster = await founded()
-        resolver = TokenResolver(cluster.state, "dc1", opens=False)
-        resolver.known = dict.fromkeys((ROOT, "own"), Authorizer((), opens=False))
+        resolver = TokenResolver(cluster.state, "dc1", default_allow=False)
+        resolver.known = dict.fromkeys(
+            (ROOT, "own"), Authorizer((), default_allow=False)
+        )
         assert resolver.resolve(ROOT).operator_write()
         assert not resolver.resolve("own").operator_write()
         assert resolver.lasts(ROOT)
@@ -233,7 +237,7 @@ def test_secondary_datacenters_ask_the_primary() -> None:
     async def main() -> None:
         primary = await founded()
         mine = await token(primary, 'key "a" { policy = "write" }')
-        acl = AclOptions(enabled=True, opens=False)
+        acl = AclOptions(enabled=True, default_allow=False)
         other = Cluster(datacenter="dc2", primary_datacenter="dc1", acl=acl)
         other.server.wan = primary.server
         await put(other, "a", mine.secret_id)

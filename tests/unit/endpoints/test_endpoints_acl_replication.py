@@ -51,7 +51,7 @@ class Wan:
 async def federated(*, copies_tokens: bool = True) -> tuple[Cluster, Cluster, Wan]:
     """A primary datacenter, and one that copies its ACLs."""
     first = await founded()
-    options = AclOptions(enabled=True, opens=False, copies_tokens=copies_tokens)
+    options = AclOptions(enabled=True, default_allow=False, copies_tokens=copies_tokens)
     second = Cluster(datacenter="dc2", primary_datacenter="dc1", acl=options)
     wan = Wan(first, second)
     second.server.replication.use_token(ROOT)
@@ -229,8 +229,10 @@ def test_entries_that_a_token_may_not_read_stay() -> None:
 
 def test_a_server_alone_answers_by_the_default_policy() -> None:
     async def main() -> None:
-        asked = AclCacheSettings(opens=False, token_ttl_s=0)
-        options = AclOptions(enabled=True, opens=False, copies_tokens=True, asked=asked)
+        asked = AclCacheSettings(default_allow=False, token_ttl_s=0)
+        options = AclOptions(
+            enabled=True, default_allow=False, copies_tokens=True, asked=asked
+        )
         alone = Cluster(datacenter="dc2", primary_datacenter="dc1", acl=options)
         leader = await alone.ask("Status.Leader", EmptyRequest(token=ROOT))
         assert leader.value == "127.0.0.1:8300"

@@ -96,7 +96,7 @@ def signed(key: Any, **claims: Any) -> str:
 
 
 async def cluster_with(kind: str, name: str, config: dict[str, Any]) -> Cluster:
-    acl = AclOptions(enabled=True, opens=False, initial_management=ROOT)
+    acl = AclOptions(enabled=True, default_allow=False, initial_management=ROOT)
     cluster = Cluster(acl=acl)
     AclInitializer(cluster.server).start()
     await asyncio.sleep(0.01)

@@ -181,7 +181,7 @@ def test_a_failing_evaluation_fails_its_waiters_and_not_later_ones() -> None:
             return self.allowed
 
     class Resolver(OpenResolver):
-        rights = Revocable((), opens=True)
+        rights = Revocable((), default_allow=True)
         rights.allows_all = False
 
         def resolve(self, token: str) -> authorizer.Authorizer:

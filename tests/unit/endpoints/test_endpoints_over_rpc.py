@@ -727,7 +727,7 @@ def test_every_answer_is_the_same_over_the_wire(monkeypatch: pytest.MonkeyPatch)
     statuses = [outcome[1] for outcome in direct]
     assert statuses.count(200) > 150
     assert {400, 404, 409, 500} <= set(statuses)
-    acl = AclOptions(enabled=True, opens=False, initial_management=ROOT)
+    acl = AclOptions(enabled=True, default_allow=False, initial_management=ROOT)
     direct, of_acls = both(monkeypatch, ACLS, acl)
     assert [outcome[1] for outcome in direct].count(200) == len(ACLS) - 4
     direct, of_logins = both(monkeypatch, LOGINS, acl)

@@ -158,7 +158,7 @@ def test_a_state_that_cannot_be_read_changes_nothing(state: bytes, text: str) ->
 def test_only_management_may() -> None:
     class Resolver(OpenResolver):
         def resolve(self, token: str) -> Authorizer:
-            return Authorizer((), opens=True)
+            return Authorizer((), default_allow=True)
 
     async def body(one: One) -> None:
         one.server.resolver = Resolver()

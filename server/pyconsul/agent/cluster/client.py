@@ -46,7 +46,7 @@ def _rate(config: AgentConfig) -> float:
 def asked_settings(config: AgentConfig) -> AclCacheSettings:
     """Return the settings for caching ACL tokens that other servers resolve."""
     return AclCacheSettings(
-        opens=config.acl_default_policy == "allow",
+        default_allow=config.acl_default_policy == "allow",
         down_policy=config.acl_down_policy,
         token_ttl_s=config.acl_token_ttl / SECOND,
     )

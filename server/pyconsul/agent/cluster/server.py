@@ -89,7 +89,7 @@ def acl_options(config: AgentConfig) -> AclOptions:
     return AclOptions(
         enabled=config.acl_enabled,
         asked=asked_settings(config),
-        opens=config.acl_default_policy == "allow",
+        default_allow=config.acl_default_policy == "allow",
         copies_tokens=config.acl_copies_tokens,
         key_lists=config.acl_key_lists,
         initial_management=config.acl_tokens.get("initial_management", ""),

@@ -44,7 +44,9 @@ class AgentTokens:
         self.known: dict[str, Authorizer] = {}
         persists = config.acl_keeps_tokens and config.data_dir
         self._file = Path(config.data_dir) / FILE if persists else None
-        self._recovery = Authorizer(recovery_rules(config.node_name), opens=False)
+        self._recovery = Authorizer(
+            recovery_rules(config.node_name), default_allow=False
+        )
         self._set: dict[str, str] = {}
         self._secrets: dict[str, str] = {}
         if self._file is not None:

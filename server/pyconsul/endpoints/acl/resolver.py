@@ -79,10 +79,10 @@ class TokenResolver:
         state: StateStore,
         datacenter: str,
         *,
-        opens: bool,
+        default_allow: bool,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """``opens`` is true if the default ACL policy is ``allow``."""
+        """``default_allow`` is true if the default ACL policy is ``allow``."""
         self.known: Mapping[str, Authorizer] = {}
         """Authorizers of tokens that are configured only on this server.
 
@@ -93,7 +93,7 @@ class TokenResolver:
         """Looks up a locally unknown token on another server."""
         self._state = state
         self._datacenter = datacenter
-        self._default_allow = opens
+        self._default_allow = default_allow
         self._now = now
         self._version: tuple[object, int] = (None, 0)
         self._tokens: dict[str, _CacheEntry] = {}
@@ -151,4 +151,4 @@ class TokenResolver:
     def rights_of(self, token: ACLToken) -> Authorizer:
         """Return the authorizer for a token's policies, roles and identities."""
         rules = holder_of(self._state, token, self._datacenter)
-        return rules.shared_rights(self._authorizers, opens=self._default_allow)
+        return rules.shared_rights(self._authorizers, default_allow=self._default_allow)

@@ -144,7 +144,7 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
         raise PermissionDeniedError
     read = server.state.intentions((wanted.destination_name, WILDCARD))
     acl = server.options.acl
-    default = Default(allows=acl.opens, has_acls=acl.enabled)
+    default = Default(allows=acl.default_allow, has_acls=acl.enabled)
     read.value = decide(read.value, wanted.source_name, default).allowed
     return read
 
