@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import os
 import subprocess
 import sys
 import threading
@@ -76,7 +77,9 @@ def proxy(agent: Agent, log: Path, *flags: str) -> Iterator[None]:
     command = [sys.executable, "-m", "pyconsul.cli.main", "connect", "proxy"]
     with open(log, "wb") as file:
         words = [*command, f"-http-addr={agent.address}", *flags]
-        process = subprocess.Popen(words, stdout=file, stderr=file)
+        # The shell might be configured for a real cluster; the demo uses its own agent.
+        env = {k: v for k, v in os.environ.items() if not k.startswith("CONSUL_")}
+        process = subprocess.Popen(words, stdout=file, stderr=file, env=env)
     try:
         yield
     finally:

@@ -313,6 +313,9 @@ def main() -> int:
         "--keep", action="store_true", help="keep running after the demo until Ctrl-C"
     )
     options = parser.parse_args()
+    # The shell might be configured for a real cluster; the demo uses its own agent.
+    for name in [name for name in os.environ if name.startswith("CONSUL_")]:
+        del os.environ[name]
     # A shell starts background jobs with SIGINT ignored, so install a handler.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
