@@ -22,7 +22,7 @@ from pyconsul.types.errors import RELAYED, ConsulError, NoLeaderError
 from pyconsul.types.messages import Reply
 
 RPC_HOLD_TIMEOUT_S = 7.0
-"""How long a request waits for a leader before it fails."""
+"""The hold timeout: seconds that a request waits for a leader before it fails."""
 
 RPC_TIMEOUT_S = 60.0
 """Seconds that a non-blocking call may take before it times out."""

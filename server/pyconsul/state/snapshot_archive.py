@@ -62,7 +62,7 @@ def encode_peers(peers: bytes) -> str:
 
 
 def write_archive(meta: SnapshotMeta, state: bytes) -> bytes:
-    """Return the archive's bytes; ``meta.size`` is set to the state's."""
+    """Build a snapshot archive in memory, setting ``meta.size`` from ``state``."""
     out = io.BytesIO()
     write_archive_file(meta, io.BytesIO(state), out)
     return out.getvalue()

@@ -520,7 +520,7 @@ class StateStore:
         return self._kv.find(key)
 
     def all_sessions(self) -> list[Session]:
-        """Return every session, by id."""
+        """Return all sessions, sorted by ID."""
         return self._session_table.all()
 
     def tombstone_max(self) -> int:

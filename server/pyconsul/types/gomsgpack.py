@@ -110,7 +110,7 @@ def kept_packer() -> Callable[[Any], bytes]:
 
 
 def unpack(data: bytes | memoryview) -> Any:
-    """Decode one value; raws become ``str``. Raises ``MsgpackError``."""
+    """Decode one msgpack value, with raw values as ``str``; raises ``MsgpackError``."""
     try:
         return _unpackb(
             data, raw=False, unicode_errors="surrogateescape", strict_map_key=False

@@ -26,7 +26,7 @@ def entry_to_plain(entry: DirEntry) -> Plain:
 
 
 def entry_from_plain(plain: Any) -> DirEntry:
-    """Return the entry of an unpacked map; raises ``MsgpackError``."""
+    """Decode a KV entry from its wire map; raises ``MsgpackError``."""
     if plain.__class__ is dict:
         get = cast(Plain, plain).get
         lock, key, flags = get("LockIndex", 0), get("Key", ""), get("Flags", 0)

@@ -236,7 +236,7 @@ class TransparentProxyConfig(Record, frozen=True, kw_only=True):
 
 
 class OpaqueUpstreamConfig(Record, frozen=True, kw_only=True):
-    """An upstream with its settings, as proxies read them (``snake_case``)."""
+    """An upstream's settings, under the ``snake_case`` keys that proxies read."""
 
     upstream: ServiceID = ServiceID()
     config: dict[str, Any] | None = None

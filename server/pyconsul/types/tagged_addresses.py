@@ -29,7 +29,7 @@ def wan_node(node: Node, versions: tuple[int, ...] = VERSIONS) -> Node:
 
 
 def lan_node(node: Node, versions: tuple[int, ...]) -> Node:
-    """Return the node with its LAN address of one of these IP versions."""
+    """Return the node with its LAN address for these IP versions, if it has one."""
     return _node(node, _LAN, versions)
 
 

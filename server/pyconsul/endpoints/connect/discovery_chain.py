@@ -1,4 +1,4 @@
-"""Discovery chains: ``DiscoveryChain.Get``."""
+"""The ``DiscoveryChain`` endpoint, which compiles a service's routing graph."""
 
 from __future__ import annotations
 

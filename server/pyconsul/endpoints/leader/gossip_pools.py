@@ -144,11 +144,11 @@ class LonePool:
         )
 
     def members(self) -> Sequence[Member]:
-        """Return the server itself."""
+        """Return this server as the only member."""
         return self._members
 
     def coordinate_of(self, name: str) -> Coord | None:
-        """Return the origin, where this server stays."""
+        """Return the initial coordinate for this server, and ``None`` for others."""
         return origin() if name == self._name else None
 
     def round_trips_to(self, name: str) -> Sequence[float]:

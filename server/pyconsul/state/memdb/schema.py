@@ -36,7 +36,7 @@ class Schema(Generic[R]):
     name: str
     """The table name, which also names its index entry and its watch cell."""
     number: int
-    """The type byte of its records in snapshots."""
+    """The type byte of this table's records in snapshots."""
     key: Callable[[R], Any]
     """Returns a record's primary key, which also orders lists and snapshots."""
     read: Callable[[Any], R]

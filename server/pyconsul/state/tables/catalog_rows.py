@@ -100,11 +100,11 @@ class NodeEntry:
         return [self.instances, self.checks, self._checks_of]
 
     def sorted_checks(self) -> list[Row]:
-        """Return all checks by id."""
+        """Return the rows of all checks on this node, sorted by ID."""
         return [self.checks[check_id] for check_id in sorted(self.checks)]
 
     def sorted_instances(self) -> list[Instance]:
-        """Return all instances by id."""
+        """Return all service instances on this node, sorted by ID."""
         return [self.instances[service_id] for service_id in sorted(self.instances)]
 
 
@@ -174,7 +174,7 @@ class Group:
         self._ordered = self._tags = None
 
     def ordered(self) -> list[Instance]:
-        """Return the instances by node name and service id."""
+        """Return the instances, sorted by node name and service ID."""
         ordered = self._ordered
         if ordered is None:
             ordered = [self.members[key] for key in sorted(self.members)]
@@ -182,7 +182,7 @@ class Group:
         return ordered
 
     def tags(self) -> dict[str, list[str]]:
-        """Return the distinct tags under each spelling of the name."""
+        """Return the distinct tags for each case variant of the service name."""
         if self._tags is None:
             self._tags = distinct_tags(self.ordered())
         return self._tags

@@ -124,7 +124,7 @@ def _destination_of(config: ConfigEntryTable, intention_id: str) -> str:
 
 
 def _source(mutation: Plain, destination: str) -> Plain:
-    """Return the new source, with Consul's precedence if it has none."""
+    """Return a mutation's source intention, computing its precedence if unset."""
     source = plain_map(mutation.get("Value"))
     if source.get("Precedence"):
         return source

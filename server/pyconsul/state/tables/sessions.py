@@ -33,7 +33,7 @@ class CatalogLookup(Protocol):
 
 
 class SessionTable(Table[Session]):
-    """Sessions by id and by node."""
+    """Stores sessions by ID, with a secondary index by node."""
 
     __slots__ = ("_catalog", "_release")
 
@@ -106,7 +106,7 @@ class SessionTable(Table[Session]):
                 self._invalidate(index, session)
 
     def of_node(self, node: str) -> list[Session]:
-        """Return a node's sessions, by id."""
+        """Return a node's sessions, sorted by ID."""
         return self.where("node", node.lower())
 
     def _invalidate(self, index: int, session: Session) -> None:
