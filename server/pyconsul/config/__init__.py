@@ -1,1 +1,1 @@
-"""Configuration: flags and files into one frozen ``AgentConfig``."""
+"""Agent configuration: merges flags and files into one frozen ``AgentConfig``."""

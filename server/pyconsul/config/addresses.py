@@ -1,7 +1,7 @@
-"""The addresses of a configuration: templates filled in, checked, defaulted.
+"""Resolve configured addresses: evaluate templates, validate, and apply defaults.
 
-Raises ``ConfigError`` in Consul's words. What the host has is asked of
-``HostFacts``, and only where the configuration leaves it open.
+Errors are raised as ``ConfigError`` with Consul's messages. The host's addresses come
+from ``HostFacts`` and are looked up only when the configuration does not set them.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ UNIX = "unix://"
 
 @dataclass(frozen=True, slots=True)
 class HostFacts:
-    """What only the host knows, asked when it is needed."""
+    """Information about the host; its addresses are looked up on demand."""
 
     hostname: str
     private_ipv4: Callable[[], Sequence[str]]
     public_ipv6: Callable[[], Sequence[str]] = field(default=tuple)
     interfaces: Callable[[], Sequence[Interface]] = field(default=tuple)
     max_files: int = 0
-    """How many files the process may have open; 0: not known."""
+    """The process's limit on open files, or 0 if it is unknown."""
 
 
 class Addresses:
-    """Reads the address keys of ``raw`` (merged keys)."""
+    """Resolves the address keys of the merged configuration ``raw``."""
 
     def __init__(self, raw: Mapping[str, Any], host: HostFacts) -> None:
         self._raw = raw
@@ -97,16 +97,18 @@ class Addresses:
     def _segment(
         self, name: str, given: Mapping[str, Any], bind: str, advertise: str
     ) -> Segment:
-        """Return a segment; with an address of its own that is the one others use."""
+        """Build a network segment; its advertise address defaults to its bind
+        address.
+        """
         own = self._single(f"{name}.bind", str(given.get("bind", "")))
-        reached = self._single(f"{name}.advertise", str(given.get("advertise", "")))
-        if reached in ANY:
+        advertised = self._single(f"{name}.advertise", str(given.get("advertise", "")))
+        if advertised in ANY:
             raise ConfigError(f"{name}.advertise cannot be 0.0.0.0, :: or [::]")
         return Segment(
             name=str(given.get("name", "")),
             port=int(given.get("port", 0)),
             bind=own or bind,
-            advertise=reached or (advertise if own in ("", *ANY) else own),
+            advertise=advertised or (advertise if own in ("", *ANY) else own),
             rpc_listener=bool(given.get("rpc_listener", False)),
         )
 
@@ -115,7 +117,7 @@ class Addresses:
         try:
             words = evaluate(text, self._host.interfaces).split()
         except TemplateError:
-            # An address that cannot be made out counts as none, as in Consul.
+            # As in Consul, a template that cannot be evaluated yields no address.
             words = []
         if len(words) > 1:
             raise ConfigError(
@@ -134,13 +136,13 @@ class Addresses:
         if given:
             return given
         if bind == "0.0.0.0":
-            return _only(self._host.private_ipv4, "private IPv4")
+            return _detect_single(self._host.private_ipv4, "private IPv4")
         if bind == "::":
-            return _only(self._host.public_ipv6, "public IPv6")
+            return _detect_single(self._host.public_ipv6, "public IPv6")
         return bind
 
     def one(self, name: str) -> str:
-        """Return the one address of a key, empty if it has none."""
+        """Return the single address of key ``name``, or "" if the key is not set."""
         return self._single(name, str(self._raw.get(name, "")))
 
     def _single(self, name: str, text: str) -> str:
@@ -152,8 +154,8 @@ class Addresses:
         return str(ipaddress.ip_address(words[0].strip("[]"))) if words else ""
 
     def several(self, name: str, text: str) -> tuple[str, ...]:
-        """Return the addresses of a text, which may be a template."""
-        words = tuple(self._filled(name, text).split())
+        """Return the space-separated addresses in ``text``, which may be a template."""
+        words = tuple(self._evaluate(name, text).split())
         for word in words:
             if word.startswith(UNIX):
                 continue
@@ -164,21 +166,22 @@ class Addresses:
         return words
 
     def listed(self, name: str) -> tuple[str, ...]:
-        """Return the entries of a list; a template may give several.
+        """Return the entries of the list key ``name``, with templates expanded.
 
-        Names and ports are left to who connects; ``provider=`` is no template.
+        A template can expand to several entries. Host names and ports are not validated
+        here, and ``provider=`` entries are never treated as templates.
         """
         found: list[str] = []
         for text in self._raw.get(name, ()):
             if "provider=" in text:
                 found.append(text)
             elif "{{" in text:
-                found += self._filled(name, text).split()
+                found += self._evaluate(name, text).split()
             else:
                 found.append(text)
         return tuple(found)
 
-    def _filled(self, name: str, text: str) -> str:
+    def _evaluate(self, name: str, text: str) -> str:
         try:
             return evaluate(text, self._host.interfaces)
         except TemplateError as error:
@@ -212,7 +215,7 @@ class Addresses:
         return tagged
 
 
-def _only(find: Callable[[], Sequence[str]], what: str) -> str:
+def _detect_single(find: Callable[[], Sequence[str]], what: str) -> str:
     try:
         found = find()
     except OSError as error:

@@ -1,7 +1,7 @@
-"""From flags and merged files to a checked ``AgentConfig``.
+"""Build a validated ``AgentConfig`` from flags and configuration files.
 
-Refusals carry Consul's texts (``validation.py``). Nothing here opens a socket;
-host facts (name, addresses) come in as ``HostFacts``.
+Errors use Consul's messages (see ``validation.py``). This module opens no sockets; the
+host name and addresses are passed in as ``HostFacts``.
 """
 
 from __future__ import annotations
@@ -72,11 +72,12 @@ _RENAMED_TOKENS = {"master": "initial_management", "agent_master": "agent_recove
 def build(
     flags: ParsedFlags, host: HostFacts, told: Mapping[str, Any] | None = None
 ) -> AgentConfig:
-    """Return the configuration; raises ``ConfigError`` with one clear text.
+    """Build the agent configuration; raise ``ConfigError`` if it is invalid.
 
-    ``told`` is what servers say of an agent; its own flags and files go before that.
+    ``told`` holds the settings that servers sent through auto-config. The agent's own
+    flags and files override them.
     """
-    said: list[str] = []
+    messages: list[str] = []
     dev = bool(flags.options.get("dev"))
     merged: dict[str, Any] = {}
     if dev:
@@ -86,71 +87,71 @@ def build(
     kind = str(flags.options.get("config_format", ""))
     if kind not in ("", "hcl", "json"):
         raise ConfigError("-config-format must be either 'hcl' or 'json'")
-    for one in read_sources(flags.sources, kind, said.append):
+    for one in read_sources(flags.sources, kind, messages.append):
         merge(merged, one)
     merge(merged, flags.scalars)
     for text in flags.hcl:
         form = "json" if text.lstrip().startswith("{") else "hcl"
         merge(merged, parse_text(text, form, "flag.hcl"))
-    made = _Builder(merged, dev, host, said).finish()
-    made["config_sources"] = tuple(flags.sources)
-    return AgentConfig(**made)
+    result_fields = _Builder(merged, dev, host, messages).finish()
+    result_fields["config_sources"] = tuple(flags.sources)
+    return AgentConfig(**result_fields)
 
 
 class _Builder:
     def __init__(
-        self, raw: dict[str, Any], dev: bool, host: HostFacts, said: list[str]
+        self, raw: dict[str, Any], dev: bool, host: HostFacts, messages: list[str]
     ) -> None:
         self._raw = raw
         self._dev = dev
         self._host = host
-        self._warnings = said
+        self._warnings = messages
         self._problems: list[str] = []
 
     def finish(self) -> dict[str, Any]:
         raw = self._raw
-        made = self._section(AgentConfig, "")
-        made |= self._sections()
-        made["services"] = tuple(
+        result_fields = self._section(AgentConfig, "")
+        result_fields |= self._sections()
+        result_fields["services"] = tuple(
             service_from_config(one, self._problems) for one in raw.get("services", [])
         )
-        made["checks"] = tuple(
+        result_fields["checks"] = tuple(
             check_from_config(one, self._problems) for one in raw.get("checks", [])
         )
         telemetry = raw.get("telemetry", {})
-        made["prometheus_retention"] = self._duration(
+        result_fields["prometheus_retention"] = self._duration(
             "telemetry.prometheus_retention_time",
             telemetry.get("prometheus_retention_time", "0s"),
         )
         ttl = raw.get("acl", {}).get("token_ttl") or raw.get("acl_ttl") or "30s"
-        made["acl_token_ttl"] = self._duration("acl.token_ttl", ttl)
+        result_fields["acl_token_ttl"] = self._duration("acl.token_ttl", ttl)
         self._problems += [
             f"allow_write_http_from: invalid cidr: {text}"
             for text in raw.get("http_config", {}).get("allow_write_http_from", ())
             if not is_cidr(text)
         ]
         refuse_problems(self._problems)
-        self._zeroes(made)
+        self._drop_zeroes(result_fields)
         addresses = Addresses(raw, self._host)
-        made |= addresses.fields()
+        result_fields |= addresses.fields()
         self._warnings += addresses.warnings
-        made |= self._derived()
+        result_fields |= self._derived()
         if self._dev:
-            made["data_dir"] = ""
+            result_fields["data_dir"] = ""
         expect = int(raw.get("bootstrap_expect", 0))
         if expect == 1:
             self._warnings.append(
                 "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
             )
-            made |= {"bootstrap": True, "bootstrap_expect": 0}
-        validate(made, raw, expect, self._host.max_files)
-        self._warnings += warnings(made, raw, expect)
-        self._warnings += idle_warnings(raw, self._untold(made))
-        made["warnings"] = tuple(self._warnings)
-        return made
+            result_fields |= {"bootstrap": True, "bootstrap_expect": 0}
+        validate(result_fields, raw, expect, self._host.max_files)
+        self._warnings += warnings(result_fields, raw, expect)
+        self._warnings += idle_warnings(raw, self._harmless_values(result_fields))
+        result_fields["warnings"] = tuple(self._warnings)
+        return result_fields
 
     def _derived(self) -> dict[str, Any]:
-        """Return the fields that are not one key of the same name."""
+        """Return the fields that do not map directly to a key of the same name."""
         raw = self._raw
         server = bool(raw.get("server", False))
         datacenter = str(raw.get("datacenter", "dc1")).lower()
@@ -197,20 +198,20 @@ class _Builder:
                 acl.get("enable_token_replication") or raw.get("enable_acl_replication")
             ),
             "acl_tokens": tokens,
-            # The authority that signs for agents is that of the mesh.
+            # Agent certificates are signed by the service mesh CA.
             "connect_enabled": signs_agents(raw)
             or bool(raw.get("connect", {}).get("enabled", self._dev)),
             "central_service_config": raw.get("enable_central_service_config", True),
             "raw": raw,
         }
 
-    def _untold(self, made: Mapping[str, Any]) -> dict[str, Any]:
-        """Return values of keys without effect that ask for nothing."""
+    def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the values of unimplemented keys that need no warning."""
         return {
             "acl.default_policy": "allow",
             "default_intention_policy": "allow",
             "peering": {"enabled": True},
-            "primary_datacenter": made["datacenter"],
+            "primary_datacenter": result_fields["datacenter"],
         }
 
     def _sections(self) -> dict[str, Any]:
@@ -259,11 +260,11 @@ class _Builder:
             self._problems.append(f'{path}: invalid duration: "{text}": {error}')
             return 0
 
-    def _zeroes(self, made: dict[str, Any]) -> None:
-        """Let a zero stand for the default where it does in Consul."""
+    def _drop_zeroes(self, result_fields: dict[str, Any]) -> None:
+        """Drop zero values that Consul treats as "use the default"."""
         for name in ("reconnect_timeout", "reconnect_timeout_wan", "session_ttl_min"):
-            if made.get(name) == 0:
-                del made[name]
+            if result_fields.get(name) == 0:
+                del result_fields[name]
 
     def _ports(self) -> dict[str, Any]:
         ports = self._section(Ports, "ports")

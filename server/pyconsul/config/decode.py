@@ -1,7 +1,7 @@
-"""A parsed file against the schema: canonical keys, or what is wrong with it.
+"""Validate a parsed configuration file against the schema and normalize its keys.
 
-Keys are matched without regard to case; unknown ones and wrong types are
-refused with the path of the field, in Consul's words.
+Keys are matched case-insensitively. Unknown keys and wrong types are rejected with
+Consul's error messages, which include the path of the field.
 """
 
 from __future__ import annotations
@@ -14,32 +14,32 @@ from pyconsul.types.errors import ConfigError
 
 
 def decode(raw: Any, source: str, kind: str = "json") -> dict[str, Any]:
-    """Return ``raw`` with canonical keys; raises ``ConfigError`` naming ``source``.
+    """Return ``raw`` with canonical keys; raise ``ConfigError`` if it is invalid.
 
-    ``source`` is the file's name as the user gave it, ``kind`` the form it was
-    in (``json`` or ``hcl``), which decides how its types are called.
+    ``source`` is the file name to show in errors. ``kind`` is the file's format
+    (``json`` or ``hcl``), which determines the type names in errors.
     """
     if raw is None:
         return {}
-    walk = _Walk(hcl=kind == "hcl")
-    value = walk.value(raw, SCHEMA, "")
-    if walk.problems:
-        count = len(walk.problems)
-        lines = "\n".join("* " + text for text in walk.problems)
+    decoder = _Decoder(hcl=kind == "hcl")
+    value = decoder.value(raw, SCHEMA, "")
+    if decoder.problems:
+        count = len(decoder.problems)
+        lines = "\n".join("* " + text for text in decoder.problems)
         raise ConfigError(
             f"failed to parse {source}: {count} error(s) decoding:\n\n{lines}"
         )
-    if walk.unknown:
-        count = len(walk.unknown)
+    if decoder.unknown:
+        count = len(decoder.unknown)
         word = "error" if count == 1 else "errors"
-        lines = "\n".join(f"\t* invalid config key {key}" for key in walk.unknown)
+        lines = "\n".join(f"\t* invalid config key {key}" for key in decoder.unknown)
         raise ConfigError(
             f"failed to parse {source}: {count} {word} occurred:\n{lines}\n\n"
         )
     return cast("dict[str, Any]", value)
 
 
-class _Walk:
+class _Decoder:
     def __init__(self, hcl: bool) -> None:
         self._hcl = hcl
         self.problems: list[str] = []
@@ -48,7 +48,7 @@ class _Walk:
     def value(self, raw: Any, spec: Spec, path: str) -> Any:
         match spec:
             case Opaque():
-                return _plain(raw) if self._hcl else raw
+                return _unwrap_blocks(raw) if self._hcl else raw
             case Scalar(name):
                 return self._scalar(raw, name, path)
             case ListOf(item):
@@ -90,7 +90,7 @@ class _Walk:
 
     def _mapping(self, raw: Any, path: str) -> dict[str, Any]:
         if isinstance(raw, list) and len(cast("list[Any]", raw)) == 1:
-            raw = cast("list[Any]", raw)[0]  # an HCL block reads as a list of one
+            raw = cast("list[Any]", raw)[0]  # An HCL block parses as a one-item list.
         if isinstance(raw, dict):
             return cast("dict[str, Any]", raw)
         got = "slice" if isinstance(raw, list) else self._type(raw)
@@ -110,12 +110,12 @@ class _Walk:
             return float(raw)
         self.problems.append(
             f"'{path}' expected type '{name}', got unconvertible type "
-            f"'{self._type(raw)}', value: '{_shown(raw)}'"
+            f"'{self._type(raw)}', value: '{_go_format(raw)}'"
         )
         return None
 
     def _type(self, raw: object) -> str:
-        """Return what Go calls the type of a value its reader made."""
+        """Return the Go type name that Consul reports for a parsed value."""
         if isinstance(raw, bool):
             return "bool"
         if isinstance(raw, str):
@@ -133,27 +133,29 @@ class _Walk:
         return "[]interface {}"
 
 
-def _shown(raw: Any) -> str:
+def _go_format(raw: Any) -> str:
     """Return a value as Go prints it."""
     if isinstance(raw, bool):
         return "true" if raw else "false"
     if isinstance(raw, float):
         return f"{raw:g}"
     if isinstance(raw, list):
-        return "[" + " ".join(_shown(one) for one in cast("list[Any]", raw)) + "]"
+        return "[" + " ".join(_go_format(one) for one in cast("list[Any]", raw)) + "]"
     if isinstance(raw, dict):
         given = cast("dict[str, Any]", raw)
-        pairs = (f"{key}:{_shown(given[key])}" for key in sorted(given))
+        pairs = (f"{key}:{_go_format(given[key])}" for key in sorted(given))
         return "map[" + " ".join(pairs) + "]"
     return "<nil>" if raw is None else str(raw)
 
 
-def _plain(raw: Any) -> Any:
+def _unwrap_blocks(raw: Any) -> Any:
     if isinstance(raw, list):
         found = cast("list[Any]", raw)
         if len(found) == 1 and isinstance(found[0], dict):
-            return _plain(found[0])
-        return [_plain(one) for one in found]
+            return _unwrap_blocks(found[0])
+        return [_unwrap_blocks(one) for one in found]
     if isinstance(raw, dict):
-        return {key: _plain(one) for key, one in cast("dict[str, Any]", raw).items()}
+        return {
+            key: _unwrap_blocks(one) for key, one in cast("dict[str, Any]", raw).items()
+        }
     return raw

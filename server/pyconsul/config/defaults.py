@@ -1,4 +1,4 @@
-"""What the help of a flag names as its default: the model's, so that they agree."""
+"""Default values for flag help, read from the model so that they stay correct."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from dataclasses import fields
 from pyconsul.config.model import AgentConfig, Ports
 from pyconsul.types.durations import format_duration
 
-_SAID = {"client": "127.0.0.1", "domain": "consul", "protocol": "2"}
-_UNSAID = frozenset(
+_FIXED_DEFAULTS = {"client": "127.0.0.1", "domain": "consul", "protocol": "2"}
+_NO_DEFAULT_SHOWN = frozenset(
     # Defaults that depend on other settings or on the host.
     ("advertise", "advertise-wan", "node", "retry-max", "retry-max-wan")
 )
 
 
 def default_of(name: str, key: str) -> str:
-    """Return the default of a flag as text, empty where there is none to name."""
-    if name in _SAID:
-        return _SAID[name]
+    """Return a flag's default as a string, or "" if the help shows no default."""
+    if name in _FIXED_DEFAULTS:
+        return _FIXED_DEFAULTS[name]
     section, _, leaf = key.rpartition(".")
     if section == "ports":
         port = getattr(Ports(), leaf)
         return str(port) if port != -1 else ""
     found = {one.name: one.default for one in fields(AgentConfig)}
-    default = None if name in _UNSAID else found.get(key)
+    default = None if name in _NO_DEFAULT_SHOWN else found.get(key)
     if not default or not isinstance(default, str | bool | int):
         return ""
     if isinstance(default, bool):

@@ -1,7 +1,7 @@
-"""Service and check definitions, as files and the agent's API give them.
+"""Service and check definitions from configuration files and the agent API.
 
-One pair of records serves both: wire names are the API's (``Name``, ``HTTP``),
-field names are the files' keys. Durations are integer nanoseconds.
+The same records serve both sources: the wire names are the API's (``Name``, ``HTTP``)
+and the field names are the configuration keys. Durations are integer nanoseconds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ MIN_INTERVAL = SECOND
 
 
 class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """How a check is run. ``CheckID`` is ``id`` under the name services use."""
+    """A health check definition. Checks nested in a service set ``CheckID`` for
+    ``ID``.
+    """
 
     id: str = msgspec.field(name="ID", default="")
     check_id: str = msgspec.field(name="CheckID", default="")
@@ -67,12 +69,12 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def key(self) -> str:
-        """The id given, under either name."""
+        """The check's ID, taken from ``CheckID`` or else ``ID``."""
         return self.check_id or self.id
 
     @property
     def kind(self) -> str:
-        """The type string shown, by the field that is filled; "" for none."""
+        """The check type (such as ``http``), derived from the fields set, or ""."""
         for name, given in (
             ("ttl", self.ttl > 0),
             ("http", self.http),
@@ -90,7 +92,7 @@ class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
         return ""
 
     def validate(self) -> None:
-        """Raise ``BadRequestError`` with the text of the API's 400."""
+        """Raise ``BadRequestError`` with Consul's message if the check is invalid."""
         kind = self.kind
         alias = bool(self.alias_node or self.alias_service)
         timed = bool(
@@ -152,7 +154,7 @@ class ServiceDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def all_checks(self) -> list[CheckDefinition]:
-        """``Check`` (unless empty), then ``Checks``."""
+        """The ``Check`` definition, unless it is empty, followed by ``Checks``."""
         found = list(self.checks or [])
         if self.check is not None and self.check != CheckDefinition():
             found.insert(0, self.check)
@@ -162,7 +164,7 @@ class ServiceDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
 def validate_meta(
     meta: Mapping[str, str] | None, *, reserved: bool = True, kind: str = ""
 ) -> None:
-    """Raise ``BadRequestError`` when a pair of node or service meta is refused."""
+    """Raise ``BadRequestError`` if node or service metadata is invalid."""
     if not meta:
         return
     if len(meta) > META_PAIRS:
@@ -170,9 +172,9 @@ def validate_meta(
             f"Node metadata cannot contain more than {META_PAIRS} key/value pairs"
         )
     for key, value in meta.items():
-        # A mesh gateway says by it that it takes requests of other datacenters.
-        is_ours = kind == "mesh-gateway" and key == "consul-wan-federation"
-        reason = _meta_problem(key, value, reserved and not is_ours)
+        # A mesh gateway sets this reserved key to announce WAN federation support.
+        is_allowed = kind == "mesh-gateway" and key == "consul-wan-federation"
+        reason = _meta_problem(key, value, reserved and not is_allowed)
         if reason:
             raise BadRequestError(
                 f"Couldn't load metadata pair ('{key}', '{value}'): {reason}"
@@ -197,9 +199,9 @@ _CHECK_DURATIONS = ("interval", "timeout", "ttl", "deregister_critical_service_a
 
 
 def check_from_config(raw: Mapping[str, Any], problems: list[str]) -> CheckDefinition:
-    """Build a check of a file's decoded keys; add what is wrong to ``problems``.
+    """Build a check from decoded configuration keys; append errors to ``problems``.
 
-    A check is named by its id there, as in ``check[web].ttl``.
+    Errors identify the check by its ID, as in ``check[web].ttl``.
     """
     fields = dict(raw)
     path = f"check[{fields.get('id', '')}]"
@@ -212,7 +214,9 @@ def check_from_config(raw: Mapping[str, Any], problems: list[str]) -> CheckDefin
 def service_from_config(
     raw: Mapping[str, Any], problems: list[str]
 ) -> ServiceDefinition:
-    """Build a service of a file's decoded keys; add what is wrong to ``problems``."""
+    """Build a service from decoded configuration keys; append errors to
+    ``problems``.
+    """
     fields = dict(raw)
     name = fields.get("name", "")
     if "checks" in fields:
@@ -220,7 +224,8 @@ def service_from_config(
             check_from_config(one, problems) for one in fields["checks"]
         ]
     if "check" in fields:
-        # Last in files, first in requests: ids count the checks. Observed: 1.8.7.
+        # ``check`` comes last in files but first in API requests. The order matters
+        # because generated check IDs are numbered. Observed in Consul 1.8.7.
         check = check_from_config(fields.pop("check"), problems)
         if check != CheckDefinition():
             fields["checks"] = [*fields.get("checks", ()), check]
@@ -254,7 +259,7 @@ def service_from_config(
 
 
 def dns_problem(name: str) -> str:
-    """Return why DNS cannot ask for a service, a tag or a node, or ``""``."""
+    """Return why a service, tag or node name is not usable in DNS, or "" if it is."""
     if _DNS_LABEL.fullmatch(name) is None:
         return (
             "due to invalid characters. "
@@ -285,7 +290,7 @@ _WORDS = {"id": "ID", "http": "HTTP", "tls": "TLS"}
 
 
 def pascal(raw: Any) -> Any:
-    """Return decoded file keys in the API's spelling; ``Config`` stays as it is."""
+    """Convert configuration keys to the API's PascalCase, except within ``Config``."""
     if isinstance(raw, dict):
         given = cast("dict[str, Any]", raw)
         return {
@@ -331,7 +336,7 @@ _PROXY_ORDER = (
 
 
 def complete_proxy(raw: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a proxy block in wire order, empty values left out, defaults in."""
+    """Return a proxy block in wire order, with defaults and without empty values."""
     given = dict(raw or {})
     given.setdefault("MeshGateway", {})
     given.setdefault("Expose", {})

@@ -1,4 +1,4 @@
-"""Flags of ``agent`` and ``validate``: which configuration key each one sets."""
+"""Flags of ``agent`` and ``validate``, and the configuration key that each sets."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _META = Kind("value", _meta)
 _FORMAT = Kind("value", zero="", offers=("hcl", "json"))
 _LEVEL = Kind("value", zero="", offers=("trace", "debug", "info", "warn", "error"))
 _OPTIONS = frozenset(("config_format", "dev", "quiet"))
-"""What is no configuration key, but says how to read or print."""
+"""Flags that control parsing or output and set no configuration key."""
 
 
 class Setting(Flag):
@@ -52,7 +52,7 @@ class Setting(Flag):
         self.key = key
 
     def about(self) -> str:
-        """Return its text with the default, which the model knows."""
+        """Return the flag's help text, followed by its default value."""
         from pyconsul.config.defaults import default_of
 
         default = default_of(self.label, self.key)
@@ -64,20 +64,27 @@ def _by_name(*flags: Setting) -> Mapping[str, Setting]:
 
 
 AGENT_FLAGS = _by_name(
-    Setting("advertise", "advertise_addr", "Sets the advertise address to use."),
+    Setting(
+        "advertise",
+        "advertise_addr",
+        "Address that other agents use to reach this agent.",
+    ),
     Setting(
         "advertise-wan",
         "advertise_addr_wan",
-        "Sets address to advertise on WAN instead of -advertise address.",
+        "Address that servers in other datacenters use to reach this agent, instead "
+        "of the -advertise address.",
     ),
     Setting(
         "allow-write-http-from",
         "http_config.allow_write_http_from",
-        "Only allow write endpoint calls from given network. CIDR format, can be "
+        "Network in CIDR notation from which HTTP write requests are allowed. Can be "
         "specified multiple times.",
         multiple=True,
     ),
-    Setting("alt-domain", "alt_domain", "Alternate domain to use for DNS interface."),
+    Setting(
+        "alt-domain", "alt_domain", "Additional domain that the DNS interface serves."
+    ),
     Setting(
         "auto-reload-config",
         "auto_reload_config",
@@ -85,24 +92,28 @@ AGENT_FLAGS = _by_name(
         BOOL,
     ),
     Setting("bind", "bind_addr", "Sets the bind address for cluster communication."),
-    Setting("bootstrap", "bootstrap", "Sets server to bootstrap mode.", BOOL),
+    Setting(
+        "bootstrap",
+        "bootstrap",
+        "Lets this server elect itself leader. Use it on only one server.",
+        BOOL,
+    ),
     Setting(
         "bootstrap-expect",
         "bootstrap_expect",
-        "Sets server to expect bootstrap mode.",
+        "Number of servers to wait for before bootstrapping the cluster.",
         INT,
     ),
     Setting(
         "check_output_max_size",
         "check_output_max_size",
-        "Sets the maximum output size for checks on this agent.",
+        "Maximum size in bytes of the output stored for a health check.",
         INT,
     ),
     Setting(
         "client",
         "client_addr",
-        "Sets the address to bind for client access. This includes RPC, DNS, HTTP, "
-        "HTTPS and gRPC (if configured).",
+        "Bind address of the client interfaces: DNS, HTTP, HTTPS and gRPC.",
     ),
     Setting(
         "config-dir",
@@ -135,16 +146,13 @@ AGENT_FLAGS = _by_name(
     Setting(
         "default-query-time",
         "default_query_time",
-        "the amount of time a blocking query will wait before Consul will force a "
-        "response. This value can be overridden by the 'wait' query parameter.",
+        "How long a blocking query waits if it has no 'wait' parameter.",
     ),
     Setting("dev", "dev", "Starts the agent in development mode.", BOOL),
     Setting(
         "disable-host-node-id",
         "disable_host_node_id",
-        "Setting this to true will prevent Consul from using information from the host"
-        " to generate a node ID, and will cause Consul to generate a random node ID "
-        "instead.",
+        "Generates a random node ID instead of deriving it from the host.",
         BOOL,
     ),
     Setting(
@@ -158,13 +166,13 @@ AGENT_FLAGS = _by_name(
     Setting(
         "enable-local-script-checks",
         "enable_local_script_checks",
-        "Enables health check scripts from configuration file.",
+        "Enables script checks that are defined in configuration files.",
         BOOL,
     ),
     Setting(
         "enable-script-checks",
         "enable_script_checks",
-        "Enables health check scripts.",
+        "Enables script checks from configuration files and from the HTTP API.",
         BOOL,
     ),
     Setting("encrypt", "encrypt", "Provides the gossip encryption key."),
@@ -178,7 +186,7 @@ AGENT_FLAGS = _by_name(
     Setting(
         "hcl",
         "hcl",
-        "hcl config fragment. Can be specified multiple times.",
+        "Configuration fragment in HCL. Can be specified multiple times.",
         multiple=True,
     ),
     Setting("http-port", "ports.http", "Sets the HTTP API port to listen on.", INT),
@@ -192,43 +200,43 @@ AGENT_FLAGS = _by_name(
     Setting(
         "join-wan",
         "start_join_wan",
-        "Address of an agent to join -wan at start time. Can be specified multiple "
-        "times.",
+        "Address of a server to join in the WAN pool at start time. Can be specified "
+        "multiple times.",
         multiple=True,
     ),
-    Setting("log-file", "log_file", "Path to the file the logs get written to", FILE),
+    Setting(
+        "log-file", "log_file", "Path of a file or directory to write logs to.", FILE
+    ),
     Setting("log-json", "log_json", "Output logs in JSON format.", BOOL),
     Setting("log-level", "log_level", "Log level of the agent.", _LEVEL),
     Setting(
         "log-rotate-bytes",
         "log_rotate_bytes",
-        "Maximum number of bytes that should be written to a log file",
+        "Size in bytes at which the log file is rotated. 0 means no limit.",
         INT,
     ),
     Setting(
         "log-rotate-duration",
         "log_rotate_duration",
-        "Time after which log rotation needs to be performed",
+        "Age at which the log file is rotated, such as 12h. The default is 24h.",
     ),
     Setting(
         "log-rotate-max-files",
         "log_rotate_max_files",
-        "Maximum number of log file archives to keep",
+        "Number of rotated log files to keep. 0 keeps all, and -1 keeps none.",
         INT,
     ),
     Setting(
         "max-query-time",
         "max_query_time",
-        "the maximum amount of time a blocking query can wait before Consul will force"
-        " a response. Consul applies jitter to the wait time. The jittered time will "
-        "be capped to MaxQueryTime.",
+        "Maximum time that a blocking query can wait.",
     ),
     Setting("node", "node_name", "Name of this node. Must be unique in the cluster."),
     Setting(
         "node-id",
         "node_id",
-        "A unique ID for this node across space and time. Defaults to a "
-        "randomly-generated ID that persists in the data-dir.",
+        "Unique ID of this node, as a UUID. Defaults to a random ID that is stored "
+        "in the data directory.",
     ),
     Setting(
         "node-meta",
@@ -285,21 +293,22 @@ AGENT_FLAGS = _by_name(
     Setting(
         "retry-interval-wan",
         "retry_interval_wan",
-        "Time to wait between join -wan attempts.",
+        "Time to wait between attempts to join the WAN pool.",
     ),
     Setting(
         "retry-join",
         "retry_join",
-        "Address of an agent to join at start time with retries enabled. Can be "
-        "specified multiple times. An address such as 'provider=aws tag_key=... "
-        "tag_value=...' asks a provider for the addresses: aws, srv, file or exec.",
+        "Address of an agent to join at start time, retrying until it succeeds. Can "
+        "be specified multiple times. For cloud auto-join, use a value such as "
+        "'provider=aws tag_key=... tag_value=...'. The providers are aws, srv, file "
+        "and exec.",
         multiple=True,
     ),
     Setting(
         "retry-join-wan",
         "retry_join_wan",
-        "Address of an agent to join -wan at start time with retries enabled. Can be "
-        "specified multiple times.",
+        "Address of a server to join in the WAN pool at start time, retrying until "
+        "it succeeds. Can be specified multiple times.",
         multiple=True,
     ),
     Setting(
@@ -312,8 +321,8 @@ AGENT_FLAGS = _by_name(
     Setting(
         "retry-max-wan",
         "retry_max_wan",
-        "Maximum number of join -wan attempts. Defaults to 0, which will retry "
-        "indefinitely.",
+        "Maximum number of attempts to join the WAN pool. Defaults to 0, which will "
+        "retry indefinitely.",
         INT,
     ),
     Setting("segment", "segment", "Sets the network segment to join."),
@@ -346,7 +355,7 @@ AGENT_FLAGS = _by_name(
     Setting(
         "ui-content-path",
         "ui_content_path",
-        "Sets the external UI path to a string. Defaults to: /ui/",
+        "URL path at which the web UI is served. The default is /ui/.",
     ),
     Setting(
         "ui-dir", "ui_dir", "Path to directory containing the web UI resources.", FOLDER
@@ -362,7 +371,7 @@ VALIDATE_FLAGS = _by_name(
 
 @dataclass(slots=True)
 class ParsedFlags:
-    """What the command line said, by destination."""
+    """The command-line flags, grouped by how they are merged into the configuration."""
 
     scalars: dict[str, Any] = field(default_factory=dict[str, Any])
     lists: dict[str, Any] = field(default_factory=dict[str, Any])
@@ -373,7 +382,7 @@ class ParsedFlags:
 
 
 def settings(flags: Flags, table: Iterable[Setting]) -> ParsedFlags:
-    """Return what the flags that were given set."""
+    """Collect the values of the flags that were given on the command line."""
     result = ParsedFlags(operands=flags.operands)
     for flag in table:
         if flag.label not in flags.given:
@@ -396,7 +405,7 @@ def settings(flags: Flags, table: Iterable[Setting]) -> ParsedFlags:
 
 
 def parse_flags(argv: Sequence[str], table: Mapping[str, Setting]) -> ParsedFlags:
-    """Read a command line; raises ``ConfigError``."""
+    """Parse a command line; raise ``ConfigError`` if it is invalid."""
     flags = FlagSet()
     flags.add(*table.values())
     try:

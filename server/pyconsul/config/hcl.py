@@ -1,6 +1,6 @@
-"""HCL 1 of configuration files: the client's reader, with errors of ours.
+"""Parse HCL 1 configuration files and report errors as ``ConfigError``.
 
-The tools read the same language; see ``pyconsul_client.formats.hcl`` for what it gives.
+The parser is ``pyconsul_client.formats.hcl``, which the tools also use.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from pyconsul_client.formats import hcl
 
 
 class HclError(ConfigError):
-    """The text is not HCL 1; the text says where."""
+    """The input is not valid HCL 1. The message gives the position."""
 
 
 def loads(text: str) -> dict[str, Any]:
-    """Return the values of an HCL 1 text; raises ``HclError``."""
+    """Parse an HCL 1 document; raise ``HclError`` if it is invalid."""
     try:
         return hcl.loads(text)
     except hcl.HclError as error:
@@ -24,7 +24,7 @@ def loads(text: str) -> dict[str, Any]:
 
 
 def parse_hcl(text: str, source: str) -> dict[str, Any]:
-    """Return the values of a configuration text; errors name ``source``."""
+    """Parse an HCL configuration file; error messages name ``source``."""
     try:
         return loads(text)
     except HclError as error:

@@ -1,7 +1,7 @@
-"""JSON of configuration files, with the messages of Go's reader.
+"""Parse JSON configuration files and report errors with Go's messages.
 
-Python's reader does the work; when it refuses a text, ``explain`` goes through
-it once more to say what Go would have said, and adds the line.
+Python's parser does the parsing. If it rejects the input, ``explain`` scans the input
+again to produce the message of Go's parser, and adds the line number.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ _MAX_DEPTH = 500
 
 
 class JsonTextError(ValueError):
-    """The text is not JSON."""
+    """The input is not valid JSON."""
 
 
 def loads(text: str, number: Callable[[str], object] | None = None) -> Any:
-    """Return the value of a JSON text; raises ``JsonTextError``.
+    """Parse a JSON document; raise ``JsonTextError`` if it is invalid.
 
-    ``number`` makes a value of how a number is written.
+    If given, ``number`` converts the source text of each number to a value.
     """
     try:
         return json.loads(
@@ -40,14 +40,14 @@ def _no_constant(word: str) -> NoReturn:
 
 
 def explain(text: str) -> str:
-    """Return what is wrong with a text, empty if nothing is."""
-    scan = _Scan(text)
+    """Return Go's error message for invalid JSON, or "" if ``text`` is valid."""
+    scan = _Scanner(text)
     try:
         scan.value(0)
         scan.space()
         if scan.at < len(text):
-            scan.refuse("after top-level value")
-    except _FoundError as found:
+            scan.fail("after top-level value")
+    except _ScanError as found:
         if scan.at >= len(text):
             return "unexpected end of JSON input"
         line = text.count("\n", 0, scan.at) + 1
@@ -55,11 +55,11 @@ def explain(text: str) -> str:
     return ""
 
 
-class _FoundError(Exception):
+class _ScanError(Exception):
     pass
 
 
-class _Scan:
+class _Scanner:
     def __init__(self, text: str) -> None:
         self._text = text
         self.at = 0
@@ -69,33 +69,33 @@ class _Scan:
         assert match is not None
         self.at = match.end()
 
-    def refuse(self, where: str) -> NoReturn:
-        letter = self._text[self.at : self.at + 1]
-        shown = {"'": r"'\''", '"': "'\"'"}.get(letter)
+    def fail(self, where: str) -> NoReturn:
+        char = self._text[self.at : self.at + 1]
+        shown = {"'": r"'\''", '"': "'\"'"}.get(char)
         if shown is None:
-            shown = f"'{letter}'" if letter.isprintable() else repr(letter)
-        raise _FoundError(f"invalid character {shown} {where}")
+            shown = f"'{char}'" if char.isprintable() else repr(char)
+        raise _ScanError(f"invalid character {shown} {where}")
 
     def _next(self) -> str:
         return self._text[self.at : self.at + 1]
 
     def value(self, depth: int) -> None:
         if depth > _MAX_DEPTH:
-            raise _FoundError("exceeded max depth")
+            raise _ScanError("exceeded max depth")
         self.space()
-        letter = self._next()
-        if letter == "{":
+        char = self._next()
+        if char == "{":
             self._object(depth)
-        elif letter == "[":
+        elif char == "[":
             self._array(depth)
-        elif letter == '"':
+        elif char == '"':
             self._string()
-        elif letter in ("t", "f", "n") and letter:
-            self._literal({"t": "true", "f": "false", "n": "null"}[letter])
-        elif letter == "-" or letter.isdigit():
+        elif char in ("t", "f", "n") and char:
+            self._literal({"t": "true", "f": "false", "n": "null"}[char])
+        elif char == "-" or char.isdigit():
             self._number()
         else:
-            self.refuse("looking for beginning of value")
+            self.fail("looking for beginning of value")
 
     def _object(self, depth: int) -> None:
         self.at += 1
@@ -106,19 +106,19 @@ class _Scan:
         while True:
             self.space()
             if self._next() != '"':
-                self.refuse("looking for beginning of object key string")
+                self.fail("looking for beginning of object key string")
             self._string()
             self.space()
             if self._next() != ":":
-                self.refuse("after object key")
+                self.fail("after object key")
             self.at += 1
             self.value(depth + 1)
             self.space()
-            letter = self._next()
-            if letter not in (",", "}"):
-                self.refuse("after object key:value pair")
+            char = self._next()
+            if char not in (",", "}"):
+                self.fail("after object key:value pair")
             self.at += 1
-            if letter == "}":
+            if char == "}":
                 return
 
     def _array(self, depth: int) -> None:
@@ -130,11 +130,11 @@ class _Scan:
         while True:
             self.value(depth + 1)
             self.space()
-            letter = self._next()
-            if letter not in (",", "]"):
-                self.refuse("after array element")
+            char = self._next()
+            if char not in (",", "]"):
+                self.fail("after array element")
             self.at += 1
-            if letter == "]":
+            if char == "]":
                 return
 
     def _string(self) -> None:
@@ -143,29 +143,29 @@ class _Scan:
             match = _PLAIN.match(self._text, self.at)
             assert match is not None
             self.at = match.end()
-            letter = self._next()
-            if letter == '"':
+            char = self._next()
+            if char == '"':
                 self.at += 1
                 return
-            if letter != "\\":
-                self.refuse("in string literal")
+            if char != "\\":
+                self.fail("in string literal")
             self.at += 1
-            letter = self._next()
-            if not letter or letter not in 'bfnrt\\/"u':
-                self.refuse("in string escape code")
+            char = self._next()
+            if not char or char not in 'bfnrt\\/"u':
+                self.fail("in string escape code")
             self.at += 1
-            if letter != "u":
+            if char != "u":
                 continue
             for _ in range(4):
                 digit = self._next()
                 if not digit or digit not in "0123456789abcdefABCDEF":
-                    self.refuse("in \\u hexadecimal character escape")
+                    self.fail("in \\u hexadecimal character escape")
                 self.at += 1
 
     def _literal(self, word: str) -> None:
-        for letter in word:
-            if self._next() != letter:
-                self.refuse(f"in literal {word} (expecting '{letter}')")
+        for char in word:
+            if self._next() != char:
+                self.fail(f"in literal {word} (expecting '{char}')")
             self.at += 1
 
     def _number(self) -> None:
@@ -189,4 +189,4 @@ class _Scan:
         while self._next() and self._next() in "0123456789":
             self.at += 1
         if self.at == start:
-            self.refuse(where)
+            self.fail(where)

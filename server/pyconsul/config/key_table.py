@@ -1,12 +1,13 @@
-"""The page of all configuration keys, ``docs/reference/configuration-keys.md``.
+"""Generate the configuration reference, ``docs/reference/configuration-keys.md``.
 
-What a key does is in its row of ``schema.py``, its default in ``model.py``.
+Descriptions come from ``schema.py`` and defaults from ``model.py``.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from typing import Any
 
 from pyconsul.config.flags import AGENT_FLAGS
@@ -43,49 +44,114 @@ _RECORDS: dict[str, Any] = {
     "ports": Ports(),
 }
 _WHOLE = frozenset({"service", "check"})
-"""Definitions: one row each."""
-_TYPES = {"string": "text", "bool": "true, false", "int": "number", "float64": "number"}
+"""Definitions that get a single row instead of one row per field."""
+_TYPES = {"string": "string", "bool": "boolean", "int": "integer", "float64": "number"}
+
+_TOPICS = {
+    "Node identity and data directory": (
+        "data_dir datacenter disable_host_node_id locality node_id node_meta "
+        "node_name pid_file"
+    ),
+    "Addresses and ports": (
+        "addresses advertise_addr* bind_addr client_addr ports serf_lan serf_wan "
+        "tagged_addresses unix_sockets"
+    ),
+    "Joining and leaving a cluster": (
+        "advertise_reconnect_timeout leave_on_terminate reconnect_timeout* "
+        "rejoin_after_leave retry_interval retry_join retry_max "
+        "skip_leave_on_interrupt start_join"
+    ),
+    "Servers, bootstrapping and Raft": "bootstrap* performance raft_* read_replica server server_rejoin_age_max",
+    "Autopilot": "autopilot",
+    "Gossip and network segments": "disable_coordinates gossip_* protocol segment* serf_*_allowed_cidrs",
+    "Gossip encryption": "disable_keyring_file encrypt*",
+    "WAN federation": "primary_* retry_*_wan start_join_wan translate_wan_addrs",
+    "ACLs": "acl* enable_acl_replication",
+    "TLS and mTLS": "ca_* cert_file key_file tls* verify_*",
+    "Auto-encrypt and auto-config": "auto_config auto_encrypt",
+    "Services and health checks": (
+        "check* discard_check_output enable_agent_tls_for_checks "
+        "enable_*script_checks server_name service*"
+    ),
+    "Service mesh, CA and config entries": (
+        "config_entries connect default_intention_policy "
+        "enable_central_service_config peering xds"
+    ),
+    "DNS": "alt_domain dns_config domain recursors",
+    "HTTP API, blocking queries and caching": (
+        "*_query_time cache disable_http_unprintable_char_filter discovery_max_stale "
+        "http_config rpc use_streaming_backend"
+    ),
+    "Rate limiting, size limits and timeouts": "limits",
+    "Sessions, watches and remote execution": "disable_remote_exec session_ttl_min watches",
+    "Web UI": "ui*",
+    "Logging and debugging": "enable_debug enable_syslog log_* syslog_facility",
+    "Telemetry and metrics": "telemetry",
+    "Other keys": "*",
+}
+"""Glob patterns for the top-level keys under each heading. The first match wins."""
 
 _HEAD = """\
-# Every configuration key
+# Configuration keys
 
-`make docs` makes this page from the keys themselves. How they work together is in
-[Configuring an agent](configuration.md). *later*: the key is taken, but belongs to a
-feature that is not there yet; an agent that has it set says so at its start. Durations
-are written as `"1h30m"`, `"10s"` or `"250ms"`.
+This page lists every key of an agent's configuration file.
+[Configuring an agent](configuration.md) explains how files and flags are merged.
+`make docs` generates this page from the schema.
 
-| key | flag | type | default | what it does |
-|---|---|---|---|---|
+A dotted name is a nested key: `ports.http` is `ports { http = 8500 }` in HCL.
+Durations are strings such as `"1h30m"`, `"10s"` or `"250ms"`. Some keys are accepted
+only for compatibility with Consul:
+
+- *not implemented*: the key's feature is missing. The agent logs a warning at startup
+  if the key is set.
+- *Enterprise*: the key belongs to Consul Enterprise. The agent logs a warning at
+  startup if the key is set.
+- *no effect*: the key does not apply to pyconsul, for the reason given.
 """
+_COLUMNS = "| Key | Flag | Type | Default | Description |\n|---|---|---|---|---|\n"
 
 
 def leaves(
-    spec: Spec = SCHEMA, path: str = "", fate: KeySupport = WORKS
+    spec: Spec = SCHEMA, path: str = "", support: KeySupport = WORKS
 ) -> Iterator[tuple[str, Spec, KeySupport]]:
-    """Yield all keys with their types and what becomes of them, in order."""
-    fate = spec.fate if fate is WORKS else fate
+    """Yield the path, type and support status of each key, sorted by path."""
+    support = spec.support if support is WORKS else support
     if not isinstance(spec, Obj) or path in _WHOLE:
-        yield path, spec, fate
+        yield path, spec, support
         return
     for name in sorted(spec.fields):
-        yield from leaves(spec.fields[name], f"{path}.{name}" if path else name, fate)
+        yield from leaves(
+            spec.fields[name], f"{path}.{name}" if path else name, support
+        )
 
 
 def table() -> str:
-    """Return the page."""
+    """Return the configuration reference as Markdown, grouped by topic."""
     flags: dict[str, str] = {}
     for name, flag in AGENT_FLAGS.items():
         flags.setdefault(flag.key, f"`-{name}`")
-    rows = [
-        f"| `{path}` | {flags.get(path, '')} | {_type(spec)} | "
-        + (
-            f"{_default(path, spec)} | {spec.about} |"
-            if fate is WORKS
-            else f" | *{fate.kind}*: {fate.reason} |"
+    rows: dict[str, list[str]] = {topic: [] for topic in _TOPICS}
+    for path, spec, support in leaves():
+        details = (
+            f"{_default(path, spec)} | {spec.about}"
+            if support is WORKS
+            else f" | *{support.kind}*: {support.reason}"
         )
-        for path, spec, fate in leaves()
-    ]
-    return _HEAD + "\n".join(rows) + "\n"
+        rows[_topic(path)].append(
+            f"| `{path}` | {flags.get(path, '')} | {_type(spec)} | {details} |\n"
+        )
+    return _HEAD + "".join(
+        f"\n## {topic}\n\n{_COLUMNS}{''.join(lines)}" for topic, lines in rows.items()
+    )
+
+
+def _topic(path: str) -> str:
+    key = path.partition(".")[0]
+    return next(
+        topic
+        for topic, patterns in _TOPICS.items()
+        if any(fnmatchcase(key, pattern) for pattern in patterns.split())
+    )
 
 
 def _type(spec: Spec) -> str:

@@ -1,7 +1,7 @@
-"""Types of configuration keys, as data, and what the docs say of each.
+"""Types and documentation of configuration keys, as data.
 
-``port=I("Where it listens.")`` is a row of the schema: type, effect, and with
-``ACL`` or ``idle("why")`` after it a key that has no effect.
+A schema entry is a type called with a description: ``port=I("Port to listen on.")``. A
+second argument, such as ``MESH`` or ``idle("reason")``, marks a key that has no effect.
 """
 
 from __future__ import annotations
@@ -13,45 +13,47 @@ from typing import Self
 
 @dataclass(frozen=True, slots=True)
 class KeySupport:
-    """What becomes of a key that is set, and why."""
+    """Whether a configuration key has an effect and, if it has none, the reason."""
 
     kind: str = "works"
     reason: str = ""
 
 
+NOT_IMPLEMENTED = "not implemented"
+
 WORKS = KeySupport()
-ACL = KeySupport("later", "access control")
-GRPC = KeySupport("later", "the gRPC port")
-MESH = KeySupport("later", "the service mesh")
-UI = KeySupport("later", "charts in the UI")
-ENTERPRISE = KeySupport("Enterprise", "no effect, with a warning")
-"""Has no effect in Consul's community edition either."""
+ACL = KeySupport(NOT_IMPLEMENTED, "access control")
+GRPC = KeySupport(NOT_IMPLEMENTED, "gRPC server tuning")
+MESH = KeySupport(NOT_IMPLEMENTED, "this service mesh feature")
+UI = KeySupport(NOT_IMPLEMENTED, "metrics in the web UI")
+ENTERPRISE = KeySupport("Enterprise", "ignored with a warning")
+"""Marks a key that has no effect in Consul's community edition either."""
 
 
 def idle(reason: str) -> KeySupport:
-    """Return the fate of a key that is taken and need do nothing."""
+    """Mark a key that is accepted for compatibility and has no effect by design."""
     return KeySupport("no effect", reason)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Row:
     about: str = ""
-    """What it does, and where it is not plain what a larger value means."""
-    fate: KeySupport = WORKS
-    """Holds for all keys below, too."""
+    """The key's description in the configuration reference."""
+    support: KeySupport = WORKS
+    """Whether the key has an effect. Nested keys inherit this value."""
     default: str = ""
-    """In words, where ``model.py`` has no value for it."""
+    """The default to document when ``model.py`` has no value for the key."""
 
     def __call__(
-        self, about: str, fate: KeySupport = WORKS, *, default: str = ""
+        self, about: str, support: KeySupport = WORKS, *, default: str = ""
     ) -> Self:
-        """Return the type as a row of the schema."""
-        return replace(self, about=about, fate=fate, default=default)
+        """Return a copy of this type with a description, for use as a schema entry."""
+        return replace(self, about=about, support=support, default=default)
 
 
 @dataclass(frozen=True, slots=True)
 class Scalar(_Row):
-    """A leaf; ``name`` is the Go type shown in errors."""
+    """A single value; ``name`` is the Go type shown in errors."""
 
     name: str
     unit: str = ""
@@ -59,21 +61,21 @@ class Scalar(_Row):
 
 @dataclass(frozen=True, slots=True)
 class ListOf(_Row):
-    """A list; a single value is refused."""
+    """A list of ``item`` values; a bare value is rejected."""
 
     item: Spec
 
 
 @dataclass(frozen=True, slots=True)
 class MapOf(_Row):
-    """A map with free keys."""
+    """A map with arbitrary keys and ``item`` values."""
 
     item: Spec
 
 
 @dataclass(frozen=True, slots=True)
 class Obj(_Row):
-    """An object with known keys; ``aliases`` maps other spellings."""
+    """An object with a fixed set of keys; ``aliases`` maps alternative key names."""
 
     fields: Mapping[str, Spec]
     aliases: Mapping[str, str]
@@ -81,7 +83,7 @@ class Obj(_Row):
 
 @dataclass(frozen=True, slots=True)
 class Opaque(_Row):
-    """Anything; lists of one object, as HCL reads its blocks, become objects."""
+    """An unvalidated value. HCL blocks (one-item lists) are unwrapped to objects."""
 
 
 Spec = Scalar | ListOf | MapOf | Obj | Opaque
@@ -94,14 +96,16 @@ SECONDS = Scalar("int", "seconds")
 PORT = Scalar("int", "port")
 B = Scalar("bool")
 F = Scalar("float64")
-RATE = Scalar("float64", "number a second")
+RATE = Scalar("float64", "number per second")
 ANY = Opaque()
 LS = ListOf(S)
 MS = MapOf(S)
 
 
 def obj(
-    aliases: Mapping[str, str] | None = None, fate: KeySupport = WORKS, **fields: Spec
+    aliases: Mapping[str, str] | None = None,
+    support: KeySupport = WORKS,
+    **fields: Spec,
 ) -> Obj:
-    """Return an object of ``fields``."""
-    return Obj(fields, aliases or {}, fate=fate)
+    """Return an object type whose keys are ``fields``."""
+    return Obj(fields, aliases or {}, support=support)

@@ -1,4 +1,4 @@
-"""Files of keys: the entries of ``kv export``, or a plain map. JSON or YAML."""
+"""Parse KV import files: ``kv export`` output or a plain map, in JSON or YAML."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _FLAGS_END = 1 << 64
 
 
 class Entry(NamedTuple):
-    """A key to write."""
+    """A KV entry to import."""
 
     key: str
     flags: int
@@ -23,12 +23,12 @@ class Entry(NamedTuple):
 
 
 def entries(data: bytes) -> list[Entry]:
-    """Return the keys in a text; raises ValueError if one of them is none."""
+    """Return the KV entries in a file; raise ``ValueError`` if it is invalid."""
     try:
         text = decoded(data)
-        given = _parsed(text) if text.strip() else loads(text)
+        given = _parse(text) if text.strip() else loads(text)
     except ValueError as error:
-        raise _unreadable(str(error)) from None
+        raise _unmarshal_error(str(error)) from None
     if given is None:
         return []
     if given and isinstance(given, dict):
@@ -37,15 +37,15 @@ def entries(data: bytes) -> list[Entry]:
         ]
     if isinstance(given, list):
         return [_entry(item) for item in cast("list[object]", given)]
-    raise _unreadable("a list of entries or a map of keys is expected")
+    raise _unmarshal_error("expected a list of entries or a map of keys")
 
 
-def _unreadable(why: str) -> ValueError:
+def _unmarshal_error(why: str) -> ValueError:
     return ValueError(f"Cannot unmarshal data: {why}")
 
 
-def _parsed(text: str) -> object:
-    """Return the value of a text, with ``Written`` ones in it."""
+def _parse(text: str) -> object:
+    """Parse JSON or YAML, keeping the source text of scalars in ``Written`` values."""
     try:
         return loads(text, number=lambda word: Written(word, json.loads(word)))
     except JsonTextError:
@@ -58,9 +58,9 @@ def _parsed(text: str) -> object:
 
 
 def _entry(item: object) -> Entry:
-    """Return an entry of an export, whose value is in base64."""
+    """Parse one entry of ``kv export`` output, whose value is base64-encoded."""
     if not isinstance(item, dict):
-        raise _unreadable("an entry is no object")
+        raise _unmarshal_error("an entry is not an object")
     fields = {
         str(name).lower(): value
         for name, value in cast("dict[object, object]", item).items()
@@ -70,9 +70,9 @@ def _entry(item: object) -> Entry:
     if isinstance(number, Written):
         number = number.value
     if not isinstance(key, str) or not isinstance(value, str):
-        raise _unreadable("key and value are texts")
+        raise _unmarshal_error("key and value must be strings")
     if type(number) is not int or not 0 <= number < _FLAGS_END:
-        raise _unreadable("flags is no number of 64 bits")
+        raise _unmarshal_error("flags must be an unsigned 64-bit integer")
     try:
         return Entry(key, number, decode(value))
     except ValueError as error:

@@ -1,6 +1,6 @@
-"""The finished configuration of an agent: one frozen record.
+"""The validated configuration of an agent, as frozen dataclasses.
 
-Durations are integer nanoseconds; ports <= 0 are off (stored as -1).
+Durations are integer nanoseconds. A disabled port (configured as <= 0) is stored as -1.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DnsConfig:
-    """``dns_config``; ``service_ttl`` maps names or prefixes to nanoseconds."""
+    """The ``dns_config`` section; ``service_ttl`` maps names or prefixes to TTLs."""
 
     allow_stale: bool = True
     a_record_limit: int = 0
@@ -79,7 +79,7 @@ class DnsConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheConfig:
-    """``cache``: fetches a second of one entry of the agent's cache."""
+    """The ``cache`` section: the rate limit for refreshing one agent cache entry."""
 
     entry_fetch_rate: float = math.inf
     entry_fetch_max_burst: int = 2
@@ -87,7 +87,7 @@ class CacheConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpConfig:
-    """``http_config``."""
+    """The ``http_config`` section of the configuration."""
 
     block_endpoints: tuple[str, ...] = ()
     allow_write_http_from: tuple[str, ...] = ()
@@ -98,17 +98,17 @@ class HttpConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Performance:
-    """``performance``; the multiplier stretches every Raft timer."""
+    """The ``performance`` section; ``raft_multiplier`` scales all Raft timers."""
 
     raft_multiplier: float = 5
-    """Whole numbers from 1 to 10 in files; tests go below."""
+    """An integer from 1 to 10 in configuration files; tests use smaller values."""
     leave_drain_time: int = 5 * SECOND
     rpc_hold_timeout: int = 7 * SECOND
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gossip:
-    """``gossip_lan`` and ``gossip_wan``; 0 is the pool's own default."""
+    """The ``gossip_lan`` or ``gossip_wan`` section; 0 selects the pool's default."""
 
     gossip_nodes: int = 0
     gossip_interval: int = 0
@@ -120,19 +120,19 @@ class Gossip:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Segment:
-    """A network segment as a server has it."""
+    """A server's configuration of one network segment."""
 
     name: str
     port: int
     bind: str
-    """An IP address."""
+    """The IP address that the segment's gossip pool binds to."""
     advertise: str
     rpc_listener: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentConfig:
-    """Everything an agent needs to start."""
+    """The complete configuration of an agent."""
 
     node_name: str
     datacenter: str = "dc1"
@@ -168,7 +168,7 @@ class AgentConfig:
     log_json: bool = False
     log_file: str = ""
     log_rotate_duration: int = 0
-    """0: a day, if there is a ``log_file``."""
+    """Age at which ``log_file`` is rotated; 0 means 24 hours."""
     log_rotate_bytes: int = 0
     log_rotate_max_files: int = 0
     enable_syslog: bool = False
@@ -185,7 +185,7 @@ class AgentConfig:
     max_query_time: int = 600 * SECOND
     session_ttl_min: int = 10 * SECOND
     server_rejoin_age_max: int = 168 * HOUR
-    """How long a server may have been away; it does not start after that."""
+    """A server that has been offline for longer than this refuses to start."""
     leave_on_terminate: bool = False
     skip_leave_on_interrupt: bool = False
     rejoin_after_leave: bool = False
@@ -198,10 +198,10 @@ class AgentConfig:
     retry_max_wan: int = 0
     start_join_wan: tuple[str, ...] = ()
     serf_lan: str = ""
-    """Where the LAN pool listens; empty: ``bind_addr``."""
+    """Bind address of the LAN gossip pool; empty means ``bind_addr``."""
     serf_wan: str = ""
     serf_lan_allowed_cidrs: tuple[str, ...] = ()
-    """Networks whose packets and streams the pool takes; empty: all."""
+    """Networks from which the LAN pool accepts traffic; empty allows all."""
     serf_wan_allowed_cidrs: tuple[str, ...] = ()
     gossip_lan: Gossip = Gossip()
     gossip_wan: Gossip = Gossip()
@@ -213,12 +213,14 @@ class AgentConfig:
     disable_keyring_file: bool = False
     encrypt: str = ""
     segment: str = ""
-    """Of a client agent; servers are in the default one and in ``segments``."""
+    """A client agent's network segment. Servers join the default and all
+    ``segments``.
+    """
     segments: tuple[Segment, ...] = ()
     enable_debug: bool = False
     ui: bool = False
     ui_dir: str = ""
-    """A folder of files shown in place of the own pages."""
+    """A directory of static files to serve instead of the built-in web UI."""
     acl_enabled: bool = False
     acl_default_policy: str = "allow"
     acl_down_policy: str = "extend-cache"
@@ -235,15 +237,15 @@ class AgentConfig:
     services: tuple[ServiceDefinition, ...] = ()
     checks: tuple[CheckDefinition, ...] = ()
     watches: tuple[Mapping[str, Any], ...] = ()
-    """As written; ``agent/watches/plans.py`` reads them."""
+    """The unparsed watch definitions; ``agent/watches/plans.py`` parses them."""
     auto_reload_config: bool = False
     disable_host_node_id: bool = True
     discovery_max_stale: int = 0
     translate_wan_addrs: bool = False
     acl_tokens: Mapping[str, str] = field(default_factory=dict[str, str])
-    """``acl.tokens`` by name: ``default``, ``agent``, ..."""
+    """The tokens in ``acl.tokens``, keyed by name (``default``, ``agent``, ...)."""
     config_sources: tuple[str, ...] = ()
-    """The files and directories named by flags."""
+    """The paths given by ``-config-file`` and ``-config-dir``."""
     warnings: tuple[str, ...] = ()
     raw: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The merged keys, for settings that other rooms read by name."""
+    """The merged configuration keys, for settings that have no field here."""

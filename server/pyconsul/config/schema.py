@@ -1,8 +1,8 @@
-"""The keys a configuration file may have: type, effect, and whether it works.
+"""The schema of configuration files: each key's type, description and support status.
 
-``SCHEMA`` is the tree of Consul's keys; ``decode.py`` walks a file along it, and
-``key_table.py`` makes the page of all keys from it. A key whose row says nothing
-belongs to a feature that is not there.
+``SCHEMA`` is the tree of Consul's keys. ``decode.py`` validates files against it, and
+``key_table.py`` generates the configuration reference from it. Keys that have no effect
+have a reason instead of a description.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from pyconsul.config.key_types import (
 )
 from pyconsul.config.schema_services import CHECK, SERVICE
 
-_NOT_SENT = idle("not sent there")
+_NOT_SENT = idle("metrics are not sent to Circonus")
 _TELEMETRY = Obj(
     {
         **{
@@ -43,74 +43,95 @@ _TELEMETRY = Obj(
                 *("submission_interval", "submission_url"),
             )
         },
-        "disable_compat_1.9": B("", idle("the names of before 1.9 are never sent")),
+        "disable_compat_1.9": B(
+            "", idle("metric names deprecated in Consul 1.9 are never emitted")
+        ),
         "disable_hostname": B(
-            "Leaves the host's name out of the names of gauges.", default="false"
+            "Omits the host name from the names of gauge metrics.", default="false"
         ),
-        "dogstatsd_addr": S("Where metrics go by UDP, with tags: `host:port`."),
-        "dogstatsd_tags": LS("Tags of what `dogstatsd_addr` gets: `name:value`."),
-        "enable_host_metrics": B("Measures the machine, too.", default="false"),
+        "dogstatsd_addr": S(
+            "Address (`host:port`) of a DogStatsD server that receives tagged "
+            "metrics over UDP."
+        ),
+        "dogstatsd_tags": LS(
+            "Tags (`name:value`) added to all metrics sent to `dogstatsd_addr`."
+        ),
+        "enable_host_metrics": B(
+            "Also collects metrics about the host.", default="false"
+        ),
         "filter_default": B(
-            "Whether metrics that no filter names are kept.", default="true"
+            "Whether to keep metrics that match no `prefix_filter` entry.",
+            default="true",
         ),
-        "metrics_prefix": S("First part of every metric's name.", default="consul"),
-        "prefix_filter": LS("Names kept (`+consul.raft`) or dropped (`-consul.http`)."),
+        "metrics_prefix": S("Prefix of all metric names.", default="consul"),
+        "prefix_filter": LS(
+            "Metric name prefixes to allow (`+consul.raft`) or block (`-consul.http`)."
+        ),
         "prometheus_retention_time": DURATION(
-            "How long Prometheus is shown a series without news; 0: it is shown none.",
+            "How long a Prometheus series is retained after its last update. 0 "
+            "disables Prometheus metrics.",
             default="0s",
         ),
-        "retry_failed_connection": B("", idle("sinks are always tried again")),
-        "statsd_address": S("Where metrics go by UDP: `host:port`."),
-        "statsite_address": S("Where metrics go by TCP: `host:port`."),
+        "retry_failed_connection": B(
+            "", idle("connections to metric sinks are always retried")
+        ),
+        "statsd_address": S(
+            "Address (`host:port`) of a StatsD server that receives metrics over UDP."
+        ),
+        "statsite_address": S(
+            "Address (`host:port`) of a Statsite server that receives metrics over TCP."
+        ),
     },
     {},
 )
 _CA_FILE = S(
-    "Certificates that are trusted: of servers and of who comes, and of HTTPS checks "
-    "with `enable_agent_tls_for_checks`."
+    "PEM file with the CA certificates used to verify servers and clients. HTTPS "
+    "checks also use it if `enable_agent_tls_for_checks` is set."
 )
-_CA_PATH = S("A folder of such certificates.")
+_CA_PATH = S("Directory of CA certificates, used in the same way as `ca_file`.")
 _CERT_FILE = S(
-    "The certificate shown by HTTPS, among agents, and by HTTPS checks with "
-    "`enable_agent_tls_for_checks`."
+    "PEM file with the certificate that the agent presents for HTTPS and RPC. HTTPS "
+    "checks also present it if `enable_agent_tls_for_checks` is set."
 )
-_KEY_FILE = S("The private key of `cert_file`.")
+_KEY_FILE = S("PEM file with the private key for `cert_file`.")
 _MIN_VERSION = S(
-    "The oldest TLS taken: `tls12` or `tls13`; older ones are never spoken, and "
-    "`tls10` and `tls11` mean `tls12`.",
+    "Minimum TLS version: `tls12` or `tls13`. Older versions are not supported; "
+    "`tls10` and `tls11` are treated as `tls12`.",
     default="tls12",
 )
 _CIPHERS = S(
-    "What TLS 1.2 may use: Consul's names with commas between. Those without forward "
-    "secrecy are refused."
+    "Comma-separated TLS 1.2 cipher suites, named as in Consul. Suites without "
+    "forward secrecy are rejected."
 )
 _VERIFY_HTTPS = B(
-    "Whether HTTPS is for those alone who show a certificate of `ca_file`.",
+    "Requires HTTPS clients to present a certificate signed by a CA in `ca_file` "
+    "(mTLS).",
     default="false",
 )
 _VERIFY_RPC = B(
-    "Whether the RPC port is for those alone who use TLS and show a certificate of "
-    "`ca_file`. Set `verify_outgoing` on every agent first.",
+    "Requires RPC connections to use TLS and present a certificate signed by a CA in "
+    "`ca_file` (mTLS). Set `verify_outgoing` on every agent first.",
     default="false",
 )
 _VERIFY_INCOMING = B(
-    "Sets `verify_incoming_https` and `verify_incoming_rpc`.", default="false"
+    "Enables both `verify_incoming_https` and `verify_incoming_rpc`.", default="false"
 )
 _VERIFY_OUTGOING = B(
-    "Whether this agent asks servers by TLS alone, of a certificate of `ca_file`.",
+    "Requires TLS for connections to servers, and verifies their certificates "
+    "against `ca_file`.",
     default="false",
 )
 _VERIFY_NAMES = B(
-    "Whether servers asked have to have `server.DATACENTER.DOMAIN` in their "
-    "certificates; sets `verify_outgoing`. With `verify_incoming_rpc` Raft is for "
-    "such servers alone, too.",
+    "Requires server certificates to be valid for `server.DATACENTER.DOMAIN`. "
+    "Implies `verify_outgoing`. With `verify_incoming_rpc`, incoming Raft "
+    "connections also need such a certificate.",
     default="false",
 )
 
 
-def _instead(listener: str) -> dict[str, Spec]:
+def _listener_overrides(listener: str) -> dict[str, Spec]:
     return {
-        name: S(f"Instead of `{name}`, for {listener}.")
+        name: S(f"Overrides `{name}` for {listener}.")
         for name in (
             *("ca_file", "ca_path", "cert_file", "key_file"),
             *("tls_min_version", "tls_cipher_suites"),
@@ -118,7 +139,7 @@ def _instead(listener: str) -> dict[str, Spec]:
     }
 
 
-_TLS_PART = obj(
+_TLS_DEFAULTS = obj(
     ca_file=_CA_FILE,
     ca_path=_CA_PATH,
     cert_file=_CERT_FILE,
@@ -130,10 +151,10 @@ _TLS_PART = obj(
     verify_server_hostname=_VERIFY_NAMES,
 )
 _TLS = obj(
-    defaults=_TLS_PART,
+    defaults=_TLS_DEFAULTS,
     internal_rpc=Obj(
         {
-            **_instead("the RPC port"),
+            **_listener_overrides("the RPC port"),
             "verify_incoming": _VERIFY_RPC,
             "verify_outgoing": _VERIFY_OUTGOING,
             "verify_server_hostname": _VERIFY_NAMES,
@@ -142,38 +163,51 @@ _TLS = obj(
     ),
     https=Obj(
         {
-            **_instead("HTTPS"),
+            **_listener_overrides("HTTPS"),
             "verify_incoming": _VERIFY_HTTPS,
-            "verify_outgoing": B("", idle("HTTPS only answers")),
-            "verify_server_hostname": B("", idle("HTTPS only answers")),
+            "verify_outgoing": B(
+                "", idle("the HTTPS listener makes no outgoing connections")
+            ),
+            "verify_server_hostname": B(
+                "", idle("the HTTPS listener makes no outgoing connections")
+            ),
         },
         {},
     ),
     grpc=Obj(
         {
-            **_instead("the gRPC ports"),
+            **_listener_overrides("the gRPC ports"),
             "verify_incoming": B(
-                "Whether Envoys have to show a certificate of `ca_file`.",
+                "Requires Envoy proxies to present a certificate signed by a CA in "
+                "`ca_file`.",
                 default="false",
             ),
-            "verify_outgoing": B("", idle("the gRPC ports only answer")),
-            "verify_server_hostname": B("", idle("the gRPC ports only answer")),
+            "verify_outgoing": B(
+                "", idle("the gRPC listeners make no outgoing connections")
+            ),
+            "verify_server_hostname": B(
+                "", idle("the gRPC listeners make no outgoing connections")
+            ),
             "use_auto_cert": B(
-                "", idle("a certificate of the servers is used without a `cert_file`")
+                "",
+                idle(
+                    "the certificate issued by the servers is used if "
+                    "`cert_file` is not set"
+                ),
             ),
         },
         {},
     ),
 )
 _UI = obj(
-    enabled=B("Serves the web UI.", default="false; true with `-dev`"),
-    dir=S("A folder of files served in place of the web UI."),
-    content_path=S("Path of the web UI.", default="/ui/"),
+    enabled=B("Serves the built-in web UI.", default="false; true with `-dev`"),
+    dir=S("Directory of static files to serve instead of the built-in web UI."),
+    content_path=S("URL path at which the web UI is served.", default="/ui/"),
     metrics_provider=S("", UI),
     metrics_provider_files=LS("", UI),
     metrics_provider_options_json=S("", UI),
     metrics_proxy=obj(
-        fate=UI,
+        support=UI,
         base_url=S,
         add_headers=ListOf(obj(name=S, value=S)),
         path_allowlist=LS,
@@ -181,37 +215,69 @@ _UI = obj(
     dashboard_url_templates=MS("", UI),
 )
 _AUTO_CONFIG = obj(
-    enabled=B("Asks servers for the settings that a new client agent needs."),
-    intro_token=S("The JWT that introduces it; else `CONSUL_INTRO_TOKEN`."),
-    intro_token_file=S("The file with that JWT."),
-    server_addresses=LS("Whom to ask, at the port for RPC."),
-    dns_sans=LS("Further names in the agent's certificate."),
-    ip_sans=LS("Further addresses in the agent's certificate."),
+    enabled=B(
+        "Makes this client agent request its initial configuration from the servers."
+    ),
+    intro_token=S(
+        "JWT that authorizes the auto-config request. It can also be set in "
+        "`CONSUL_INTRO_TOKEN`."
+    ),
+    intro_token_file=S("File that contains the JWT for the auto-config request."),
+    server_addresses=LS(
+        "RPC addresses of the servers to request the configuration from."
+    ),
+    dns_sans=LS("Additional DNS names (SANs) for the agent's certificate."),
+    ip_sans=LS("Additional IP addresses (SANs) for the agent's certificate."),
     authorization=obj(
-        enabled=B("Tells new client agents their settings."),
+        enabled=B("Makes this server accept auto-config requests from client agents."),
         static=obj(
-            allow_reuse=B("", idle("a token may introduce an agent again")),
-            claim_mappings=MS("Names for claims, by claim."),
-            list_claim_mappings=MS("Names for claims that are lists, by claim."),
-            claim_assertions=LS(
-                'Filters that claims have to pass, such as `value.node == "${node}"`.'
+            allow_reuse=B("", idle("an intro token can always be reused")),
+            claim_mappings=MS(
+                "Maps JWT claims to the names used in `claim_assertions`."
             ),
-            jwt_supported_algs=LS("Algorithms that tokens may be signed with."),
-            bound_audiences=LS("Tokens have to be for one of these."),
-            bound_issuer=S("Tokens have to be of this issuer."),
-            jwks_url=S("Where the issuer's keys are."),
-            jwks_ca_cert=S("PEM of the authority of that server."),
-            jwt_validation_pub_keys=LS("The issuer's keys, as PEM."),
-            oidc_discovery_url=S("The issuer's URL, where it tells of its keys."),
-            oidc_discovery_ca_cert=S("PEM of the authority of that server."),
-            expiration_leeway=S("How long tokens hold beyond their end."),
-            not_before_leeway=S("How long tokens hold before their time."),
-            clock_skew_leeway=S("How far clocks may differ."),
+            list_claim_mappings=MS(
+                "Maps list-valued JWT claims to the names used in `claim_assertions`."
+            ),
+            claim_assertions=LS(
+                "Filter expressions that the claims must match, such as `value.node "
+                '== "${node}"`.'
+            ),
+            jwt_supported_algs=LS("Signing algorithms accepted for the JWT."),
+            bound_audiences=LS(
+                "Accepted audiences. The JWT's `aud` claim must match one of them."
+            ),
+            bound_issuer=S("Required value of the JWT's `iss` claim."),
+            jwks_url=S(
+                "URL of the JSON Web Key Set (JWKS) used to verify JWT signatures."
+            ),
+            jwks_ca_cert=S(
+                "PEM-encoded CA certificate used to verify the server at `jwks_url`."
+            ),
+            jwt_validation_pub_keys=LS(
+                "PEM-encoded public keys used to verify JWT signatures."
+            ),
+            oidc_discovery_url=S(
+                "Issuer URL from which the signing keys are found by OIDC discovery."
+            ),
+            oidc_discovery_ca_cert=S(
+                "PEM-encoded CA certificate used to verify the server at "
+                "`oidc_discovery_url`."
+            ),
+            expiration_leeway=S(
+                "How long a JWT is still accepted after it expires, as a duration."
+            ),
+            not_before_leeway=S(
+                "How long before its `nbf` time a JWT is accepted, as a duration."
+            ),
+            clock_skew_leeway=S(
+                "Clock skew tolerated when validating a JWT's time claims, as a "
+                "duration."
+            ),
         ),
     ),
 )
 _LOG_STORE = obj(
-    fate=idle("the log has a form of its own"),
+    support=idle("the Raft log uses pyconsul's own storage format"),
     backend=S,
     disable_log_cache=B,
     boltdb=obj(no_freelist_sync=B),
@@ -223,406 +289,618 @@ _LOG_STORE = obj(
 def _gossip(*defaults: str) -> Obj:
     nodes, interval, probe, timeout, suspicion, retransmit = defaults
     return obj(
-        gossip_nodes=I("Members that news is sent to in a round.", default=nodes),
+        gossip_nodes=I(
+            "Number of members that receive gossip messages in each round.",
+            default=nodes,
+        ),
         gossip_interval=DURATION(
-            "Time between rounds; a shorter one spreads news faster, by more packets.",
+            "Time between gossip rounds. A shorter interval spreads updates faster "
+            "but sends more packets.",
             default=interval,
         ),
         probe_interval=DURATION(
-            "Time between two probes of other members.", default=probe
+            "Time between failure detection probes.", default=probe
         ),
         probe_timeout=DURATION(
-            "How long a probe's answer may take before others probe, too.",
+            "How long to wait for a probe's acknowledgement before probing "
+            "indirectly through other members.",
             default=timeout,
         ),
         suspicion_mult=I(
-            "How patient others are with a silent member before it has failed.",
+            "Multiplier for how long an unresponsive member stays suspect before it "
+            "is declared failed.",
             default=suspicion,
         ),
-        retransmit_mult=I("How often news is passed on.", default=retransmit),
+        retransmit_mult=I(
+            "Multiplier for the number of times that a gossip message is "
+            "retransmitted.",
+            default=retransmit,
+        ),
     )
 
 
 SCHEMA = obj(
     {"non_voting_server": "read_replica"},
     acl=obj(
-        enabled=B("Requests need tokens with the right for what they do."),
+        enabled=B("Enables ACLs, so that each request is authorized by its token."),
         default_policy=S(
-            "`allow` or `deny`: what no rule is about.", default="`allow`"
+            "Whether to `allow` or `deny` a request that matches no ACL rule.",
+            default="`allow`",
         ),
         down_policy=S(
-            "Where no server answers: `allow`, `deny`, or `extend-cache` and "
-            "`async-cache`: what was known.",
+            "What to do when no server is available to resolve a token: `allow` or "
+            "`deny` the request, or use the cached permissions (`extend-cache`, "
+            "`async-cache`).",
             default="`extend-cache`",
         ),
-        token_ttl=S("How long clients keep the rights of a token.", default="30s"),
-        policy_ttl=S("", idle("`token_ttl` is for all that a token has")),
-        role_ttl=S("", idle("`token_ttl` is for all that a token has")),
-        enable_key_list_policy=B("Listing keys needs the level `list`."),
-        enable_token_replication=B(
-            "Outside `primary_datacenter`: copies its global tokens, and allows local "
-            "tokens and auth methods."
+        token_ttl=S(
+            "How long client agents cache a token's permissions, as a duration.",
+            default="30s",
         ),
-        enable_token_persistence=B("Tokens set by the API outlive a restart."),
+        policy_ttl=S("", idle("`token_ttl` also applies to a token's policies")),
+        role_ttl=S("", idle("`token_ttl` also applies to a token's roles")),
+        enable_key_list_policy=B("Requires `list` permission to list KV keys."),
+        enable_token_replication=B(
+            "In a secondary datacenter, replicates global tokens from "
+            "`primary_datacenter` and enables local tokens and auth methods."
+        ),
+        enable_token_persistence=B(
+            "Stores agent tokens set through the API so that they survive a restart."
+        ),
         first_tokens=ListOf(obj(name=S, secret=S, rules=S))(
-            "Tokens that the first leader makes, each with a policy of that name."
+            "Tokens that the first leader creates (`name`, `secret`, `rules`). Each "
+            "token gets a policy with the same name."
         ),
         tokens=obj(
-            master=S("Old name of `initial_management`."),
+            master=S("Legacy name of `initial_management`."),
             initial_management=S(
-                "A token with every right, which the first leader makes."
+                "Secret of the bootstrap token: a management token that the first "
+                "leader creates."
             ),
-            replication=S("Sent with what is copied from `primary_datacenter`."),
-            agent_master=S("Old name of `agent_recovery`."),
-            agent_recovery=S("Steers this agent also while no server answers."),
-            default=S("Sent with requests that bring no token."),
-            agent=S("Sent with what the agent itself asks of servers."),
+            replication=S("Token used to replicate data from `primary_datacenter`."),
+            agent_master=S("Legacy name of `agent_recovery`."),
+            agent_recovery=S(
+                "Token that can manage this agent even when no server is available."
+            ),
+            default=S("Token used for requests that do not provide one."),
+            agent=S("Token used for the agent's own requests to the servers."),
             config_file_service_registration=S(
-                "Registers services and checks of files without a token; else "
-                "`default`."
+                "Token used to register services and checks from configuration files "
+                "that set no token. Falls back to the `default` token."
             ),
-            dns=S("Sent with what DNS asks; else `default`."),
+            dns=S("Token used for DNS queries. Falls back to the `default` token."),
             managed_service_provider=ListOf(obj(accessor_id=S, secret_id=S))(
                 "", ENTERPRISE
             ),
         ),
     ),
-    acl_datacenter=S("Old name of `primary_datacenter`; switches ACLs on."),
-    acl_default_policy=S("Old name of `acl.default_policy`."),
-    acl_down_policy=S("Old name of `acl.down_policy`."),
-    acl_ttl=S("Old name of `acl.token_ttl`."),
-    acl_token=S("Old name of `acl.tokens.default`."),
-    acl_agent_token=S("Old name of `acl.tokens.agent`."),
-    acl_agent_master_token=S("Old name of `acl.tokens.agent_recovery`."),
-    acl_master_token=S("Old name of `acl.tokens.initial_management`."),
-    acl_replication_token=S("Old name of `acl.tokens.replication`."),
-    acl_enable_key_list_policy=B("Old name of `acl.enable_key_list_policy`."),
-    acl_enforce_version_8=B("", idle("deprecated; says so")),
-    enable_acl_replication=B("Old name of `acl.enable_token_replication`."),
+    acl_datacenter=S(
+        "Legacy name of `primary_datacenter`. Setting it also enables ACLs."
+    ),
+    acl_default_policy=S("Legacy name of `acl.default_policy`."),
+    acl_down_policy=S("Legacy name of `acl.down_policy`."),
+    acl_ttl=S("Legacy name of `acl.token_ttl`."),
+    acl_token=S("Legacy name of `acl.tokens.default`."),
+    acl_agent_token=S("Legacy name of `acl.tokens.agent`."),
+    acl_agent_master_token=S("Legacy name of `acl.tokens.agent_recovery`."),
+    acl_master_token=S("Legacy name of `acl.tokens.initial_management`."),
+    acl_replication_token=S("Legacy name of `acl.tokens.replication`."),
+    acl_enable_key_list_policy=B("Legacy name of `acl.enable_key_list_policy`."),
+    acl_enforce_version_8=B("", idle("deprecated; the agent logs a warning")),
+    enable_acl_replication=B("Legacy name of `acl.enable_token_replication`."),
     addresses=obj(
         dns=S(
-            "Where DNS listens; several with blanks between.", default="`client_addr`"
+            "Bind addresses of the DNS server, separated by spaces.",
+            default="`client_addr`",
         ),
-        http=S("Where HTTP listens, also `unix:///path`.", default="`client_addr`"),
-        https=S("Where HTTPS listens.", default="`client_addr`"),
-        grpc=S("Where Envoys are told what to do.", default="`client_addr`"),
-        grpc_tls=S("Where `ports.grpc_tls` listens.", default="`client_addr`"),
+        http=S(
+            "Bind addresses of the HTTP API. Use `unix:///path` for a Unix socket.",
+            default="`client_addr`",
+        ),
+        https=S("Bind addresses of the HTTPS API.", default="`client_addr`"),
+        grpc=S(
+            "Bind addresses of the gRPC server that configures Envoy proxies (xDS).",
+            default="`client_addr`",
+        ),
+        grpc_tls=S(
+            "Bind addresses of the gRPC server on `ports.grpc_tls`.",
+            default="`client_addr`",
+        ),
     ),
     advertise_addr=S(
-        "The address other agents use.", default="`bind_addr`, or found out"
+        "Address that other agents use to reach this agent.",
+        default="`bind_addr`, or auto-detected",
     ),
     advertise_addr_wan=S(
-        "The address agents of other datacenters use.", default="`advertise_addr`"
+        "Address that agents in other datacenters use to reach this agent.",
+        default="`advertise_addr`",
     ),
-    advertise_addr_ipv4=S("The agent's IPv4 address, where it has both kinds."),
-    advertise_addr_ipv6=S("The agent's IPv6 address, where it has both kinds."),
-    advertise_addr_wan_ipv4=S("The agent's IPv4 address for other datacenters."),
-    advertise_addr_wan_ipv6=S("The agent's IPv6 address for other datacenters."),
+    advertise_addr_ipv4=S("IPv4 address to advertise on a dual-stack host."),
+    advertise_addr_ipv6=S("IPv6 address to advertise on a dual-stack host."),
+    advertise_addr_wan_ipv4=S("IPv4 address to advertise to other datacenters."),
+    advertise_addr_wan_ipv6=S("IPv6 address to advertise to other datacenters."),
     advertise_reconnect_timeout=DURATION(
-        "How long others remember this client agent once it failed; 0: their "
-        "`reconnect_timeout` holds."
+        "How long other agents keep this client agent in their member lists after it "
+        "fails. With 0, they use their own `reconnect_timeout`."
     ),
-    alt_domain=S("A second domain that DNS answers for."),
+    alt_domain=S("Additional domain that the DNS interface serves."),
     audit=ANY("", ENTERPRISE),
     auto_config=_AUTO_CONFIG,
     auto_encrypt=obj(
         allow_tls=B(
-            "Signs the certificates of client agents, and lets those in that have one."
+            "Makes this server sign certificates for client agents and accept "
+            "connections that present them."
         ),
-        tls=B("Gets the agent's certificate from the servers of `retry_join`."),
-        dns_san=LS("Further names in that certificate."),
-        ip_san=LS("Further addresses in that certificate."),
+        tls=B(
+            "Makes this client agent request its TLS certificate from the "
+            "servers in `retry_join`."
+        ),
+        dns_san=LS("Additional DNS names (SANs) for the auto-encrypt certificate."),
+        ip_san=LS("Additional IP addresses (SANs) for the auto-encrypt certificate."),
     ),
-    auto_reload_config=B("Reloads when a configuration file has changed."),
+    auto_reload_config=B(
+        "Reloads the configuration when a configuration file changes."
+    ),
     autopilot=obj(
         cleanup_dead_servers=B(
-            "Removes failed servers from Raft once others took their place."
+            "Removes failed servers from the Raft configuration once they have been "
+            "replaced."
         ),
         disable_upgrade_migration=B("", ENTERPRISE),
         last_contact_threshold=DURATION(
-            "A server that has not heard the leader for longer is not healthy."
+            "Maximum time without contact with the leader before a server is "
+            "considered unhealthy."
         ),
-        max_trailing_logs=I("A server that is more entries behind is not healthy."),
-        min_quorum=I("Servers that stay in Raft though they failed."),
+        max_trailing_logs=I(
+            "Maximum number of log entries that a server can trail the leader by "
+            "before it is considered unhealthy."
+        ),
+        min_quorum=I(
+            "Minimum number of servers to keep in the Raft configuration when "
+            "removing failed servers."
+        ),
         redundancy_zone_tag=S("", ENTERPRISE),
         server_stabilization_time=DURATION(
-            "How long a new server has to be healthy before it votes."
+            "How long a new server must be healthy before it becomes a voter."
         ),
         upgrade_version_tag=S("", ENTERPRISE),
     ),
-    bind_addr=S("Where gossip and RPC listen: one IP address."),
-    bootstrap=B("Lets this server lead alone; for one server of a new cluster."),
-    bootstrap_expect=I("Founds the cluster once so many servers have met."),
+    bind_addr=S("IP address that gossip and server RPC bind to."),
+    bootstrap=B(
+        "Lets this server elect itself leader. Use it on only one server of a "
+        "new cluster."
+    ),
+    bootstrap_expect=I(
+        "Number of servers to wait for before bootstrapping the cluster."
+    ),
     ca_file=_CA_FILE,
     ca_path=_CA_PATH,
     cache=obj(
-        entry_fetch_rate=RATE("How often servers are asked for one cached answer."),
+        entry_fetch_rate=RATE(
+            "Rate limit for refreshing one agent cache entry from the servers."
+        ),
         entry_fetch_max_burst=I(
-            "How many such questions may follow at once, with `cache.entry_fetch_rate`."
+            "Burst size, in requests, for `cache.entry_fetch_rate`."
         ),
     ),
     cert_file=_CERT_FILE,
-    check=CHECK("A check of the node; each file may have one."),
-    checks=ListOf(CHECK)("Checks of the node, or with `service_id` of a service."),
+    check=CHECK("A health check definition. Each file can contain one."),
+    checks=ListOf(CHECK)(
+        "Health check definitions. A check belongs to the node unless it sets "
+        "`service_id`."
+    ),
     check_output_max_size=BYTES(
-        "How much of a check's output is kept; the rest is cut."
+        "Maximum size of a check's output. Longer output is truncated."
     ),
     check_update_interval=DURATION(
-        "How long a new output waits to be told while the status is the same; longer: "
-        "fewer writes. 0: it is told at once."
+        "How long to delay syncing a check's new output when its status is "
+        "unchanged. A longer interval causes fewer writes; 0 syncs immediately."
     ),
     client_addr=S(
-        "Where HTTP and DNS listen; several with blanks between.", default="127.0.0.1"
+        "Bind addresses of the client interfaces (HTTP, HTTPS, DNS and gRPC), "
+        "separated by spaces.",
+        default="127.0.0.1",
     ),
-    cloud=ANY("", idle("there is no HCP to link to")),
+    cloud=ANY("", idle("linking to HCP is not supported")),
     config_entries=obj(
-        bootstrap=ListOf(ANY)("Config entries a leader writes where there are none.")
+        bootstrap=ListOf(ANY)(
+            "Config entries that a new leader creates if they do not exist."
+        )
     ),
     connect=obj(
         enabled=B(
-            "Has the leader keep a certificate authority for services and agents.",
-            default="false, with `-dev` true",
+            "Enables the service mesh CA, which issues certificates for services and "
+            "agents.",
+            default="false; true with `-dev`",
         ),
         ca_provider=S(
-            'Who has the key of the root: "consul", which is the cluster itself, '
-            'or "vault".',
+            'CA provider that holds the root key: "consul" (built-in) or "vault".',
             default='"consul"',
         ),
         ca_config=ANY(
-            "Settings of the authority in a new cluster; later "
-            "`PUT /v1/connect/ca/configuration` changes them."
+            "Initial CA configuration of a new cluster. To change it afterwards, use "
+            "`PUT /v1/connect/ca/configuration`."
         ),
         enable_mesh_gateway_wan_federation=B("", MESH),
         test_ca_leaf_root_change_spread=S("", MESH),
     ),
-    data_dir=S("The agent's folder; needed but with `-dev`."),
-    datacenter=S("The agent's datacenter."),
-    default_intention_policy=S("", MESH),
-    default_query_time=DURATION("How long a blocking query without `wait` waits."),
-    disable_anonymous_signature=B("", idle("nothing is ever sent home")),
-    disable_coordinates=B("Measures no distances: `rtt` and `?near` have no data."),
-    disable_host_node_id=B("Draws the node's ID instead of taking the machine's."),
-    disable_http_unprintable_char_filter=B(
-        "Takes paths with control characters, for keys that have them.", default="false"
+    data_dir=S(
+        "Directory in which the agent stores its state. Required except with `-dev`."
     ),
-    disable_keyring_file=B("Keeps the keys of gossip in memory alone."),
-    disable_remote_exec=B("Refuses `pyconsul exec`."),
-    disable_update_check=B("", idle("no update is ever looked for")),
-    discard_check_output=B("Keeps no output of checks, which change often."),
+    datacenter=S("Name of the agent's datacenter."),
+    default_intention_policy=S("", MESH),
+    default_query_time=DURATION(
+        "How long a blocking query waits if it has no `wait` parameter."
+    ),
+    disable_anonymous_signature=B("", idle("pyconsul sends no usage data")),
+    disable_coordinates=B(
+        "Disables network coordinates, which `rtt` and `?near` depend on."
+    ),
+    disable_host_node_id=B(
+        "Generates a random node ID instead of deriving it from the host."
+    ),
+    disable_http_unprintable_char_filter=B(
+        "Accepts URL paths with control characters, so that KV keys that contain "
+        "them can be accessed.",
+        default="false",
+    ),
+    disable_keyring_file=B(
+        "Keeps gossip encryption keys only in memory, without writing a keyring file."
+    ),
+    disable_remote_exec=B("Ignores remote execution requests from `pyconsul exec`."),
+    disable_update_check=B("", idle("pyconsul never checks for updates")),
+    discard_check_output=B(
+        "Discards the output of health checks, to avoid writes when it changes often."
+    ),
     discovery_max_stale=DURATION(
-        "Lets any server answer reads of services and health if it is no older; 0: the "
-        "leader answers."
+        "Maximum staleness of catalog and health reads that any server can serve. "
+        "With 0, the leader serves them."
     ),
     dns_config=obj(
-        allow_stale=B("Lets any server answer; else the leader does."),
-        a_record_limit=I("Most addresses in an answer; 0: all."),
-        cache_max_age=DURATION("How old an answer of `use_cache` may be; 0: any age."),
-        disable_compression=B("Writes names in full."),
-        enable_additional_node_meta_txt=B("Adds the node's metadata as TXT records."),
-        enable_truncate=B("Marks answers that were cut, so that clients ask by TCP."),
-        max_stale=DURATION("The leader is asked where an answer is older."),
-        node_ttl=DURATION("TTL of answers about nodes."),
-        only_passing=B("Leaves out instances with warnings, too."),
-        prefer_namespace=B("", ENTERPRISE),
-        recursor_strategy=S("`sequential` or `random`: the order of `recursors`."),
-        recursor_timeout=DURATION("How long one of `recursors` may take."),
-        service_ttl=MS("TTL by service: a name, `prefix*` or `*`, as durations."),
-        soa=obj(
-            refresh=SECONDS("`refresh` of the SOA record.", default="3600"),
-            retry=SECONDS("`retry` of the SOA record.", default="600"),
-            expire=SECONDS("`expire` of the SOA record.", default="86400"),
-            min_ttl=SECONDS("TTL of answers that a name does not exist.", default="0"),
+        allow_stale=B(
+            "Lets any server serve DNS queries. If false, only the leader does."
         ),
-        udp_answer_limit=I("Most records sent by UDP to clients without EDNS."),
-        use_cache=B("Answers from data that a client agent follows."),
+        a_record_limit=I(
+            "Maximum number of addresses in a DNS response. 0 means no limit."
+        ),
+        cache_max_age=DURATION(
+            "Maximum age of a cached result with `use_cache`. 0 means no limit."
+        ),
+        disable_compression=B("Disables name compression in DNS responses."),
+        enable_additional_node_meta_txt=B(
+            "Adds node metadata to DNS responses as TXT records."
+        ),
+        enable_truncate=B(
+            "Sets the truncated (TC) flag on incomplete UDP responses, so that "
+            "clients retry over TCP."
+        ),
+        max_stale=DURATION(
+            "Maximum staleness of a result. An older result is read again from "
+            "the leader."
+        ),
+        node_ttl=DURATION("TTL of the records for node lookups."),
+        only_passing=B(
+            "Excludes instances with warning checks as well as those with "
+            "critical checks."
+        ),
+        prefer_namespace=B("", ENTERPRISE),
+        recursor_strategy=S(
+            "Order in which `recursors` are tried: `sequential` or `random`."
+        ),
+        recursor_timeout=DURATION("Timeout for a query to one of the `recursors`."),
+        service_ttl=MS(
+            "TTL of the records for service lookups. Maps a service name, "
+            "`prefix*` or `*` to a duration."
+        ),
+        soa=obj(
+            refresh=SECONDS("Refresh interval in the SOA record.", default="3600"),
+            retry=SECONDS("Retry interval in the SOA record.", default="600"),
+            expire=SECONDS("Expiry time in the SOA record.", default="86400"),
+            min_ttl=SECONDS(
+                "Minimum TTL in the SOA record, which controls negative caching.",
+                default="0",
+            ),
+        ),
+        udp_answer_limit=I(
+            "Maximum number of records in a UDP response to a client without EDNS."
+        ),
+        use_cache=B(
+            "Makes a client agent serve DNS queries from its cache, which it "
+            "updates in the background."
+        ),
     ),
-    domain=S("The domain that DNS answers for."),
+    domain=S("Domain that the DNS interface serves."),
     enable_agent_tls_for_checks=B(
-        "Gives HTTPS checks the agent's certificates.", default="false"
+        "Makes HTTPS checks use the agent's TLS certificate and CA.", default="false"
     ),
     enable_central_service_config=B(
-        "Puts what config entries say under what proxies were registered with.",
+        "Merges the defaults from config entries into proxy registrations. Values in "
+        "the registration take precedence.",
         default="true",
     ),
-    enable_debug=B("Serves profiles below `/debug/pprof`."),
-    enable_local_script_checks=B("Allows checks that run programs, from files alone."),
-    enable_script_checks=B(
-        "Allows checks that run programs from the API, too: who reaches it can run any."
+    enable_debug=B("Serves profiling endpoints under `/debug/pprof`."),
+    enable_local_script_checks=B(
+        "Enables script checks that are defined in configuration files."
     ),
-    enable_syslog=B("Logs to syslog, too."),
-    encrypt=S("Key of gossip, from `pyconsul keygen`."),
-    encrypt_verify_incoming=B("Drops gossip that is not encrypted."),
-    encrypt_verify_outgoing=B("Encrypts gossip; false while a cluster takes up a key."),
-    experiments=LS("", idle("there are none")),
+    enable_script_checks=B(
+        "Enables script checks from configuration files and from the HTTP API. Any "
+        "caller that can register a check can then run programs on the host."
+    ),
+    enable_syslog=B("Also sends logs to syslog."),
+    encrypt=S("Gossip encryption key, in base64. Generate one with `pyconsul keygen`."),
+    encrypt_verify_incoming=B("Drops unencrypted incoming gossip."),
+    encrypt_verify_outgoing=B(
+        "Encrypts outgoing gossip. Set it to false while enabling encryption on "
+        "a running cluster."
+    ),
+    experiments=LS("", idle("pyconsul has no experimental features")),
     gossip_lan=_gossip("3", "200ms", "1s", "500ms", "4", "4"),
     gossip_wan=_gossip("4", "500ms", "5s", "3s", "6", "4"),
     http_config=obj(
-        block_endpoints=LS("Beginnings of paths that are answered by 403."),
-        allow_write_http_from=LS("Networks that may write; others get a 403."),
-        response_headers=MS("Headers added to each answer."),
-        use_cache=B("Answers `?cached` from the agent's cache."),
+        block_endpoints=LS("URL path prefixes to block with HTTP 403."),
+        allow_write_http_from=LS(
+            "Networks (CIDR) from which write requests are allowed. Writes from "
+            "other addresses get HTTP 403."
+        ),
+        response_headers=MS("Headers added to every HTTP response."),
+        use_cache=B("Serves requests with `?cached` from the agent cache."),
         max_header_bytes=BYTES(
-            "Largest head of a request, its line and headers; 0: 1 MiB."
+            "Maximum size of a request line and its headers. 0 means 1 MiB."
         ),
     ),
     key_file=_KEY_FILE,
     leave_on_terminate=B(
-        "Leaves the cluster at SIGTERM.", default="clients true, servers false"
+        "Leaves the cluster gracefully on SIGTERM.",
+        default="true on clients, false on servers",
     ),
     license_path=S("", ENTERPRISE),
     limits=obj(
         http_max_conns_per_client=I(
-            "HTTP connections that one address may have; more get a 429."
+            "Maximum number of concurrent HTTP connections from one IP address. "
+            "Additional connections get HTTP 429."
         ),
         https_handshake_timeout=DURATION(
-            "How long the handshake of an HTTPS connection may take."
+            "Timeout for the TLS handshake of an HTTPS connection."
         ),
         rpc_handshake_timeout=DURATION(
-            "How long a new connection may take to say what it is for."
+            "Timeout for a new RPC connection to identify its protocol."
         ),
-        rpc_client_timeout=DURATION("How long a server's answer may take."),
-        rpc_max_burst=I("Calls that may follow at once, with `rpc_rate`."),
-        rpc_max_conns_per_client=I("RPC connections that one address may have."),
-        rpc_rate=RATE("Calls of a client agent to servers; more get a 429. -1: any."),
-        kv_max_value_size=BYTES("Largest value of a key; larger ones get a 413."),
-        txn_max_req_len=BYTES("Largest transaction; larger ones get a 413."),
+        rpc_client_timeout=DURATION(
+            "How long to wait for a server's response to an RPC."
+        ),
+        rpc_max_burst=I("Burst size, in requests, for `rpc_rate`."),
+        rpc_max_conns_per_client=I(
+            "Maximum number of concurrent RPC connections from one IP address."
+        ),
+        rpc_rate=RATE(
+            "Rate limit for a client agent's RPCs to the servers. Requests over "
+            "the limit get HTTP 429. -1 means no limit."
+        ),
+        kv_max_value_size=BYTES(
+            "Maximum size of a KV value. Larger values get HTTP 413."
+        ),
+        txn_max_req_len=BYTES(
+            "Maximum size of a transaction request. Larger requests get HTTP 413."
+        ),
         request_limits=obj(
             mode=S(
-                "`enforcing` refuses calls above the rates, `permissive` logs them.",
+                "Server rate limiting mode: `enforcing` rejects requests over the "
+                "limits, `permissive` only logs them, and `disabled` turns the "
+                "limits off.",
                 default="disabled",
             ),
-            read_rate=RATE("Reads that a server answers; -1: any.", default="-1"),
-            write_rate=RATE("Writes that a server takes; -1: any.", default="-1"),
+            read_rate=RATE(
+                "Rate limit for the reads that a server handles. -1 means no limit.",
+                default="-1",
+            ),
+            write_rate=RATE(
+                "Rate limit for the writes that a server handles. -1 means no limit.",
+                default="-1",
+            ),
         ),
     ),
-    locality=obj(fate=idle("not shown anywhere"), region=S, zone=S),
+    locality=obj(
+        support=idle("the node's locality is not reported or used"), region=S, zone=S
+    ),
     log_file=S(
-        "Logs to a file, too; a folder gets files with the time in their names."
+        "Also writes logs to this file. If the path is a directory, log files with "
+        "timestamped names are created in it."
     ),
-    log_json=B("Logs JSON."),
-    log_level=S("`TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`."),
-    log_rotate_bytes=BYTES("Size at which a new log file is begun; 0: no limit."),
+    log_json=B("Writes logs in JSON format."),
+    log_level=S("Log level: `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`."),
+    log_rotate_bytes=BYTES("Size at which the log file is rotated. 0 means no limit."),
     log_rotate_duration=DURATION(
-        "Age at which a new log file is begun.", default="24h0m0s"
+        "Age at which the log file is rotated.", default="24h0m0s"
     ),
-    log_rotate_max_files=I("Old log files that stay; 0: all, -1: none."),
-    max_query_time=DURATION("The longest `wait` of a blocking query."),
-    node_id=S("The node's ID, a UUID.", default="made once"),
-    node_meta=MS("Metadata of the node, up to 64 pairs."),
-    node_name=S("The node's name, unique in its cluster.", default="the host's"),
-    peering=obj(fate=MESH, enabled=B),
+    log_rotate_max_files=I(
+        "Number of rotated log files to keep. 0 keeps all, and -1 keeps none."
+    ),
+    max_query_time=DURATION("Maximum `wait` time of a blocking query."),
+    node_id=S("Unique ID of the node, as a UUID.", default="generated at first start"),
+    node_meta=MS("Node metadata, up to 64 key/value pairs."),
+    node_name=S(
+        "Name of the node. It must be unique in the cluster.", default="the host name"
+    ),
+    peering=obj(support=MESH, enabled=B),
     performance=obj(
-        leave_drain_time=DURATION("How long a server that left still answers."),
-        raft_multiplier=I(
-            "Stretches the timers of elections, 1 to 10; larger: slow machines lead "
-            "longer, a dead leader is replaced later."
+        leave_drain_time=DURATION(
+            "How long a server keeps serving requests after it leaves the cluster."
         ),
-        rpc_hold_timeout=DURATION("How long a call waits for a new leader."),
+        raft_multiplier=I(
+            "Scales the Raft election timers, from 1 to 10. A larger value keeps "
+            "leadership stable on slow machines but delays the replacement of a "
+            "failed leader."
+        ),
+        rpc_hold_timeout=DURATION("How long an RPC waits for a leader to be elected."),
         grpc_keepalive_interval=S("", GRPC),
         grpc_keepalive_timeout=S("", GRPC),
     ),
-    pid_file=S("A file that has the process's ID while it runs."),
+    pid_file=S("File in which the agent stores its PID while it runs."),
     ports=obj(
-        dns=PORT("DNS, UDP and TCP; -1: off."),
-        expose_max_port=PORT("Last port for paths that checks need of a proxy."),
-        expose_min_port=PORT("First port for paths that checks need of a proxy."),
-        grpc=PORT(
-            "For Envoys (xDS); -1: off. 8502 with `-dev`. Has TLS when HTTPS is on "
-            "and `grpc_tls` is not."
+        dns=PORT("Port of the DNS server (UDP and TCP). -1 disables it."),
+        expose_max_port=PORT(
+            "Last port of the range used to expose health check paths through a proxy."
         ),
-        grpc_tls=PORT("For Envoys, by TLS alone; -1: off."),
-        http=PORT("HTTP; -1: off."),
-        https=PORT("HTTPS; -1: off."),
-        proxy_max_port=I("", idle("unused in Consul, too")),
-        proxy_min_port=I("", idle("unused in Consul, too")),
-        serf_lan=PORT("Gossip in the datacenter, UDP and TCP."),
-        serf_wan=PORT("Gossip among datacenters, of servers; -1: off."),
-        server=PORT("RPC of servers."),
-        sidecar_max_port=PORT("Last port given to a sidecar that names none."),
-        sidecar_min_port=PORT("First port given to a sidecar that names none."),
+        expose_min_port=PORT(
+            "First port of the range used to expose health check paths through a proxy."
+        ),
+        grpc=PORT(
+            "Port of the gRPC server for Envoy (xDS). -1 disables it, and `-dev` "
+            "sets it to 8502. It uses TLS if HTTPS is enabled and `grpc_tls` is not."
+        ),
+        grpc_tls=PORT(
+            "Port of the TLS-only gRPC server for Envoy (xDS). -1 disables it."
+        ),
+        http=PORT("Port of the HTTP API. -1 disables it."),
+        https=PORT("Port of the HTTPS API. -1 disables it."),
+        proxy_max_port=I("", idle("Consul does not use it either")),
+        proxy_min_port=I("", idle("Consul does not use it either")),
+        serf_lan=PORT("Port for LAN gossip (UDP and TCP)."),
+        serf_wan=PORT(
+            "Port for WAN gossip between the servers of different datacenters. "
+            "-1 disables it."
+        ),
+        server=PORT("Port for server RPC and Raft."),
+        sidecar_max_port=PORT(
+            "Last port of the range assigned to sidecar proxies that set no port."
+        ),
+        sidecar_min_port=PORT(
+            "First port of the range assigned to sidecar proxies that set no port."
+        ),
     ),
-    primary_datacenter=S("The datacenter where config entries are written."),
+    primary_datacenter=S(
+        "Datacenter that is authoritative for config entries, ACLs and the root CA."
+    ),
     primary_gateways=LS("", MESH),
     primary_gateways_interval=S("", MESH),
-    protocol=I("", idle("gossip speaks versions 2 and 3 alike")),
+    protocol=I("", idle("gossip always supports protocol versions 2 and 3")),
     raft_logstore=_LOG_STORE,
-    raft_prevote_disabled=B("", idle("pre-votes are asked of all that know them")),
-    raft_protocol=I("3 is the only one taken.", default="3"),
+    raft_prevote_disabled=B(
+        "", idle("pre-vote is always used with servers that support it")
+    ),
+    raft_protocol=I("Raft protocol version. Only 3 is supported.", default="3"),
     raft_snapshot_interval=DURATION(
-        "How often the server looks whether a snapshot is due."
+        "How often a server checks whether to take a Raft snapshot."
     ),
-    raft_snapshot_threshold=I("Entries of the log after which a snapshot is due."),
-    raft_trailing_logs=I("Entries kept after a snapshot, for servers that are behind."),
+    raft_snapshot_threshold=I(
+        "Number of new log entries after which a server takes a snapshot."
+    ),
+    raft_trailing_logs=I(
+        "Number of log entries kept after a snapshot so that slow followers can "
+        "catch up."
+    ),
     read_replica=B("", ENTERPRISE),
-    reconnect_timeout=DURATION("How long a failed member is remembered; at least 8h."),
-    reconnect_timeout_wan=DURATION(
-        "How long a failed member of the WAN pool is remembered; at least 8h."
+    reconnect_timeout=DURATION(
+        "How long a failed member stays in the LAN pool before it is removed. "
+        "The minimum is 8h."
     ),
-    recursors=LS("DNS servers that are asked about all other domains."),
-    rejoin_after_leave=B("Joins again after it has left."),
-    retry_interval=DURATION("Time between attempts of `retry_join`."),
-    retry_interval_wan=DURATION("Time between attempts of `retry_join_wan`."),
-    retry_join=LS("Agents to join, tried until one answers; also `provider=...`."),
-    retry_join_wan=LS("Servers of other datacenters to join, tried until one answers."),
-    retry_max=I("Attempts before the agent gives up and ends; 0: no end."),
+    reconnect_timeout_wan=DURATION(
+        "How long a failed member stays in the WAN pool before it is removed. The "
+        "minimum is 8h."
+    ),
+    recursors=LS("Upstream DNS servers that resolve names outside the Consul domain."),
+    rejoin_after_leave=B("Rejoins the cluster at startup even after a graceful leave."),
+    retry_interval=DURATION("Time between `retry_join` attempts."),
+    retry_interval_wan=DURATION("Time between `retry_join_wan` attempts."),
+    retry_join=LS(
+        "Addresses of agents to join, retried until one succeeds. Use "
+        "`provider=...` for cloud auto-join."
+    ),
+    retry_join_wan=LS(
+        "Addresses of servers in other datacenters to join, retried until one succeeds."
+    ),
+    retry_max=I(
+        "Maximum number of `retry_join` attempts before the agent exits. 0 "
+        "retries indefinitely."
+    ),
     retry_max_wan=I(
-        "Attempts of `retry_join_wan` before the agent gives up and ends; 0: no end."
+        "Maximum number of `retry_join_wan` attempts before the agent exits. 0 "
+        "retries indefinitely."
     ),
     rpc=obj(
-        fate=idle("equal blocking reads share one query to the servers instead"),
+        support=idle(
+            "identical blocking queries share one request to the servers instead"
+        ),
         enable_streaming=B,
     ),
-    segment=S("The network segment that a client agent is in."),
+    segment=S("Network segment that this client agent joins."),
     segments=ListOf(obj(advertise=S, bind=S, name=S, port=I, rpc_listener=B))(
-        "Network segments, the same on all servers: `name` and `port`, and if wanted "
-        "`bind`, `advertise`, `rpc_listener` (RPC at `bind`, too)."
+        "Network segments, which must be the same on all servers. Each has a `name` "
+        "and a `port`, and optionally `bind`, `advertise` and `rpc_listener` (also "
+        "serve RPC on `bind`)."
     ),
-    serf_lan=S("Where gossip in the datacenter listens.", default="`bind_addr`"),
-    serf_lan_allowed_cidrs=LS("Networks the LAN pool takes packets from; none: all."),
-    serf_wan=S("Where gossip among datacenters listens.", default="`bind_addr`"),
-    serf_wan_allowed_cidrs=LS("Networks the WAN pool takes packets from; none: all."),
-    server=B("Makes the agent a server."),
+    serf_lan=S("Bind address for LAN gossip.", default="`bind_addr`"),
+    serf_lan_allowed_cidrs=LS(
+        "Networks (CIDR) from which LAN gossip is accepted. An empty list allows all."
+    ),
+    serf_wan=S("Bind address for WAN gossip.", default="`bind_addr`"),
+    serf_wan_allowed_cidrs=LS(
+        "Networks (CIDR) from which WAN gossip is accepted. An empty list allows all."
+    ),
+    server=B("Runs the agent as a server instead of a client."),
     server_name=S(
-        "What certificates of checked services have to name, where the check does not "
-        "say it; with `enable_agent_tls_for_checks`."
+        "Name that a checked service's certificate must match if the check sets "
+        "none. Applies with `enable_agent_tls_for_checks`."
     ),
-    server_rejoin_age_max=DURATION("A server that was away for longer does not start."),
-    service=SERVICE("A service of the agent; each file may have one."),
-    services=ListOf(SERVICE)("Services of the agent."),
-    session_ttl_min=DURATION("The least TTL of a session."),
+    server_rejoin_age_max=DURATION(
+        "A server that has been offline for longer than this refuses to start. "
+        "The minimum is 6h."
+    ),
+    service=SERVICE("A service definition. Each file can contain one."),
+    services=ListOf(SERVICE)(
+        "Definitions of the services to register with this agent."
+    ),
+    session_ttl_min=DURATION("Minimum TTL of a session."),
     skip_leave_on_interrupt=B(
-        "Stays in the cluster at SIGINT.", default="clients false, servers true"
+        "Stops on SIGINT without leaving the cluster.",
+        default="false on clients, true on servers",
     ),
-    snapshot_agent=ANY("", idle("for shared configuration directories")),
-    start_join=LS("Agents of which one has to be joined for the agent to start."),
+    snapshot_agent=ANY(
+        "",
+        idle(
+            "accepted so that a configuration directory can be shared with the "
+            "snapshot agent"
+        ),
+    ),
+    start_join=LS(
+        "Addresses of agents to join at startup. The agent fails to start if it "
+        "cannot join any of them."
+    ),
     start_join_wan=LS(
-        "Servers of other datacenters of which one has to be joined to start."
+        "Addresses of servers in other datacenters to join at startup. The agent "
+        "fails to start if it cannot join any of them."
     ),
-    syslog_facility=S("Where `enable_syslog` logs to."),
-    tagged_addresses=MS("More addresses of the node, by name."),
+    syslog_facility=S("Syslog facility used with `enable_syslog`."),
+    tagged_addresses=MS("Additional addresses of the node, keyed by tag."),
     telemetry=_TELEMETRY,
     tls=_TLS,
     tls_cipher_suites=_CIPHERS,
     tls_min_version=_MIN_VERSION,
-    tls_prefer_server_cipher_suites=B("", idle("deprecated; the library decides")),
+    tls_prefer_server_cipher_suites=B(
+        "", idle("deprecated; the TLS library chooses the order")
+    ),
     translate_wan_addrs=B(
-        "Answers about other datacenters have their `wan` addresses."
+        "Returns `wan` addresses in responses about other datacenters."
     ),
-    ui=B("Old name of `ui_config.enabled`."),
+    ui=B("Legacy name of `ui_config.enabled`."),
     ui_config=_UI,
-    ui_content_path=S("Old name of `ui_config.content_path`."),
-    ui_dir=S("Old name of `ui_config.dir`."),
+    ui_content_path=S("Legacy name of `ui_config.content_path`."),
+    ui_dir=S("Legacy name of `ui_config.dir`."),
     unix_sockets=obj(
-        group=S("Group of the sockets HTTP listens on, name or number."),
-        mode=S('Mode of the sockets HTTP listens on, such as `"0770"`.'),
-        user=S("Owner of the sockets HTTP listens on, name or number."),
+        group=S("Group that owns the HTTP Unix sockets, as a name or GID."),
+        mode=S('File mode of the HTTP Unix sockets, such as `"0770"`.'),
+        user=S("User that owns the HTTP Unix sockets, as a name or UID."),
     ),
-    use_streaming_backend=B("", idle("equal blocking reads share one query instead")),
+    use_streaming_backend=B(
+        "", idle("identical blocking queries share one request instead")
+    ),
     verify_incoming=_VERIFY_INCOMING,
     verify_incoming_https=_VERIFY_HTTPS,
     verify_incoming_rpc=_VERIFY_RPC,
     verify_outgoing=_VERIFY_OUTGOING,
     verify_server_hostname=_VERIFY_NAMES,
-    watches=ListOf(ANY)("Programs or URLs called when data changes."),
-    xds=obj(fate=GRPC, update_max_per_second=RATE),
+    watches=ListOf(ANY)(
+        "Watches, which run a program or call a URL when data changes."
+    ),
+    xds=obj(support=GRPC, update_max_per_second=RATE),
 )

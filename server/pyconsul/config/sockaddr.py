@@ -1,4 +1,4 @@
-"""Address templates in the configuration: the client library's, our error."""
+"""Evaluate go-sockaddr address templates and report errors as ``ConfigError``."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from pyconsul_client.formats.sockaddr import Interfaces, SockaddrError
 
 
 class TemplateError(ConfigError):
-    """The template cannot be read or evaluated; the text says why."""
+    """An address template cannot be parsed or evaluated."""
 
 
 def evaluate(text: str, interfaces: Interfaces) -> str:
-    """Return a text with its templates filled in; raises ``TemplateError``."""
+    """Evaluate the address templates in ``text``; raise ``TemplateError`` on
+    failure.
+    """
     try:
         return sockaddr.evaluate(text, interfaces)
     except SockaddrError as error:

@@ -1,4 +1,4 @@
-"""Reading configuration files and directories, and merging their keys."""
+"""Read configuration files and directories, and merge their keys."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _TLS_LISTENERS = {"defaults", "https", "internal_rpc", "grpc"}
 def read_sources(
     paths: Sequence[str], config_format: str, warn: Callable[[str], None]
 ) -> list[dict[str, Any]]:
-    """Return the decoded keys of every file named, directories expanded."""
+    """Return the decoded keys of each file in ``paths``, expanding directories."""
     found: list[dict[str, Any]] = []
     for path in paths:
         if os.path.isdir(path):
             names = [os.path.join(path, name) for name in sorted(os.listdir(path))]
-            # A link to nowhere is read, too, and so refused by its name.
+            # Include dangling symlinks so that they cause an error with their name.
             files = [
                 one for one in names if os.path.isfile(one) or not os.path.exists(one)
             ]
@@ -45,7 +45,7 @@ def _read_file(
     try:
         with open(path, "rb") as file:
             data = file.read(MAX_FILE_SIZE + 1)
-            is_open = bool(os.fstat(file.fileno()).st_mode & stat.S_IROTH)
+            world_readable = bool(os.fstat(file.fileno()).st_mode & stat.S_IROTH)
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise ConfigError(
@@ -65,15 +65,15 @@ def _read_file(
     except ValueError as error:
         raise ConfigError(f"failed to parse {path}: {error}") from None
     found = parse_text(text, kind, path)
-    keys = _find_beside(path, found)
-    secret = [path] if is_open and _has_secrets(found) else []
-    for name in secret + [key for key in keys if _is_open(key)]:
-        warn(f"{name} can be read by others, and has secrets: chmod o= {name}")
+    keys = _resolve_tls_paths(path, found)
+    secret = [path] if world_readable and _has_secrets(found) else []
+    for name in secret + [key for key in keys if _is_world_readable(key)]:
+        warn(f"{name} contains secrets and is world-readable; run: chmod o= {name}")
     return found
 
 
 def _has_secrets(found: Mapping[str, Any]) -> bool:
-    """Tell whether keys of a file, or of what is in it, are for secrets."""
+    """Return whether the configuration sets a secret, at any nesting level."""
     for key, value in found.items():
         if value and (key in _SECRETS or key.endswith("_token")):
             return True
@@ -87,17 +87,18 @@ def _has_secrets(found: Mapping[str, Any]) -> bool:
     return False
 
 
-def _is_open(path: str) -> bool:
+def _is_world_readable(path: str) -> bool:
     try:
         return bool(os.stat(path).st_mode & stat.S_IROTH)
     except OSError:
-        return False  # Who reads it says so.
+        return False  # The code that loads the file reports the error.
 
 
-def _find_beside(path: str, found: dict[str, Any]) -> list[str]:
-    """Find certificates that are not in the working directory beside their file.
+def _resolve_tls_paths(path: str, found: dict[str, Any]) -> list[str]:
+    """Resolve TLS file paths relative to the configuration file at ``path``.
 
-    Returns the files of private keys.
+    A path is changed only if it does not exist in the working directory. Return the
+    paths of the private keys.
     """
     keys: list[str] = []
     tls: dict[str, Any] = found.get("tls", {})
@@ -105,16 +106,16 @@ def _find_beside(path: str, found: dict[str, Any]) -> list[str]:
     for settings in cast("list[dict[str, Any]]", [found, *listeners]):
         for key in _TLS_FILES & settings.keys():
             name = str(settings[key])
-            beside = os.path.join(os.path.dirname(os.path.abspath(path)), name)
-            if name and not os.path.exists(name) and os.path.exists(beside):
-                settings[key] = beside
+            relative = os.path.join(os.path.dirname(os.path.abspath(path)), name)
+            if name and not os.path.exists(name) and os.path.exists(relative):
+                settings[key] = relative
         if name := str(settings.get("key_file", "")):
             keys.append(name)
     return keys
 
 
 def parse_text(text: str, kind: str, source: str) -> dict[str, Any]:
-    """Return the decoded keys of one text; ``kind`` is ``json`` or ``hcl``."""
+    """Parse and decode one configuration document; ``kind`` is ``json`` or ``hcl``."""
     if not text.strip():
         return {}
     if kind == "hcl":
@@ -130,9 +131,11 @@ def parse_text(text: str, kind: str, source: str) -> dict[str, Any]:
 
 
 def merge(base: dict[str, Any], over: dict[str, Any]) -> None:
-    """Merge ``over`` into ``base``: lists are joined, objects merged, else last."""
+    """Merge ``over`` into ``base``: append lists, merge objects, replace other
+    values.
+    """
     for key, value in over.items():
-        if key in ("service", "check"):  # single ones of several files all count
+        if key in ("service", "check"):  # Each file can add one definition.
             base.setdefault(key + "s", []).append(value)
             continue
         old = base.get(key)

@@ -1,7 +1,7 @@
-"""What the settings of TLS say of one listener.
+"""Resolve and validate the TLS settings of each listener.
 
-They are flat keys (``ca_file``), or stand in ``tls.defaults`` and, for one listener
-alone, in ``tls.https``, ``tls.internal_rpc`` or ``tls.grpc``.
+Settings come from top-level keys (``ca_file``), from ``tls.defaults``, or from the
+listener's section: ``tls.https``, ``tls.internal_rpc`` or ``tls.grpc``.
 """
 
 from __future__ import annotations
@@ -29,21 +29,22 @@ CIPHERS = {
     for key in ("RSA", "ECDSA")
     for end in ("", "_SHA256")
 }
-"""OpenSSL's names of Consul's cipher suites, those with forward secrecy."""
+"""Maps Consul's cipher suites that have forward secrecy to their OpenSSL names."""
 LISTENERS = {
     "https": ("verify_incoming", "verify_incoming_https"),
     "internal_rpc": ("verify_incoming", "verify_incoming_rpc"),
     "grpc": (),
 }
-"""The names of their sections, and the flat keys by which they want certificates.
+"""Maps each listener to the top-level keys that make it require client certificates.
 
-Envoys have none of the agents' authority: only ``tls.grpc`` itself asks them for one.
+Envoy proxies have no certificate from the agents' CA, so only ``tls.grpc`` can require
+one from them.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsSettings:
-    """Of one listener; ``min_version`` is one of ``VERSIONS``."""
+    """The TLS settings of one listener; ``min_version`` is one of ``VERSIONS``."""
 
     ca_file: str
     ca_path: str
@@ -57,7 +58,9 @@ class TlsSettings:
 
 
 def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
-    """Return what holds for a listener; for none: what holds for all."""
+    """Return the TLS settings of ``listener``, or the shared settings if it is
+    empty.
+    """
     section: Mapping[str, Any] = raw.get("tls") or {}
     own: Mapping[str, Any] = section.get(listener) or {}
     defaults: Mapping[str, Any] = section.get("defaults") or {}
@@ -88,13 +91,17 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
 
 
 def signs_agents(raw: Mapping[str, Any]) -> bool:
-    """Tell whether client agents get their certificates here."""
-    told = raw.get("auto_config", {}).get("authorization", {})
-    return bool(raw.get("auto_encrypt", {}).get("allow_tls") or told.get("enabled"))
+    """Return whether this server signs client certificates (auto-encrypt or
+    -config).
+    """
+    auto_config = raw.get("auto_config", {}).get("authorization", {})
+    return bool(
+        raw.get("auto_encrypt", {}).get("allow_tls") or auto_config.get("enabled")
+    )
 
 
 def wants_certificate(raw: Mapping[str, Any]) -> bool:
-    """Tell whether servers are to give this agent its certificate."""
+    """Return whether this agent requests its TLS certificate from the servers."""
     return bool(
         raw.get("auto_encrypt", {}).get("tls")
         or raw.get("auto_config", {}).get("enabled")
@@ -102,22 +109,24 @@ def wants_certificate(raw: Mapping[str, Any]) -> bool:
 
 
 def alternative_names(raw: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    """Return the further names and addresses in that certificate."""
-    encrypt, told = raw.get("auto_encrypt", {}), raw.get("auto_config", {})
+    """Return the additional DNS and IP SANs for the certificate that the agent
+    requests.
+    """
+    encrypt, auto_config = raw.get("auto_encrypt", {}), raw.get("auto_config", {})
     return (
-        [*encrypt.get("dns_san", ()), *told.get("dns_sans", ())],
-        [*encrypt.get("ip_san", ()), *told.get("ip_sans", ())],
+        [*encrypt.get("dns_san", ()), *auto_config.get("dns_sans", ())],
+        [*encrypt.get("ip_san", ()), *auto_config.get("ip_sans", ())],
     )
 
 
 def openssl_ciphers(suites: str) -> str:
-    """Return OpenSSL's names of suites with commas between."""
+    """Convert comma-separated Consul cipher suite names to an OpenSSL cipher list."""
     return ":".join(CIPHERS[name] for name in _names(suites))
 
 
 def tls_problems(raw: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what an agent does not start with, in Consul's words."""
-    made = wants_certificate(raw)
+    """Yield an error message, in Consul's wording, for each invalid TLS setting."""
+    auto_issued = wants_certificate(raw)
     for listener in LISTENERS:
         settings = tls_settings(raw, listener)
         if settings.min_version not in VERSIONS:
@@ -131,23 +140,23 @@ def tls_problems(raw: Mapping[str, Any]) -> Iterator[str]:
                     "1 error occurred:\n\t* tls_cipher_suites: invalid tls cipher "
                     f'suites: unsupported cipher "{name}"'
                 )
-        trusts = settings.ca_file or settings.ca_path
-        if settings.verify_incoming and not trusts:
+        has_ca = settings.ca_file or settings.ca_path
+        if settings.verify_incoming and not has_ca:
             yield "VerifyIncoming set but no CA certificates were provided"
         if settings.verify_incoming and not (
-            made or (settings.cert_file and settings.key_file)
+            auto_issued or (settings.cert_file and settings.key_file)
         ):
             yield (
                 "VerifyIncoming requires either a Cert and Key pair in the "
                 "configuration file, or auto_encrypt/auto_config be enabled"
             )
-        if settings.verify_outgoing and not trusts:
+        if settings.verify_outgoing and not has_ca:
             yield "VerifyOutgoing set, and no CA certificate provided!"
-        elif made and not trusts and listener == "internal_rpc":
-            # Consul would send the agent's token to whoever answers.
+        elif auto_issued and not has_ca and listener == "internal_rpc":
+            # Consul would send the agent's token to an unverified server.
             yield (
-                "auto_encrypt.tls needs ca_file or ca_path: the authority of the "
-                "servers' certificates"
+                "auto_encrypt.tls needs ca_file or ca_path to verify the servers' "
+                "certificates"
             )
 
 

@@ -1,7 +1,7 @@
-"""What an agent does not start with, and what it starts with but warns of.
+"""Validate the agent configuration: errors that prevent startup, and warnings.
 
-The texts are Consul's. ``fields`` are those of the ``AgentConfig`` in the making,
-``raw`` the merged keys.
+Messages match Consul's where it has the same check. ``fields`` holds the fields of the
+``AgentConfig`` being built, and ``raw`` holds the merged configuration keys.
 """
 
 from __future__ import annotations
@@ -30,9 +30,11 @@ SPARE_FILES = 20
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DOMAIN = re.compile(r"(?=.{1,230}$)[!-\-/-~]{1,63}(\.[!-\-/-~]{1,63})*")
-"""Whatever RFC 2181 section 11 lets a label be, but for spaces; with room before it."""
+"""Any labels of RFC 2181 section 11, without spaces, short enough to take a prefix."""
 _SEGMENT = re.compile(r"(?!_all$)[!-~]{1,64}")
-_SEGMENT_NAME = "must be 1 to 64 letters, digits or signs, and not _all"
+_SEGMENT_NAME_RULE = (
+    "must be 1 to 64 letters, digits or punctuation marks, and not _all"
+)
 _UI_PATH = re.compile(r"[A-Za-z0-9/_-]+")
 _API_PATH = re.compile(r"v\d+")
 _BOTH_UIS = (
@@ -47,15 +49,15 @@ Fields = Mapping[str, Any]
 
 
 def validate(fields: Fields, raw: Fields, expect: int, max_files: int) -> None:
-    """Raise ``ConfigError`` for the first thing that is wrong."""
+    """Raise ``ConfigError`` for the first invalid setting."""
     for text in _problems(fields, raw, expect):
         raise ConfigError(text)
-    most: int = fields["limits"].http_max_conns_per_client
-    if max_files and most + SPARE_FILES > max_files:
+    max_conns: int = fields["limits"].http_max_conns_per_client
+    if max_files and max_conns + SPARE_FILES > max_files:
         raise ConfigError(
             f"system allows a max of {max_files} file descriptors, but "
-            f"limits.http_max_conns_per_client: {most} needs at least "
-            f"{most + SPARE_FILES}"
+            f"limits.http_max_conns_per_client: {max_conns} needs at least "
+            f"{max_conns + SPARE_FILES}"
         )
 
 
@@ -69,13 +71,13 @@ def _problems(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
 
 
 def _identity(fields: Fields) -> Iterator[str]:
-    folder: str = fields.get("data_dir") or ""
-    if not folder and not fields["dev_mode"]:
+    data_dir: str = fields.get("data_dir") or ""
+    if not data_dir and not fields["dev_mode"]:
         yield "data_dir cannot be empty"
     datacenter: str = fields["datacenter"]
     yield from _plain_name("datacenter", datacenter)
-    if folder and os.path.exists(folder) and not os.path.isdir(folder):
-        yield f'data_dir "{folder}" is not a directory'
+    if data_dir and os.path.exists(data_dir) and not os.path.isdir(data_dir):
+        yield f'data_dir "{data_dir}" is not a directory'
     if not fields["node_name"]:
         yield "node_name cannot be empty"
     node_id: str = fields["node_id"]
@@ -144,7 +146,7 @@ def _cluster(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
             lines = "".join(f"\n\t* invalid cidr: {text}" for text in bad)
             yield f"{name}: {len(bad)} {word} occurred:{lines}"
     for at, entry in enumerate(raw.get("config_entries", {}).get("bootstrap", ())):
-        kind = _member(entry, "kind")
+        kind = _get_ignoring_case(entry, "kind")
         if kind not in KINDS:
             yield f"config_entries.bootstrap[{at}]: invalid config entry kind: {kind}"
 
@@ -153,18 +155,18 @@ def _segments(fields: Fields) -> Iterator[str]:
     segments: Sequence[Segment] = fields["segments"]
     own: str = fields.get("segment", "")
     if segments and not fields["server"]:
-        yield "'segments' requires 'server = true'; a client has 'segment'"
+        yield "'segments' requires 'server = true'; use 'segment' on a client agent"
     if own and fields["server"]:
-        yield "'segment' is for client agents: servers are in all of 'segments'"
+        yield "'segment' is for client agents; use 'segments' on a server"
     if own and _SEGMENT.fullmatch(own) is None:
-        yield f'segment {_SEGMENT_NAME}: "{own}"'
+        yield f'segment {_SEGMENT_NAME_RULE}: "{own}"'
     names: set[str] = set()
     for at, one in enumerate(segments):
         where = f"segments[{at}]"
         if _SEGMENT.fullmatch(one.name) is None:
-            yield f'{where}.name {_SEGMENT_NAME}: "{one.name}"'
+            yield f'{where}.name {_SEGMENT_NAME_RULE}: "{one.name}"'
         if one.name in names:
-            yield f'{where}.name: another segment is "{one.name}", too'
+            yield f'{where}.name: duplicate segment name "{one.name}"'
         names.add(one.name)
         if not 0 < one.port < 1 << 16:
             yield f"{where}.port must be between 1 and 65535, not {one.port}"
@@ -227,14 +229,14 @@ def _settings(fields: Fields, raw: Fields) -> Iterator[str]:
 
 
 def _names(fields: Fields) -> Iterator[str]:
-    """Yield what DNS could neither say nor ask."""
+    """Yield an error for each invalid DNS domain or recursor address."""
     for key in ("domain", "alt_domain"):
         domain = str(fields.get(key) or "").rstrip(".")
         if domain and _DOMAIN.fullmatch(domain) is None:
-            yield f'{key}: "{domain}" is no domain name{_in_ascii(domain)}'
+            yield f'{key}: "{domain}" is not a valid domain name{_idna_hint(domain)}'
     for server in fields.get("recursors", ()):
         if not _is_host(split_host_port(server, 53)[0]):
-            yield f'recursors: "{server}" is no ADDRESS or ADDRESS:PORT'
+            yield f'recursors: "{server}" must be ADDRESS or ADDRESS:PORT'
 
 
 def _is_host(text: str) -> bool:
@@ -245,10 +247,10 @@ def _is_host(text: str) -> bool:
     return True
 
 
-def _in_ascii(domain: str) -> str:
-    """Return how a name with other letters is written, if it can be."""
+def _idna_hint(domain: str) -> str:
+    """Return a hint with the domain's IDNA encoding, or "" if it has none."""
     try:
-        return f'; in DNS it is "{domain.encode("idna").decode()}"'
+        return f'; its IDNA encoding is "{domain.encode("idna").decode()}"'
     except UnicodeError:
         return ""
 
@@ -329,7 +331,9 @@ def _key(key: str) -> Iterator[str]:
 
 
 def is_cidr(text: str) -> bool:
-    """Say whether ``text`` is a network, as ``10.0.0.0/8`` or ``fd00::/8``."""
+    """Return whether ``text`` is a CIDR block, such as ``10.0.0.0/8`` or
+    ``fd00::/8``.
+    """
     try:
         ipaddress.ip_network(text, strict=False)
     except ValueError:
@@ -347,7 +351,7 @@ def _nanoseconds(text: str) -> int:
         ) from None
 
 
-def _member(entry: Any, name: str) -> str:
+def _get_ignoring_case(entry: Any, name: str) -> str:
     if isinstance(entry, dict):
         for key, value in entry.items():  # pyright: ignore[reportUnknownVariableType]
             if str(key).lower() == name:  # pyright: ignore[reportUnknownArgumentType]
@@ -388,7 +392,7 @@ def _ports(fields: Fields) -> Iterator[str]:
 
 
 def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
-    """Yield what is worth a word though the agent starts."""
+    """Yield warnings about risky or deprecated settings that do not prevent startup."""
     if fields.get("bootstrap") and not fields["dev_mode"]:
         yield "bootstrap = true: do not enable unless necessary"
     if expect > 1:

@@ -1,1 +1,1 @@
-"""The shells: sockets, files and tasks around the protocol cores."""
+"""The I/O layer: sockets, files and asyncio tasks that drive the sans-IO protocols."""

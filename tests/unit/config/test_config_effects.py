@@ -300,7 +300,7 @@ def test_keys_of_later_features_are_taken_and_told_of() -> None:
     (told,) = said(ui_config={"metrics_provider": "a"})
     assert told == (
         'config key "ui_config.metrics_provider" has no effect: '
-        "charts in the UI is not part of this version"
+        "pyconsul does not implement metrics in the web UI"
     )
     assert said(verify_incoming=True, verify_outgoing=True, **CERTIFICATES) == []
     assert said(connect={"enable_mesh_gateway_wan_federation": True})

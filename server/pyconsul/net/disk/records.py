@@ -1,15 +1,18 @@
-"""The bytes of a log segment: how records are written, found and judged.
+"""The on-disk format of Raft log segments: encoding, scanning and damage detection.
 
-A segment is a pre-allocated, zero-filled file named by its first index. After
-a 32-byte header come records, each::
+A segment is a preallocated, zero-filled file named after its first index. A 32-byte
+header is followed by records of this form::
 
     magic u32 | crc u32 | size u32 | type u32 | batch u64 | index u64 | term u64 | data
 
-little-endian, padded to 8 bytes; ``crc`` covers all that follows it. A type with
-``EXTENDED`` has the entry's extensions before its data: u16, bytes. ``batch``
-is the first index of the synced batch the record was written in. It tells a
-torn write from damage: a batch is only begun when the one before is durable,
-so a bad record followed by a good one of a *later* batch was once whole.
+Fields are little-endian and records are padded to 8 bytes. ``crc`` covers everything
+after it. If ``type`` has the ``EXTENDED`` bit, the data starts with the entry's
+extensions (a u16 length and the bytes).
+
+``batch`` is the first index of the synced batch that contains the record. It
+distinguishes a torn write from corruption: a batch starts only after the previous batch
+is durable, so a bad record followed by a valid record of a *later* batch must have been
+intact once.
 """
 
 from __future__ import annotations
@@ -39,12 +42,12 @@ _U16 = struct.Struct("<H").pack
 
 
 def record_size(data_bytes: int) -> int:
-    """Return the bytes a record with that much data takes on disk."""
+    """Return the on-disk size of a record with ``data_bytes`` bytes of data."""
     return (RECORD_BYTES + data_bytes + 7) & ~7
 
 
 def encode_records(entries: Sequence[Entry]) -> tuple[bytes, array[int]]:
-    """Return one batch as bytes, and where each record starts in them."""
+    """Encode a batch of entries; return the bytes and the offset of each record."""
     batch = entries[0].index
     parts: list[bytes] = []
     add = parts.append
@@ -72,20 +75,20 @@ def encode_records(entries: Sequence[Entry]) -> tuple[bytes, array[int]]:
 
 
 class Scan:
-    """What a segment's bytes hold, up to the first record that is not whole."""
+    """The result of scanning a segment up to its first invalid record."""
 
     def __init__(self, first_index: int, at: int) -> None:
         self.first = first_index
         self.offsets = array("Q")
         self.end = at
         self.entries: list[tuple[int, int, int]] = []
-        """(index, term, type) of each whole record."""
+        """The (index, term, type) of each valid record."""
 
 
 def parse_record(data: bytes | memoryview, at: int) -> tuple[Entry, int, int] | None:
-    """Read the record at ``at``: the entry, its batch, its size on disk.
+    """Parse the record at offset ``at``; return its entry, batch and size on disk.
 
-    Returns ``None`` when there is no whole record.
+    Return ``None`` if the record is missing, truncated or fails its checksum.
     """
     if at + RECORD_BYTES > len(data):
         return None
@@ -104,7 +107,7 @@ def parse_record(data: bytes | memoryview, at: int) -> tuple[Entry, int, int] | 
 
 
 def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> Scan:
-    """Walk the records from ``at`` on, indexes without gaps."""
+    """Scan the valid records with consecutive indexes, starting at offset ``at``."""
     scan = Scan(first_index, at)
     expected = first_index
     view = memoryview(data)
@@ -120,7 +123,9 @@ def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> Scan:
 
 
 def scan_behind(data: bytes, at: int) -> Scan | None:
-    """Walk the records behind a damaged one at ``at``; ``None``: there are none."""
+    """Scan the records after a damaged record at ``at``; return ``None`` if none
+    follow.
+    """
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
         found = parse_record(data, position)
@@ -131,11 +136,11 @@ def scan_behind(data: bytes, at: int) -> Scan | None:
 
 
 def is_damage(data: bytes, at: int, bad_index: int) -> bool:
-    """Tell whether the missing record at ``at`` was once durable.
+    """Return whether the invalid record at ``at`` is corruption and not a torn write.
 
-    ``True`` when a whole record of a later batch follows, or one of the same
-    batch while every sector in between was written (a torn write leaves the
-    zeros of the pre-allocation in some sector).
+    It is corruption if a valid record of a later batch follows, or if a valid record of
+    the same batch follows and every sector in between was written. A torn write leaves
+    at least one sector with the preallocated zeros.
     """
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
@@ -147,7 +152,7 @@ def is_damage(data: bytes, at: int, bad_index: int) -> bool:
 
 
 def has_records(data: bytes) -> bool:
-    """Tell whether the segment holds any whole record."""
+    """Return whether the segment starts with a valid record."""
     return parse_record(data, HEADER_BYTES) is not None
 
 

@@ -1,9 +1,8 @@
-"""The log's files: ``log/*.seg`` of records (``records.py``).
+"""The Raft log's segment files, ``log/*.seg``; ``records.py`` defines their format.
 
-Preallocated with zeros, so that a torn write shows as such and a sync has no
-metadata to write. One thread writes; reads come from others. Thread safety: the
-list of segments is guarded by one lock, held only for list work and reads,
-never across a sync.
+Segments are preallocated with zeros, so torn writes are detectable and a sync writes no
+metadata. One thread writes while other threads read. A single lock guards the segment
+list; it is held for list updates and reads, never during a sync.
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ class _Segment:
 
 
 class LogSegments:
-    """The entries on disk; ``directory`` is the agent's ``raft`` directory."""
+    """The Raft log entries on disk; ``directory`` is the agent's ``raft`` directory."""
 
     def __init__(self, directory: Path, segment_bytes: int) -> None:
         self._directory = directory
@@ -69,17 +68,19 @@ class LogSegments:
         self._next = 1
 
     def open(self, found: Recovered) -> None:
-        """Check every record, cut a torn tail, and fill in what was found.
+        """Verify all records, truncate a torn tail, and record the results in
+        ``found``.
 
-        ``found.snapshot`` is the newest valid one. Raises ``CorruptLogError``.
+        ``found.snapshot`` must be the newest valid snapshot. Raise ``CorruptLogError``
+        if the log is damaged.
         """
         self._log_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         snapshot = found.snapshot
         if snapshot is not None and not any(self._log_dir.glob("*.seg")):
-            # So does a crash leave it while a snapshot of the leader is installed.
+            # A crash while installing the leader's snapshot also leaves this state.
             _log.warning(
-                "raft: there is no log beside the snapshot, so what was written after "
-                "it is lost: folder=%s index=%d",
+                "raft: found a snapshot but no log; entries after the snapshot are "
+                "lost: directory=%s index=%d",
                 self._log_dir,
                 snapshot.index,
             )
@@ -92,8 +93,11 @@ class LogSegments:
                     f"the log begins at {found.first_index}, but the newest valid "
                     f"snapshot ends at {snapshot.index}",
                 )
-            if found.last_index < snapshot.index or not _agrees(found, snapshot):
-                # An installed snapshot replaced the log; the crash came between.
+            if found.last_index < snapshot.index or not _matches_snapshot(
+                found, snapshot
+            ):
+                # The server crashed after installing a snapshot, before resetting the
+                # log.
                 self._drop_all()
         elif snapshot is None and found.first_index > 1:
             raise self.corrupt(
@@ -111,7 +115,10 @@ class LogSegments:
             self._segments.append(self._create(self._next))
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """See ``LogStore``; one positioned read a segment and a piece."""
+        """Return entries ``first`` to ``last``, limited to about ``max_bytes``.
+
+        Each segment is read with a single ``pread`` call.
+        """
         found: list[Entry] = []
         left = max_bytes
         with self._lock:
@@ -146,7 +153,7 @@ class LogSegments:
         return found
 
     def bytes_since(self, index: int) -> int:
-        """Return the bytes of the entries after ``index``."""
+        """Return the on-disk size in bytes of the entries after ``index``."""
         total = 0
         with self._lock:
             for segment in self._segments:
@@ -156,7 +163,9 @@ class LogSegments:
         return total
 
     def append(self, entries: list[Entry]) -> None:
-        """Write entries durably; those at and after the first one go."""
+        """Write entries durably, replacing stored entries from the first new index
+        on.
+        """
         first = entries[0].index
         if first < self._next:
             self._truncate_from(first)
@@ -173,13 +182,13 @@ class LogSegments:
         self._next = entries[-1].index + 1
 
     def reset(self, index: int) -> None:
-        """Drop everything; the next entry comes after ``index``."""
+        """Delete all entries; the next entry will have index ``index + 1``."""
         self._drop_all()
         self._next = index + 1
         self._add_segment(self._create(self._next, self._take_spare()))
 
     def close(self) -> None:
-        """Release the files; nobody writes any more."""
+        """Close the segment files. The writer thread must have stopped."""
         for segment in self._segments:
             os.close(segment.fd)
         self._segments.clear()
@@ -189,20 +198,22 @@ class LogSegments:
             spare.path.unlink(missing_ok=True)
 
     def corrupt(self, path: Path, offset: int, what: str) -> CorruptLogError:
-        """Return the error that says what to do about a damaged file."""
+        """Return a ``CorruptLogError`` for a damaged file, with recovery
+        instructions.
+        """
         return CorruptLogError(
-            f"raft: the log is damaged: {path} at offset {offset}: {what}. "
-            "Nothing was changed. To recover: if other servers are healthy, move "
-            f"{self._directory} away and start this server again, it rejoins and "
-            "copies their state; otherwise move it away, start, and restore the "
-            "latest backup with 'snapshot restore'."
+            f"raft: the log is damaged: {path} at offset {offset}: {what}. Nothing "
+            "was changed. To recover: if other servers are healthy, move "
+            f"{self._directory} away and restart this server, which will rejoin and "
+            "replicate their state. Otherwise, move it away, start the server, and "
+            "restore the latest backup with 'snapshot restore'."
         )
 
     def _scan(self, found: Recovered) -> None:
         for leftover in self._log_dir.glob("*.tmp"):
             leftover.unlink()
         paths = sorted(self._log_dir.glob("*.seg"))
-        # Trailing segments without records were made ahead of need.
+        # Empty trailing segments were preallocated and can be deleted.
         while paths and not has_records(paths[-1].read_bytes()):
             if len(paths) == 1 or not _is_zero_after_header(paths[-1]):
                 break
@@ -211,11 +222,11 @@ class LogSegments:
             self._open_segment(path, paths[position + 1 :], found)
 
     def _open_segment(self, path: Path, later: list[Path], found: Recovered) -> None:
-        """Take a file's records, all of them or those behind damage."""
+        """Load a segment's records; if it is damaged, only those after the damage."""
         data = path.read_bytes()
-        scan = self._whole_records(path, data, later, found)
+        scan = self._valid_records(path, data, later, found)
         if scan is None:
-            path.unlink()  # all of it is in the snapshot
+            path.unlink()  # The snapshot covers the whole segment.
             return
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         segment = _Segment(path, fd, scan.first, len(data))
@@ -224,7 +235,8 @@ class LogSegments:
         if not later and (dirty or len(data) < self._segment_bytes):
             if dirty:
                 _log.warning(
-                    "raft: cut a torn tail: file=%s offset=%d index=%d",
+                    "raft: truncated a torn write at the end of the log: file=%s "
+                    "offset=%d index=%d",
                     path,
                     scan.end,
                     segment.last + 1,
@@ -242,53 +254,55 @@ class LogSegments:
                 found.configurations.append((index, record[0].data))
         found.last_index = segment.last
 
-    def _whole_records(
+    def _valid_records(
         self, path: Path, data: bytes, later: list[Path], found: Recovered
     ) -> Scan | None:
-        """Return the last run of records without a gap, ``None`` when there is none.
+        """Return the segment's last contiguous run of records, or ``None``.
 
-        Raises ``CorruptLogError`` when the newest snapshot does not have all that is
-        missing before it.
+        Raise ``CorruptLogError`` if the newest snapshot does not cover the entries that
+        are missing before the run.
         """
         expected = self._segments[-1].last + 1 if self._segments else None
         first = self._first_index(path, data)
         if first is None:
-            self._pass_over(path, 0, "the file's header is damaged", later, found)
+            self._skip_damage(path, 0, "the file's header is damaged", later, found)
             return None
         if expected is not None and first != expected:
             what = f"entry {expected} is missing; this file begins at {first}"
-            self._pass_over(path, 0, what, first, found)
+            self._skip_damage(path, 0, what, first, found)
         scan = scan_segment(data, first)
         while True:
             bad = scan.first + len(scan.offsets)
             is_torn = not later or _first_of(later[0]) == bad
             if is_torn and not is_damage(data, scan.end, bad):
                 return scan
-            what = f"entry {bad} is damaged or missing, later ones are not"
+            what = f"entry {bad} is damaged or missing, but later entries exist"
             behind = scan_behind(data, scan.end)
-            self._pass_over(
+            self._skip_damage(
                 path, scan.end, what, behind.first if behind else later, found
             )
             if behind is None:
                 return None
             scan = behind
 
-    def _pass_over(
+    def _skip_damage(
         self,
         path: Path,
         offset: int,
         what: str,
-        goes_on: int | list[Path],
+        resumes_at: int | list[Path],
         found: Recovered,
     ) -> None:
-        """Forget the log up to where it goes on, if the snapshot has all of that."""
-        if not isinstance(goes_on, int):
-            goes_on = _first_of(goes_on[0]) if goes_on else 0
+        """Discard the log before ``resumes_at``; raise unless the snapshot covers
+        it.
+        """
+        if not isinstance(resumes_at, int):
+            resumes_at = _first_of(resumes_at[0]) if resumes_at else 0
         snapshot = found.snapshot
-        if snapshot is None or not 0 < goes_on <= snapshot.index + 1:
+        if snapshot is None or not 0 < resumes_at <= snapshot.index + 1:
             raise self.corrupt(path, offset, what)
         _log.warning(
-            "raft: the log is damaged, the snapshot has what is lost: "
+            "raft: the log is damaged, but the snapshot covers the lost entries: "
             "file=%s offset=%d error=%s",
             path,
             offset,
@@ -305,7 +319,7 @@ class LogSegments:
         return None
 
     def _roll(self, first: int, needed: int) -> _Segment:
-        """Begin a segment; a batch never spans two, so a big one grows its own."""
+        """Start a new segment, enlarged if needed so that a batch never spans two."""
         spare = self._take_spare()
         size = max(self._segment_bytes, HEADER_BYTES + needed)
         if spare is not None and size > spare.size:
@@ -361,7 +375,9 @@ class LogSegments:
         return _Segment(path, fd, 0, size)
 
     def prepare_spare(self) -> None:
-        """Zero-fill the next segment beside the log, before it is needed."""
+        """Preallocate the next segment in a thread once the current one is half
+        full.
+        """
         segment = self._segments[-1]
         if (
             self._spare is None
@@ -377,7 +393,9 @@ class LogSegments:
         try:
             self._spare = self._allocate(self._segment_bytes)
         except OSError as error:
-            _log.warning("raft: no room for the next segment: error=%s", error)
+            _log.warning(
+                "raft: cannot preallocate the next log segment: error=%s", error
+            )
 
     def _take_spare(self) -> _Segment | None:
         if self._spare_thread is not None:
@@ -404,14 +422,14 @@ class LogSegments:
             self._zero_tail(segment)
 
     def _zero_tail(self, segment: _Segment) -> None:
-        """Make everything after the last record zeros, durably, in one step."""
+        """Atomically and durably zero everything after the segment's last record."""
         segment.size = max(self._segment_bytes, segment.end)
         os.ftruncate(segment.fd, segment.end)
         os.ftruncate(segment.fd, segment.size)
         os.fsync(segment.fd)
 
     def delete_before(self, first_kept: int) -> None:
-        """Delete segments of which no entry is kept."""
+        """Delete the segments whose entries all precede ``first_kept``."""
         while len(self._segments) > 1 and self._segments[0].last < first_kept:
             with self._lock:
                 segment = self._segments.pop(0)
@@ -422,7 +440,7 @@ class LogSegments:
     def _drop_all(self) -> None:
         with self._lock:
             dropped, self._segments = self._segments, []
-        # Newest first: what a crash leaves is then still a log without gaps.
+        # Delete the newest first, so that a crash leaves a log without gaps.
         for segment in reversed(dropped):
             os.close(segment.fd)
             segment.path.unlink()
@@ -430,7 +448,7 @@ class LogSegments:
 
 
 def write_all(fd: int, data: bytes, at: int) -> None:
-    """Write all of ``data`` at ``at``; raises ``OSError``."""
+    """Write all of ``data`` at offset ``at``; raise ``OSError`` on failure."""
     written = os.pwrite(fd, data, at)
     while written < len(data):
         more = os.pwrite(fd, memoryview(data)[written:], at + written)
@@ -439,7 +457,7 @@ def write_all(fd: int, data: bytes, at: int) -> None:
         written += more
 
 
-def _agrees(found: Recovered, snapshot: SnapshotMeta) -> bool:
+def _matches_snapshot(found: Recovered, snapshot: SnapshotMeta) -> bool:
     if snapshot.index < found.first_index:
         return True
     terms = [term for first, term in found.terms if first <= snapshot.index]

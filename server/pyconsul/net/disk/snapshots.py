@@ -1,9 +1,9 @@
-"""Snapshots at rest: ``TERM-INDEX-MILLIS/{meta.json,state.bin}``, two kept.
+"""Snapshot storage: the newest two ``TERM-INDEX-MILLIS/{meta.json,state.bin}``.
 
-A snapshot is written under a temporary name, synced, and renamed: a name without
-``.tmp`` is a whole snapshot. ``meta.json`` has the fields of the archive's, the
-SHA-256 of ``state.bin``, and a checksum of its own. A damaged snapshot is passed
-over for the one before it, from which on the log is kept (``kept_from``).
+A snapshot is written under a ``.tmp`` name, synced and renamed, so a directory without
+that suffix is complete. ``meta.json`` holds the same fields as a snapshot archive's,
+the SHA-256 of ``state.bin``, and its own checksum. If the newest snapshot is damaged,
+the previous snapshot is used; the log is retained from that point (``kept_from``).
 """
 
 from __future__ import annotations
@@ -24,47 +24,49 @@ from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
 from pyconsul_client.system.atomic_files import sync_folder
 
 _log = logging.getLogger(__name__)
-_KEPT = 2
-_PIECE = 1 << 20
+_RETAINED = 2
+_CHUNK_BYTES = 1 << 20
 
 
 class SnapshotWriter(Protocol):
-    """Takes a snapshot's bytes; one of ``commit`` or ``abort`` ends it."""
+    """Writes one snapshot. Finish by calling either ``commit`` or ``abort``."""
 
     def write(self, data: bytes) -> None:
-        """Add a piece of ``state.bin``."""
+        """Append a chunk to ``state.bin``."""
         ...
 
     def sync(self) -> None:
-        """Make it durable once all is written: no later step needs room."""
+        """Make the written data durable. No later step needs more disk space."""
         ...
 
     def commit(self) -> None:
-        """Make it the newest; ``sync`` comes first."""
+        """Make this the newest snapshot. Call ``sync`` first."""
         ...
 
     def abort(self) -> None:
-        """Forget it."""
+        """Discard the unfinished snapshot."""
         ...
 
 
 class Snapshots(Protocol):
-    """The kept snapshots. All calls may block but ``newest`` after opening."""
+    """A snapshot store. All methods can block, except ``newest`` once it is open."""
 
     def newest(self) -> SnapshotMeta | None:
-        """Return the newest whole snapshot, checked by its checksum."""
+        """Return the newest snapshot with a valid checksum, or ``None``."""
         ...
 
     def create(self, meta: SnapshotMeta) -> SnapshotWriter:
-        """Begin a snapshot."""
+        """Return a writer for a new snapshot."""
         ...
 
     def read(self, meta: SnapshotMeta) -> Iterator[bytes]:
-        """Yield ``state.bin`` in pieces; ``KeyError`` when it is not kept."""
+        """Yield ``state.bin`` in chunks; raise ``KeyError`` for an unknown snapshot."""
         ...
 
     def size(self, meta: SnapshotMeta) -> int:
-        """Return the bytes of ``state.bin``; ``KeyError`` when it is not kept."""
+        """Return the size of ``state.bin``; raise ``KeyError`` for an unknown
+        snapshot.
+        """
         ...
 
 
@@ -91,14 +93,14 @@ class _Meta(msgspec.Struct, rename="pascal"):
 
 
 class SnapshotFiles:
-    """Snapshots under one directory."""
+    """Stores snapshots as subdirectories of ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._paths: dict[tuple[int, int], Path] = {}
 
     def newest(self) -> SnapshotMeta | None:
-        """See ``Snapshots``; a damaged one is skipped with a warning."""
+        """Return the newest valid snapshot; log and skip damaged snapshots."""
         self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for leftover in self.directory.glob("*.tmp"):
             shutil.rmtree(leftover, ignore_errors=True)
@@ -110,7 +112,8 @@ class SnapshotFiles:
                     raise ChecksumError("state.bin is damaged")
             except (OSError, msgspec.MsgspecError, ChecksumError) as error:
                 _log.error(
-                    "raft: a snapshot is damaged, use the one before: path=%s error=%s",
+                    "raft: a snapshot is damaged, trying the previous snapshot: "
+                    "path=%s error=%s",
                     path,
                     error,
                 )
@@ -121,30 +124,31 @@ class SnapshotFiles:
         return None
 
     def create(self, meta: SnapshotMeta) -> SnapshotWriter:
-        """See ``Snapshots``."""
+        """Return a writer for a new snapshot directory."""
         return _FileWriter(self, meta)
 
     def read(self, meta: SnapshotMeta) -> Iterator[bytes]:
-        """See ``Snapshots``; raises ``OSError``."""
-        # Opened now: it may be deleted while it is being sent.
+        """Yield the snapshot's ``state.bin`` in chunks; can raise ``OSError``."""
+        # Open the file now, because it can be deleted while it is being sent.
         return _pieces((self._paths[meta.term, meta.index] / "state.bin").open("rb"))
 
     def size(self, meta: SnapshotMeta) -> int:
-        """See ``Snapshots``; raises ``OSError``."""
+        """Return the size of the snapshot's ``state.bin``; can raise ``OSError``."""
         return (self._paths[meta.term, meta.index] / "state.bin").stat().st_size
 
     def kept_from(self) -> int:
-        """Return the first index of the log that the oldest kept snapshot needs.
+        """Return the first log index needed to recover from the older retained
+        snapshot.
 
-        With fewer than two snapshots that is the log's beginning.
+        Return 0 (the whole log) if there are fewer than two snapshots.
         """
-        kept = self._newest_first()[:_KEPT]
-        return int(kept[-1].name.split("-")[1]) + 1 if len(kept) == _KEPT else 0
+        kept = self._newest_first()[:_RETAINED]
+        return int(kept[-1].name.split("-")[1]) + 1 if len(kept) == _RETAINED else 0
 
     def committed(self, meta: SnapshotMeta, path: Path) -> None:
-        """Note a new snapshot and delete all but the newest two."""
+        """Register a new snapshot and delete all but the newest two."""
         self._paths[meta.term, meta.index] = path
-        for old in self._newest_first()[_KEPT:]:
+        for old in self._newest_first()[_RETAINED:]:
             shutil.rmtree(old, ignore_errors=True)
             for key in [k for k, p in self._paths.items() if p == old]:
                 del self._paths[key]
@@ -219,27 +223,33 @@ class _FileWriter:
 
 
 class MemorySnapshots:
-    """The snapshot of ``-dev``: the newest one, in memory."""
+    """The snapshot store for ``-dev`` mode; keeps only the newest snapshot, in
+    memory.
+    """
 
     def __init__(self) -> None:
         self._meta: SnapshotMeta | None = None
         self._pieces: list[bytes] = []
 
     def newest(self) -> SnapshotMeta | None:
-        """See ``Snapshots``."""
+        """Return the stored snapshot's metadata, or ``None`` if there is no
+        snapshot.
+        """
         return self._meta
 
     def create(self, meta: SnapshotMeta) -> SnapshotWriter:
-        """See ``Snapshots``."""
+        """Return a writer for a new in-memory snapshot."""
         return _MemoryWriter(self, meta)
 
     def read(self, meta: SnapshotMeta) -> Iterator[bytes]:
-        """See ``Snapshots``."""
+        """Yield the snapshot's chunks; raise ``KeyError`` if it was replaced."""
         self._check(meta)
         return iter(self._pieces)
 
     def size(self, meta: SnapshotMeta) -> int:
-        """See ``Snapshots``."""
+        """Return the snapshot's size in bytes; raise ``KeyError`` if it was
+        replaced.
+        """
         self._check(meta)
         return sum(map(len, self._pieces))
 
@@ -249,7 +259,7 @@ class MemorySnapshots:
             raise KeyError(meta.index)
 
     def committed(self, meta: SnapshotMeta, pieces: list[bytes]) -> None:
-        """Keep this snapshot in place of the one before."""
+        """Replace the stored snapshot with a newly written snapshot."""
         self._meta, self._pieces = meta, pieces
 
 
@@ -274,16 +284,16 @@ class _MemoryWriter:
 
 def _pieces(file: BinaryIO) -> Iterator[bytes]:
     with file:
-        while piece := file.read(_PIECE):
+        while piece := file.read(_CHUNK_BYTES):
             yield piece
 
 
 def _load_meta(path: Path) -> _Meta:
     text = verify_checksum((path / "meta.json").read_bytes())
     meta = msgspec.json.decode(text, type=_Meta)
-    # Earlier versions wrote no checksum, but the same three numbers twice.
+    # Files from earlier versions have no checksum; compare their ID instead.
     if meta.id != path.name or not meta.id.startswith(f"{meta.term}-{meta.index}-"):
-        raise ChecksumError("meta.json is damaged: it is of another snapshot")
+        raise ChecksumError("meta.json is damaged: it belongs to another snapshot")
     return meta
 
 
@@ -291,7 +301,7 @@ def _digest(path: Path) -> tuple[str, int]:
     digest = hashlib.sha256()
     size = 0
     with path.open("rb") as file:
-        while piece := file.read(_PIECE):
+        while piece := file.read(_CHUNK_BYTES):
             digest.update(piece)
             size += len(piece)
     return digest.hexdigest(), size

@@ -1,7 +1,7 @@
-"""Where the Raft log, the hard state and snapshots live: the seam.
+"""The storage interface for the Raft log, hard state and snapshots.
 
-``DiskStore`` (``writer.py``) keeps them in files; ``MemoryStore`` is that
-of ``-dev``.
+``DiskStore`` (``writer.py``) stores them in files. ``MemoryStore`` serves ``-dev``
+mode.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ Done = Callable[[OSError | None], None]
 
 
 class Recovered(msgspec.Struct, kw_only=True):
-    """What ``open()`` found; an empty log has ``last_index = first_index - 1``."""
+    """The state loaded by ``open()``. An empty log has ``last_index = first_index -
+    1``.
+    """
 
     hard_state: HardState = HardState()
     first_index: int = 1
@@ -33,56 +35,63 @@ class Recovered(msgspec.Struct, kw_only=True):
 
 
 class LogStore(Protocol):
-    """What the Raft driver needs of a store."""
+    """The storage interface that the Raft driver uses."""
 
     snapshots: Snapshots
     durable: bool
-    """``False``: ``submit`` is complete when it returns."""
+    """Whether writes go to disk. If not, ``submit`` completes before it returns."""
 
     def open(self) -> Recovered:
-        """Check and load everything; raises ``CorruptLogError``, ``OSError``."""
+        """Verify and load the stored state; raise ``CorruptLogError`` or
+        ``OSError``.
+        """
         ...
 
     def submit(
         self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
     ) -> None:
-        """Make these durable, in order of submission, then call ``done``.
+        """Persist the hard state and entries in submission order, then call ``done``.
 
-        ``done(error)`` is called from the writer thread. An entry whose index
-        exists replaces it and all that follow. After one error every later
-        submission fails with it; a full disk is none, unless the store is closed.
+        ``done(error)`` is called from the writer thread. An entry with an existing
+        index replaces that entry and all later entries. After an error, every later
+        submission fails with the same error. A full disk is not an error unless the
+        store is closed.
         """
         ...
 
-    def on_full(self, told: Done) -> None:
-        """Have ``told(error)`` called when the disk is full, ``told(None)`` when it
-        no longer is: from the writer thread, before the ``done`` of what waited.
+    def on_full(self, callback: Done) -> None:
+        """Register a callback for when the disk fills up or has space again.
+
+        It receives the error, or ``None`` once space is available. It is called from
+        the writer thread, before the ``done`` callbacks of the delayed writes.
         """
         ...
 
     def reset(self, index: int, done: Done) -> None:
-        """Drop the whole log; the next entry is ``index + 1``."""
+        """Delete the whole log; the next entry will have index ``index + 1``."""
         ...
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries in order, cut after ``max_bytes`` but never empty."""
+        """Return entries ``first`` to ``last``, up to ``max_bytes`` but at least
+        one.
+        """
         ...
 
     def compact(self, first_kept: int) -> None:
-        """Delete what lies wholly before ``first_kept``; returns at once."""
+        """Schedule the deletion of entries before ``first_kept``, without blocking."""
         ...
 
     def bytes_since(self, index: int) -> int:
-        """Return about how many bytes the entries after ``index`` take."""
+        """Return the approximate size in bytes of the entries after ``index``."""
         ...
 
     def close(self) -> None:
-        """Finish what was submitted and release the files."""
+        """Finish the submitted writes and close the files."""
         ...
 
 
 class MemoryStore:
-    """The store of ``-dev``: nothing survives, ``submit`` completes at once."""
+    """The in-memory log store for ``-dev`` mode; ``submit`` completes synchronously."""
 
     durable = False
 
@@ -94,13 +103,13 @@ class MemoryStore:
         self._first = 1
 
     def open(self) -> Recovered:
-        """See ``LogStore``; always empty."""
+        """Return an empty state, because nothing survives a restart."""
         return Recovered()
 
     def submit(
         self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
     ) -> None:
-        """See ``LogStore``."""
+        """Append the entries, replacing conflicting entries, and call ``done``."""
         if entries:
             keep = entries[0].index - self._first
             if keep < len(self._entries):
@@ -112,18 +121,20 @@ class MemoryStore:
                 self._total += record_size(len(entry.data))
         done(None)
 
-    def on_full(self, told: Done) -> None:
-        """See ``LogStore``; memory is never full."""
+    def on_full(self, callback: Done) -> None:
+        """Ignore the callback, because this store has no disk that can fill up."""
 
     def reset(self, index: int, done: Done) -> None:
-        """See ``LogStore``."""
+        """Delete the whole log; the next entry will have index ``index + 1``."""
         self._entries.clear()
         self._sizes = array("Q")
         self._first = index + 1
         done(None)
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """See ``LogStore``."""
+        """Return entries ``first`` to ``last``, up to ``max_bytes`` but at least
+        one.
+        """
         found: list[Entry] = []
         size = 0
         for entry in self._entries[first - self._first : last - self._first + 1]:
@@ -134,7 +145,7 @@ class MemoryStore:
         return found
 
     def compact(self, first_kept: int) -> None:
-        """See ``LogStore``."""
+        """Delete the entries before ``first_kept``."""
         drop = min(first_kept - self._first, len(self._entries))
         if drop > 0:
             del self._entries[:drop]
@@ -142,9 +153,9 @@ class MemoryStore:
             self._first += drop
 
     def bytes_since(self, index: int) -> int:
-        """See ``LogStore``."""
+        """Return the size that the entries after ``index`` would have on disk."""
         at = max(index + 1 - self._first, 0)
         return self._total - self._sizes[at] if at < len(self._sizes) else 0
 
     def close(self) -> None:
-        """See ``LogStore``."""
+        """Do nothing, because this store holds no files."""

@@ -1,11 +1,12 @@
-"""The durable store: a writer thread over the log's files.
+"""The durable Raft store, which writes the log from a dedicated thread.
 
-Under one directory are ``log/*.seg`` (``segments.py``), ``state`` (term and
-vote) and ``snapshots/`` (``snapshots.py``). The thread takes whatever was
-submitted while it was syncing as the next batch. A full disk is a slow one: the
-writer tries the same again until there is room, and says so by ``on_full``.
-``open()`` and everything the writer does may block; ``submit`` and ``read`` are
-for the event loop.
+Its directory holds ``log/*.seg`` (``segments.py``), ``state`` (term and vote) and
+``snapshots/`` (``snapshots.py``). Writes submitted during a sync form the next batch. A
+full disk is treated as a slow disk: the writer reports it through ``on_full`` and
+retries until there is space.
+
+``open()`` and the writer thread can block. ``submit`` and ``read`` are meant to be
+called from the event loop.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ from pyconsul_client.system.atomic_files import replace_file
 _log = logging.getLogger(__name__)
 
 FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-"""Errors that pass when somebody makes room."""
+"""Errors that clear once disk space is freed."""
 RETRY_S = 0.5
-"""How often a full disk is tried again."""
+"""Seconds between write attempts while the disk is full."""
 
 
-def _come_first() -> None:
-    """Have this thread run as soon as it can, where that is allowed.
+def _raise_priority() -> None:
+    """Give the calling thread real-time priority, if the system permits it.
 
-    It runs for microseconds and then waits for the disk. On a busy machine it would
-    wait for a core, behind its own event loop, for ten times what a sync takes, and
-    every write with it. Threads that it starts are ordinary ones.
+    The writer runs for microseconds and then waits for the disk. At normal priority on
+    a busy machine, it would wait for a core ten times as long as a sync takes, delaying
+    every write. Threads that it starts have normal priority.
     """
     if sys.platform == "linux":
         policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
@@ -73,10 +74,10 @@ class DiskStore:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._error: OSError | None = None
-        self._told: Done | None = None
+        self._full_callback: Done | None = None
 
     def open(self) -> Recovered:
-        """Check every record, cut a torn tail, start the writer thread."""
+        """Verify all records, truncate a torn tail, and start the writer thread."""
         found = Recovered(hard_state=self._load_state())
         found.snapshot = self.snapshots.newest()
         self._files.open(found)
@@ -91,31 +92,33 @@ class DiskStore:
     def submit(
         self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
     ) -> None:
-        """See ``LogStore``."""
+        """Queue a write; the writer thread calls ``done`` once it is durable or
+        fails.
+        """
         self._jobs.put(_Job(hard_state, entries, done))
 
-    def on_full(self, told: Done) -> None:
-        """See ``LogStore``."""
-        self._told = told
+    def on_full(self, callback: Done) -> None:
+        """Register a callback for when the disk fills up or has space again."""
+        self._full_callback = callback
 
     def reset(self, index: int, done: Done) -> None:
-        """See ``LogStore``."""
+        """Queue the deletion of the whole log; the next entry is ``index + 1``."""
         self._jobs.put(_Job(None, (), done, reset_to=index))
 
     def compact(self, first_kept: int) -> None:
-        """See ``LogStore``; the writer thread deletes the files."""
+        """Queue the deletion of the segments before ``first_kept``."""
         self._jobs.put(_Job(None, (), None, compact_to=first_kept))
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """See ``LogStore``."""
+        """Read entries ``first`` to ``last`` from disk, up to about ``max_bytes``."""
         return self._files.read(first, last, max_bytes)
 
     def bytes_since(self, index: int) -> int:
-        """See ``LogStore``."""
+        """Return the on-disk size in bytes of the entries after ``index``."""
         return self._files.bytes_since(index)
 
     def close(self) -> None:
-        """See ``LogStore``."""
+        """Finish the queued writes, stop the writer thread and close the files."""
         if self._thread is not None:
             self._jobs.put(None)
             self._thread.join()
@@ -125,7 +128,7 @@ class DiskStore:
     # --- the writer thread ----------------------------------------------------------
 
     def _write_loop(self) -> None:
-        _come_first()
+        _raise_priority()
         jobs = self._jobs
         closing = False
         while not closing:
@@ -135,7 +138,7 @@ class DiskStore:
             work = [job for job in batch if job is not None]
             closing = len(work) < len(batch)
             try:
-                if self._error is None and not self._write_patiently(work, closing):
+                if self._error is None and not self._write_with_retry(work, closing):
                     closing = True
             except OSError as error:
                 self._error = error
@@ -146,13 +149,14 @@ class DiskStore:
             if self._error is None and not closing:
                 self._files.prepare_spare()
 
-    def _write_patiently(self, work: list[_Job], closing: bool) -> bool:
-        """Write all, waiting for room; false when closed meanwhile.
+    def _write_with_retry(self, work: list[_Job], closing: bool) -> bool:
+        """Write the jobs, retrying while the disk is full.
 
-        What comes while it waits is added to ``work`` and written, too.
+        Jobs submitted during the wait are added to ``work`` and also written. Return
+        ``False`` if the store was closed before the write succeeded.
         """
         left = [*work]
-        told = False
+        reported = False
         while True:
             try:
                 self._write(left)
@@ -160,22 +164,24 @@ class DiskStore:
             except OSError as error:
                 if error.errno not in FULL:
                     raise
-                if not told:
-                    told = True
+                if not reported:
+                    reported = True
                     _log.error("raft: the disk is full, waiting: error=%s", error)
-                    if self._told is not None:
-                        self._told(error)
-                if closing or not self._await_room(work, left):
+                    if self._full_callback is not None:
+                        self._full_callback(error)
+                if closing or not self._wait_for_space(work, left):
                     self._error = error
                     return False
-        if told:
-            _log.warning("raft: the disk has room again")
-            if self._told is not None:
-                self._told(None)
+        if reported:
+            _log.warning("raft: disk space is available again")
+            if self._full_callback is not None:
+                self._full_callback(None)
         return True
 
-    def _await_room(self, work: list[_Job], left: list[_Job]) -> bool:
-        """Take what comes for a while; false when the store is being closed."""
+    def _wait_for_space(self, work: list[_Job], left: list[_Job]) -> bool:
+        """Collect new jobs for ``RETRY_S``; return ``False`` if the store is
+        closing.
+        """
         end = time.monotonic() + RETRY_S
         while (pause := end - time.monotonic()) > 0:
             try:
@@ -185,7 +191,7 @@ class DiskStore:
             if job is None:
                 return False
             if job.compact_to is not None:
-                # This may be the room, and is worth more than a second way back.
+                # Freeing space matters more than keeping the older snapshot usable.
                 self._files.delete_before(job.compact_to)
             else:
                 work.append(job)
@@ -193,7 +199,7 @@ class DiskStore:
         return True
 
     def _write(self, jobs: list[_Job]) -> None:
-        """Write in order; takes off the list what need not be written again."""
+        """Write the jobs in order, removing each from the list once it is written."""
         while jobs:
             reset_to = jobs[0].reset_to
             if reset_to is None:
@@ -222,7 +228,7 @@ class DiskStore:
             self._files.append(pending)
 
     def _delete_before(self, first_kept: int) -> None:
-        """Delete what neither the core nor the older snapshot needs."""
+        """Delete the segments that neither Raft nor the older snapshot needs."""
         self._files.delete_before(min(first_kept, self._snapshots.kept_from()))
 
     def _load_state(self) -> HardState:

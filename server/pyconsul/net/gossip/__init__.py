@@ -1,1 +1,1 @@
-"""The shell of `pyconsul.gossip` and `pyconsul.serf`: sockets, timers, files."""
+"""Sockets, timers and files that drive `pyconsul.gossip` and `pyconsul.serf`."""

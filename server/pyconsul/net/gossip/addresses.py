@@ -1,8 +1,8 @@
-"""Join addresses of a gossip pool: from text to sockets, and Consul's errors.
+"""Parse and resolve the join addresses of a gossip pool, with Consul's errors.
 
-Accepted are ``host``, ``host:port``, ``[v6]``, ``[v6]:port``, a bare IPv6
-address, DNS names (every A and AAAA record counts as an address), each also
-as ``node/address``, which asks for that node alone.
+The accepted forms are ``host``, ``host:port``, ``[v6]``, ``[v6]:port`` and a bare IPv6
+address. A DNS name expands to all its A and AAAA records. The form ``node/address``
+joins only if the node at that address has that name.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ _MAX_ADDRESSES = 64
 
 
 class AddressError(ConsulError):
-    """The text names no address, or its name does not resolve."""
+    """A join address is malformed, or its host name does not resolve."""
 
 
 @dataclass(frozen=True, slots=True)
 class JoinTarget:
-    """A host to contact; ``node`` is the node wanted there, empty: any."""
+    """An address to join; ``node`` is the expected node name, or empty for any node."""
 
     host: str
     port: int
@@ -43,7 +43,7 @@ class JoinTarget:
 
 
 def parse_target(text: str, default_port: int) -> JoinTarget:
-    """Split a join address; ``host`` may still be a name; ``AddressError``."""
+    """Parse a join address without resolving it; raise ``AddressError`` if invalid."""
     node, slash, rest = text.partition("/")
     if not slash:
         node, rest = "", text
@@ -70,9 +70,9 @@ def parse_target(text: str, default_port: int) -> JoinTarget:
 
 
 async def resolve(text: str, default_port: int) -> list[JoinTarget]:
-    """Return the sockets a join address stands for, at most 64.
+    """Resolve a join address to at most 64 targets.
 
-    Raises ``AddressError`` with the text after ``Failed to resolve X: ``.
+    Raise ``AddressError`` with the message that follows ``Failed to resolve X: ``.
     """
     target = parse_target(text, default_port)
     if _is_ip(target.host):
@@ -95,14 +95,14 @@ async def resolve(text: str, default_port: int) -> list[JoinTarget]:
 
 
 def join_failures(errors: Sequence[str]) -> str:
-    """Return the text of a join that reached nobody: a counted list."""
+    """Format the errors of a failed join as a counted list, as Consul does."""
     noun = "error" if len(errors) == 1 else "errors"
     lines = "\n".join(f"\t* {error}" for error in errors)
     return f"{len(errors)} {noun} occurred:\n{lines}\n\n"
 
 
 def dial_failure(host: str, port: int, error: OSError) -> str:
-    """Return the words in which Consul reports a failed connection."""
+    """Return Consul's error message for a failed TCP connection."""
     where = f"dial tcp {join_host_port(host, port)}"
     if isinstance(error, TimeoutError) or error.errno == errno.ETIMEDOUT:
         return f"{where}: i/o timeout"

@@ -1,9 +1,9 @@
-"""Files of a gossip pool: its keyring and the snapshot it rejoins from.
+"""A gossip pool's files: its keyring and the Serf snapshot used for rejoining.
 
-``serf/local.keyring`` is a JSON array of base64 keys, two-space indent, mode
-0600, primary first. ``serf/local.snapshot`` is text, a record a line. Both are
-replaced by rename, so that a power cut leaves the old or the new file. All calls
-block: run them in a thread.
+``serf/local.keyring`` is a JSON array of base64 keys with the primary key first
+(two-space indent, mode 0600). ``serf/local.snapshot`` is text with one record per line.
+Both are replaced by an atomic rename, so a power failure leaves either the old or the
+new file. All functions block and should run in a thread.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MAX_SNAPSHOT = 64 << 20
 
 
 def decode_key(text: str) -> bytes:
-    """Return the bytes of a base64 key; ``StartError`` names what is wrong."""
+    """Decode a base64 gossip encryption key; raise ``StartError`` if it is invalid."""
     failing = "Failed to configure keyring: Invalid key"
     try:
         key = decode(text)
@@ -42,9 +42,9 @@ def decode_key(text: str) -> bytes:
 
 
 def load_keyring(path: Path) -> list[bytes] | None:
-    """Return the keys of a keyring file, primary first; None: no file.
+    """Return a keyring file's keys, primary first, or ``None`` if the file is missing.
 
-    Raises ``StartError``, also for an empty list.
+    Raise ``StartError`` if the file is unreadable, invalid or has no keys.
     """
     try:
         with path.open("rb") as file:
@@ -68,10 +68,11 @@ def load_keyring(path: Path) -> list[bytes] | None:
 
 
 def open_keyring(path: Path | None, encrypt: str) -> list[bytes]:
-    """Return the keys to start with, none: no encryption; ``StartError``.
+    """Return the initial gossip encryption keys; an empty list disables encryption.
 
-    ``encrypt`` is a base64 key or empty; it seeds a missing file, while a file
-    that is there wins. Without ``path`` the ring is only in memory.
+    ``encrypt`` is a base64 key or empty. It seeds a missing keyring file, but an
+    existing file takes precedence. Without ``path``, the keyring is kept only in
+    memory. Raise ``StartError`` on failure.
     """
     wanted = [decode_key(encrypt)] if encrypt else []
     keys = load_keyring(path) if path is not None else None
@@ -91,14 +92,14 @@ def open_keyring(path: Path | None, encrypt: str) -> list[bytes]:
 
 
 def save_keyring(path: Path, keys: Sequence[bytes]) -> None:
-    """Replace the keyring file, durably; ``OSError``."""
+    """Durably replace the keyring file; can raise ``OSError``."""
     texts = [base64.b64encode(key).decode() for key in keys]
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(path, json.dumps(texts, indent=2).encode(), lasting=True)
 
 
 def load_snapshot(path: Path) -> bytes:
-    """Return the content of a snapshot file, empty when absent; ``StartError``."""
+    """Return a Serf snapshot file's content, or ``b""``; can raise ``StartError``."""
     try:
         with path.open("rb") as file:
             return file.read(_MAX_SNAPSHOT)
@@ -109,33 +110,37 @@ def load_snapshot(path: Path) -> bytes:
 
 
 class SnapshotFile:
-    """Appends to a snapshot file, or replaces it."""
+    """An open Serf snapshot file that can be appended to or replaced."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file, made if absent; ``OSError``."""
+        """Open the file, creating it if it is missing; can raise ``OSError``."""
         self._path = path
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _drop_torn_line(path)
         self._file: Any = path.open("ab")
 
     def append(self, data: bytes) -> None:
-        """Write whole lines through to the operating system; ``OSError``."""
+        """Append complete lines and flush them without syncing; can raise
+        ``OSError``.
+        """
         self._file.write(data)
         self._file.flush()
 
     def replace(self, data: bytes) -> None:
-        """Make ``data`` the content, durably; ``OSError``."""
+        """Durably replace the file's content with ``data``; can raise ``OSError``."""
         replace_file(self._path, data, 0o644, lasting=True)
         self._file.close()
         self._file = self._path.open("ab")
 
     def close(self) -> None:
-        """Close the file; what was appended is written."""
+        """Flush and close the file."""
         self._file.close()
 
 
 def _drop_torn_line(path: Path) -> None:
-    """Cut what a power cut left after the last newline: it may read wrong."""
+    """Truncate a partial last line left by a power failure, which could be
+    misparsed.
+    """
     try:
         data = path.read_bytes()
     except FileNotFoundError:

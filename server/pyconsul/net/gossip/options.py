@@ -1,4 +1,4 @@
-"""What makes a gossip pool, and what comes back from one."""
+"""The options of a gossip pool and the result of a Serf query."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ PoolEvent = MemberEvent | UserEvent | QueryEvent
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolOptions:
-    """What makes a pool; seconds and bytes as in the settings' own docs."""
+    """The configuration of one gossip pool. Times are in seconds and sizes in bytes."""
 
     name: str
     bind_host: str
-    """An IP address, also ``0.0.0.0`` or ``::``."""
+    """The IP address to bind to, which can be ``0.0.0.0`` or ``::``."""
     port: int = 8301
-    """0: any free one, the same for UDP and TCP."""
+    """The UDP and TCP port; 0 picks a port that is free for both."""
     advertise_host: str = ""
-    """The IP address others use; empty: ``bind_host``."""
+    """The IP address advertised to other members; empty means ``bind_host``."""
     advertise_port: int = 0
-    """0: the bound port."""
+    """The port advertised to other members; 0 means the bound port."""
     wan: bool = False
     segment: str = ""
-    """A network segment other than the agent's own."""
+    """The pool's network segment, if it is not the agent's own segment."""
     tags: Mapping[str, str] = field(default_factory=dict[str, str])
     memberlist: MemberlistSettings | None = None
-    """None: the preset of the LAN or WAN."""
+    """The memberlist settings; ``None`` selects the LAN or WAN defaults."""
     serf: Settings = CONSUL
     encrypt: str = ""
-    """A base64 key; seeds a missing keyring file."""
+    """A base64 gossip encryption key that seeds a missing keyring file."""
     keyring_file: Path | None = None
-    """None: the keyring is only in memory."""
+    """The keyring's path; ``None`` keeps the keyring only in memory."""
     snapshot_file: Path | None = None
     rejoin_after_leave: bool = False
     merge: MergeCheck | None = None
     allowed: tuple[IPv4Network | IPv6Network, ...] = ()
-    """Networks whose packets and streams are taken; none: all."""
+    """Networks from which packets and streams are accepted; empty allows all."""
     disable_coordinates: bool = False
 
     def allows(self, host: str) -> bool:
-        """Say whether the pool listens to an IP address."""
+        """Return whether the pool accepts traffic from the IP address ``host``."""
         if not self.allowed:
             return True
         try:
@@ -63,19 +63,19 @@ class PoolOptions:
 
     @property
     def pool_name(self) -> str:
-        """``LAN`` or ``WAN``, or which segment of the LAN."""
+        """The pool's name in messages: ``LAN``, ``WAN`` or the LAN segment."""
         if self.segment:
             return f'LAN segment "{self.segment}"'
         return "WAN" if self.wan else "LAN"
 
     def memberlist_settings(self) -> MemberlistSettings:
-        """Return the settings that hold for memberlist."""
+        """Return the configured memberlist settings, or the LAN or WAN defaults."""
         if self.memberlist is not None:
             return self.memberlist
         return WAN if self.wan else LAN
 
     def serf_settings(self) -> Settings:
-        """Return the settings that hold for Serf."""
+        """Return the Serf settings with the coordinate and rejoin options applied."""
         return msgspec.structs.replace(
             self.serf,
             coordinates=self.serf.coordinates and not self.disable_coordinates,
@@ -85,7 +85,9 @@ class PoolOptions:
 
 @dataclass(slots=True)
 class QueryResult:
-    """What came back to a query until its time was over."""
+    """The acknowledgements and responses that a Serf query received before its
+    timeout.
+    """
 
     acks: list[str] = field(default_factory=list[str])
     answers: dict[str, bytes] = field(default_factory=dict[str, bytes])

@@ -1,7 +1,8 @@
-"""The shell of one Serf: packets, streams, timers and files of a gossip pool.
+"""Run one Serf gossip pool: its packets, streams, timers and files.
 
-The protocol is ``serf.core``; this gives it what a ``GossipTransport`` brings and the
-loop's clock, and does what its outputs say. All methods belong to the loop's thread.
+The protocol itself is in ``serf.core``. This module feeds it the input from a
+``GossipTransport`` and the current time, and executes its outputs. All methods must be
+called from the event loop's thread.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ _LEAVE_SLACK_S = 5.0
 
 
 class GossipPool:
-    """One pool of this agent, running between ``start`` and ``stop``."""
+    """One of the agent's gossip pools; it runs from ``start`` until ``stop``."""
 
     def __init__(
         self,
@@ -69,9 +70,9 @@ class GossipPool:
         on_event: Callable[[PoolEvent], None],
         carrier: GossipTransport | None = None,
     ) -> None:
-        """``carrier``: other than the port that the options name."""
+        """Create the pool; ``carrier`` replaces the default UDP and TCP transport."""
         self.options = options
-        self._carrier = carrier or OwnPort(
+        self._transport = carrier or OwnPort(
             options.bind_host, options.port, options.pool_name
         )
         self._on_event = on_event
@@ -82,7 +83,7 @@ class GossipPool:
         self._timer_due = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
         self._streams: Streams | None = None
-        self._carrying_out = False
+        self._processing = False
         self._stopped = False
         self._stream_failure = ""
         self._joins: dict[int, asyncio.Future[str]] = {}
@@ -92,10 +93,12 @@ class GossipPool:
         self._has_left = False
         self._snapshot: SnapshotKeeper | None = None
 
-    # -- life -------------------------------------------------------------
+    # -- lifecycle --------------------------------------------------------
 
     async def start(self) -> None:
-        """Bind the port, read the files, begin to rejoin; ``StartError``."""
+        """Bind the port, load the files and start rejoining; can raise
+        ``StartError``.
+        """
         options = self.options
         self._loop = asyncio.get_running_loop()
         self._keyring = Keyring(
@@ -104,12 +107,12 @@ class GossipPool:
         streams = self._streams = Streams(
             options,
             self._keyring,
-            self._carrier,
+            self._transport,
             self._tasks,
             self._receive_stream,
             self._stream_done,
         )
-        port = self._carrier.bind()
+        port = self._transport.bind()
         try:
             snapshot = await self._open_snapshot()
             self._serf = Serf(
@@ -125,14 +128,14 @@ class GossipPool:
                 snapshot=snapshot,
                 merge=options.merge,
             )
-            await self._carrier.open(self._receive_packet, streams.accept)
+            await self._transport.open(self._receive_packet, streams.accept)
         except BaseException:
             await self.stop()
             raise
-        self._carry_out()
+        self._process_outputs()
 
     async def stop(self) -> None:
-        """Stop at once, without a word to the pool; also twice."""
+        """Stop immediately without notifying other members. This is idempotent."""
         if self._stopped:
             return
         self._stopped = True
@@ -140,7 +143,7 @@ class GossipPool:
             self._streams.stopped = True
         if self._timer is not None:
             self._timer.cancel()
-        self._carrier.close()
+        self._transport.close()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -152,18 +155,18 @@ class GossipPool:
         for future in waiting:
             if not future.done():
                 future.set_exception(ConsulError("gossip pool is shut down"))
-                future.exception()  # nobody need be waiting any more
+                future.exception()  # Mark it as retrieved; there may be no waiter.
         if self._snapshot is not None:
             await self._snapshot.close()
 
     async def leave(self) -> None:
-        """Leave the pool gracefully; then only ``stop`` is left to do."""
+        """Leave the pool gracefully. Only ``stop`` can be called afterwards."""
         if self._has_left or self._stopped:
             return
         if self._left is None:
             self._left = self._loop.create_future()
             self._serf.leave(monotonic())
-            self._carry_out()
+            self._process_outputs()
         settings = self.options.serf
         limit = 2 * settings.broadcast_timeout_s + settings.leave_propagate_delay_s
         with contextlib.suppress(TimeoutError):
@@ -174,11 +177,11 @@ class GossipPool:
     # -- calls ------------------------------------------------------------
 
     async def join(self, addresses: Sequence[str], ignore_old: bool = False) -> int:
-        """Push/pull with every address; return how many answered.
+        """Join each address with a push/pull exchange; return the number joined.
 
-        Raises ``ConsulError`` with a line for each failure when none did.
+        If none succeeds, raise ``ConsulError`` with one line per failure.
         """
-        # One after the other: each tells the next whom it met before.
+        # Join in sequence, so each node learns about the nodes joined before it.
         outcomes: list[str] = []
         for text in addresses:
             try:
@@ -199,7 +202,9 @@ class GossipPool:
         return joined
 
     async def join_one(self, target: JoinTarget, *, ignore_old: bool = False) -> str:
-        """Push/pull with a host; return why it failed, empty if it answered."""
+        """Join one host with a push/pull exchange; return the error, or "" on
+        success.
+        """
         if self._stopped:
             raise ConsulError("gossip pool is shut down")
         done: asyncio.Future[str] = self._loop.create_future()
@@ -210,50 +215,50 @@ class GossipPool:
             ignore_old=ignore_old,
         )
         self._joins[join_id] = done
-        self._carry_out()
+        self._process_outputs()
         try:
             error = await done
         finally:
             self._joins.pop(join_id, None)
-        # The core has put this in front of its own errors already.
+        # The core has already added this prefix to its own errors.
         return error.removeprefix(f"Failed to join {target}: ")
 
     def members(self) -> list[Member]:
-        """Return all members, also failed and left ones."""
+        """Return all members, including those that have failed or left."""
         return self._serf.members()
 
     def member(self, name: str) -> Member | None:
-        """Return one member."""
+        """Return the member with this name, or ``None`` if it is unknown."""
         return self._serf.member(name)
 
     def local_member(self) -> Member:
-        """Return this node."""
+        """Return the member record of the local node."""
         return self._serf.local_member()
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
-        """Replace the tags and tell the pool; ``TooLargeError``."""
+        """Replace and broadcast the local node's tags; can raise ``TooLargeError``."""
         self._serf.set_tags(tags, monotonic())
-        self._carry_out()
+        self._process_outputs()
 
     def user_event(self, name: str, payload: bytes, coalesce: bool = False) -> None:
-        """Send an event to all, ourselves too; ``TooLargeError``."""
+        """Broadcast a user event, also to this node; can raise ``TooLargeError``."""
         self._serf.user_event(name, payload, coalesce, monotonic())
-        self._carry_out()
+        self._process_outputs()
 
     def force_leave(self, name: str, prune: bool = False) -> None:
-        """Make a failed member a left one; with ``prune``, forget it."""
+        """Mark a failed member as left; with ``prune``, remove it from the list."""
         self._serf.force_leave(name, prune, monotonic())
-        self._carry_out()
+        self._process_outputs()
 
     async def query(self, params: QueryParams) -> QueryResult:
-        """Ask the pool and wait until the time of the query is over.
+        """Send a Serf query and collect responses until it times out.
 
         Raises ``TooLargeError`` and ``BadRequestError``.
         """
         query_id = self._serf.query(params, monotonic())
         result, done = QueryResult(), self._loop.create_future()
         self._queries[query_id] = result, done
-        self._carry_out()
+        self._process_outputs()
         try:
             await done
         finally:
@@ -261,23 +266,24 @@ class GossipPool:
         return result
 
     def respond(self, query: QueryEvent, payload: bytes) -> None:
-        """Answer a query, once, in its time; ``ConsulError``."""
+        """Respond to a query; raise ``ConsulError`` if it expired or has a response."""
         self._serf.respond(query, payload, monotonic())
-        self._carry_out()
+        self._process_outputs()
 
     async def key_operation(
         self, operation: str, key: str = "", relay_factor: int = 0
     ) -> KeyResponse:
-        """``list``, or ``install``, ``use``, ``remove`` a base64 key, everywhere.
+        """Run ``list``, ``install``, ``use`` or ``remove`` on every member's keyring.
 
-        Raises ``BadRequestError``; failures of nodes are in the response.
+        ``key`` is base64-encoded. Raise ``BadRequestError`` for an invalid request.
+        Failures on individual nodes are reported in the response.
         """
         key_id = self._serf.key_operation(
             operation, key, monotonic(), relay_factor=relay_factor
         )
         done: asyncio.Future[KeyResponse] = self._loop.create_future()
         self._keys[key_id] = done
-        self._carry_out()
+        self._process_outputs()
         try:
             return await done
         finally:
@@ -288,20 +294,20 @@ class GossipPool:
         return self._serf.coordinate
 
     def coordinate_of(self, name: str) -> Coord | None:
-        """Return a member's coordinate, as far as it is known."""
+        """Return a member's network coordinate, or ``None`` if it is unknown."""
         return self._serf.coordinate_of(name)
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Return the latest round trips to a member in seconds; WAN pools have them."""
+        """Return the recent RTTs to a member in seconds. Only WAN pools record them."""
         return self._serf.round_trips_to(name)
 
     def stats(self) -> dict[str, str]:
-        """Return what ``consul info`` shows of the pool."""
+        """Return the pool's statistics for ``consul info``."""
         return self._serf.stats()
 
     @property
     def incoming_streams(self) -> int:
-        """How many exchanges of others are being served."""
+        """The number of inbound stream exchanges in progress."""
         return 0 if self._streams is None else self._streams.incoming
 
     @property
@@ -311,7 +317,7 @@ class GossipPool:
 
     @property
     def encryption_key(self) -> str:
-        """The key that new members need, as in settings; empty: none."""
+        """The primary gossip encryption key in base64, or "" without encryption."""
         return base64.b64encode(self._keyring.primary or b"").decode("ascii")
 
     # -- settings ---------------------------------------------------------
@@ -331,20 +337,20 @@ class GossipPool:
 
     # -- outputs and timers -----------------------------------------------
 
-    def _carry_out(self) -> None:
-        """Do what the core says, until it says no more; set the timer."""
-        if self._carrying_out or self._stopped:
+    def _process_outputs(self) -> None:
+        """Execute the core's outputs until none remain, then set the timer."""
+        if self._processing or self._stopped:
             return
-        self._carrying_out = True
+        self._processing = True
         try:
             while outputs := self._serf.take_outputs():
                 for output in outputs:
-                    self._do(output)
+                    self._execute(output)
         finally:
-            self._carrying_out = False
+            self._processing = False
         self._arm()
 
-    def _do(self, output: Any) -> None:
+    def _execute(self, output: Any) -> None:
         match output:
             case SendPacket():
                 self._send(output)
@@ -354,7 +360,7 @@ class GossipPool:
             case MemberEvent() | UserEvent() | QueryEvent():
                 try:
                     self._on_event(output)
-                except Exception:  # the pool must outlive its listener
+                except Exception:  # A failing handler must not stop the pool.
                     _log.exception("serf: event handler failed")
             case SnapshotLine():
                 if self._snapshot is not None:
@@ -365,7 +371,7 @@ class GossipPool:
                     failed = output.error and self._stream_failure
                     done.set_result(failed or output.error)
             case MergeRefused():
-                _log.warning("memberlist: Refused to be joined: %s", output.reason)
+                _log.warning("memberlist: Rejected a join: %s", output.reason)
             case QueryAck():
                 if output.id in self._queries:
                     self._queries[output.id][0].acks.append(output.node)
@@ -396,7 +402,7 @@ class GossipPool:
                 pass
 
     def _arm(self) -> None:
-        # A timer that fires too early is cheaper than one moved for each packet.
+        # Letting a timer fire early is cheaper than resetting it for each packet.
         due = self._serf.next_deadline()
         if math.isinf(due):
             return
@@ -404,14 +410,14 @@ class GossipPool:
             if self._timer_due <= due:
                 return
             self._timer.cancel()
-        # uvloop counts whole milliseconds; a core asked too early is asked again.
+        # uvloop has millisecond resolution; an early tick only sets the timer again.
         self._timer = self._loop.call_later(max(due - monotonic(), 0.001), self._tick)
         self._timer_due = due
 
     def _tick(self) -> None:
         self._timer = None
         self._serf.tick(monotonic())
-        self._carry_out()
+        self._process_outputs()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
@@ -419,7 +425,7 @@ class GossipPool:
         task.add_done_callback(self._tasks.discard)
 
     def _store_keyring(self, keys: Sequence[bytes]) -> None:
-        # On the loop: the answer that follows must not be sent before.
+        # Write synchronously: the key must be saved before the response is sent.
         if self.options.keyring_file is None:
             return
         try:
@@ -431,7 +437,7 @@ class GossipPool:
 
     def _send(self, packet: SendPacket) -> None:
         try:
-            self._carrier.send(packet.data, packet.address)
+            self._transport.send(packet.data, packet.address)
         except (OSError, ValueError) as error:
             _log.debug("memberlist: send to %s: %s", packet.address, error)
 
@@ -439,19 +445,19 @@ class GossipPool:
         if self._stopped or not self.options.allows(source[0]):
             return
         self._serf.receive_packet(data, source, monotonic())
-        self._carry_out()
+        self._process_outputs()
 
     # -- streams ----------------------------------------------------------
 
     def _receive_stream(self, data: bytes) -> bytes | None:
-        """Give the core a whole exchange of others; return its answer."""
+        """Pass a complete inbound stream message to the core; return its reply."""
         reply = self._serf.receive_stream(data, monotonic())
-        self._carry_out()
+        self._process_outputs()
         return reply
 
     def _stream_done(self, stream_id: int, reply: bytes | None, failure: str) -> None:
-        """Tell the core what became of an exchange of ours."""
+        """Report the outcome of an outbound stream exchange to the core."""
         self._stream_failure = failure
         self._serf.stream_done(stream_id, reply, monotonic())
-        self._carry_out()
+        self._process_outputs()
         self._stream_failure = ""

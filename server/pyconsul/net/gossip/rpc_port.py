@@ -1,9 +1,10 @@
-"""Gossip of a network area, over the servers' RPC port: TCP alone.
+"""Gossip transport for network areas, over TCP on the servers' RPC port.
 
-A connection, by TLS or not, begins with the byte 6 and a ``Hello``; a ``Verdict``
-comes back. Then the side that dialed sends packets, or the two have one exchange.
-Hello, verdict and packets each have their length before them, four bytes. No program
-but pyconsul speaks this: Consul's areas are not open.
+A connection, with or without TLS, starts with the byte 6 and a ``Hello``, to which the
+server replies with a ``Verdict``. Then either the dialer sends packets, or the two
+sides run one stream exchange. The hello, the verdict and each packet have a four-byte
+length prefix. Only pyconsul implements this protocol, because Consul's network areas
+are proprietary.
 """
 
 from __future__ import annotations
@@ -26,22 +27,30 @@ TAG_GOSSIP = 6
 DIAL_S = 10.0
 HELLO_S = 5.0
 SILENCE_S = 10.0
-"""After so long without a confirmation a connection is dead: packets for a link that
-was cut must not wait until TCP tries again, which may be minutes later."""
+"""Seconds without a TCP acknowledgement after which a connection is closed.
+
+Otherwise, packets for a broken link would wait minutes for TCP to retransmit.
+"""
 IDLE_S = 60.0
 FRAME_BYTES_MAX = Limit(64 << 10, "area_packet_bytes")
-"""A packet between servers of a network area; a longer one ends the connection."""
+"""Size of a packet between servers in a network area. A larger packet closes the
+connection.
+"""
 LINKS_MAX = Limit(1024, "area_connections")
-"""Servers of an area to which packets are sent; those for further ones are dropped."""
+"""Number of servers in a network area that packets are sent to. Packets for additional
+servers are dropped.
+"""
 WAITING_MAX = 256
-"""Packets for a server that is being dialed; the oldest are dropped."""
+"""Number of packets queued while a server is dialed; the oldest are dropped first."""
 
 
 NO_AREAS = "the server has no network areas"
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The two datacenters of the area; the side that dials is in the first."""
+    """The handshake that identifies an area by the dialer's and the peer's
+    datacenters.
+    """
 
     from_: str = msgspec.field(name="From")
     to: str = msgspec.field(name="To")
@@ -49,26 +58,26 @@ class Hello(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The answer; an error is the reason why the connection is closed."""
+    """The response to a ``Hello``. If ``error`` is set, the connection is closed."""
 
     error: str = msgspec.field(name="Error", default="")
 
 
 def framed(data: bytes) -> bytes:
-    """Return data with its length before it."""
+    """Return ``data`` with a four-byte length prefix."""
     return len(data).to_bytes(4, "big") + data
 
 
 async def read_frame(reader: asyncio.StreamReader) -> bytes:
-    """Return the data of a frame; ``EOFError``, or ``OSError`` if it is too long."""
+    """Read a length-prefixed frame; raise ``EOFError``, or ``OSError`` if too large."""
     size = int.from_bytes(await reader.readexactly(4), "big")
     if FRAME_BYTES_MAX.is_below(size):
-        raise ConnectionAbortedError(f"a packet of {size} bytes")
+        raise ConnectionAbortedError(f"packet of {size} bytes is too large")
     return await reader.readexactly(size)
 
 
 async def read_hello(reader: asyncio.StreamReader) -> Hello:
-    """Return how a connection begins; ``EOFError`` or ``OSError`` if it does not."""
+    """Read a connection's ``Hello``; raise ``EOFError`` or ``OSError`` on failure."""
     try:
         async with asyncio.timeout(HELLO_S):
             return msgspec.msgpack.decode(await read_frame(reader), type=Hello)
@@ -77,12 +86,14 @@ async def read_hello(reader: asyncio.StreamReader) -> Hello:
 
 
 def refuse(writer: asyncio.StreamWriter, reason: str) -> None:
-    """Answer a hello with an error."""
+    """Reject a ``Hello`` by sending a ``Verdict`` with the reason."""
     writer.write(framed(msgspec.msgpack.encode(Verdict(reason))))
 
 
 class RpcPort:
-    """The ``Carrier`` of one area's pool; ``accept`` gets what others dialed."""
+    """The ``GossipTransport`` of a network area; ``accept`` serves inbound
+    connections.
+    """
 
     def __init__(
         self, datacenter: str, peer: str, port: int, tls: OutgoingTls | None = None
@@ -97,21 +108,21 @@ class RpcPort:
 
     @property
     def outgoing(self) -> int:
-        """How many connections it has for its packets."""
+        """The number of outbound packet connections."""
         return len(self._links)
 
     def bind(self) -> int:
-        """Return the port of RPC, which others listen at."""
+        """Return the server's RPC port; the RPC listener owns the socket."""
         return self._port
 
     async def open(self, receive: Receive, serve: Serve) -> None:
-        """Begin to take what ``accept`` gets."""
+        """Register the handlers for inbound packets and streams."""
         self._receive, self._serve = receive, serve
 
     async def accept(
         self, hello: Hello, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Serve a connection until it ends."""
+        """Serve an inbound connection until it closes."""
         if self._receive is None or self._serve is None:
             refuse(writer, "the network area is being closed")
             return
@@ -128,7 +139,7 @@ class RpcPort:
             self._accepted.discard(writer)
 
     def send(self, data: bytes, address: Address) -> None:
-        """Send a packet, by a new connection if there is none."""
+        """Send a packet, opening a connection to ``address`` if needed."""
         link = self._links.get(address)
         if link is None or link.is_broken:
             if link is None and LINKS_MAX.is_full(len(self._links)):
@@ -137,22 +148,24 @@ class RpcPort:
         link.send(data)
 
     def forget(self, link: _Link) -> None:
-        """Count out a connection that ended."""
+        """Remove a closed connection from the set of outbound connections."""
         if self._links.get(link.address) is link:
             del self._links[link.address]
 
     async def connect(
         self, host: str, port: int, *, packets: bool = False
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Dial a server; ``StreamError`` has its reason to refuse."""
+        """Dial a server and do the handshake; raise ``StreamError`` if it is
+        rejected.
+        """
         async with asyncio.timeout(DIAL_S):
             reader, writer = await connect_streams(host, port, self._tls)
             try:
                 hello = msgspec.structs.replace(self._hello, packets=packets)
                 encoded = msgspec.msgpack.encode(hello)
                 writer.write(bytes((TAG_GOSSIP,)) + framed(encoded))
-                answer = await read_frame(reader)
-                verdict = msgspec.msgpack.decode(answer, type=Verdict)
+                response = await read_frame(reader)
+                verdict = msgspec.msgpack.decode(response, type=Verdict)
                 if verdict.error:
                     raise StreamError(verdict.error)
             except (EOFError, ConnectionResetError, msgspec.MsgspecError):
@@ -164,7 +177,7 @@ class RpcPort:
         return reader, writer
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all inbound and outbound packet connections."""
         self._receive = self._serve = None
         for link in list(self._links.values()):
             link.task.cancel()
@@ -173,26 +186,26 @@ class RpcPort:
 
 
 class _Link:
-    """Packets for one server, in order."""
+    """An outbound connection that sends packets to one server in order."""
 
-    def __init__(self, carrier: RpcPort, address: Address) -> None:
+    def __init__(self, transport: RpcPort, address: Address) -> None:
         self.address = address
         self.is_broken = False
-        self._carrier = carrier
+        self._transport = transport
         self._waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
         self._more = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     def send(self, data: bytes) -> None:
-        """Send it as soon as there is a connection."""
+        """Queue a packet to be sent as soon as the connection is established."""
         self._waiting.append(data)
         self._more.set()
 
     async def _run(self) -> None:
         try:
-            reader, writer = await self._carrier.connect(*self.address, packets=True)
-            _give_up_early(writer)
-            # Nothing comes back: what ends the reading is the connection's end.
+            reader, writer = await self._transport.connect(*self.address, packets=True)
+            _set_user_timeout(writer)
+            # The peer sends nothing, so this read completes only on close.
             ended = asyncio.ensure_future(reader.read(1))
             ended.add_done_callback(self._break)
             try:
@@ -201,10 +214,10 @@ class _Link:
                 ended.cancel()
                 await close_stream(writer)
         except (OSError, ValueError, StreamError) as error:
-            _log.debug("area: no connection: server=%s: %s", self.address, error)
+            _log.debug("area: cannot connect: server=%s: %s", self.address, error)
         finally:
             self.is_broken = True
-            self._carrier.forget(self)
+            self._transport.forget(self)
 
     def _break(self, ended: asyncio.Future[bytes]) -> None:
         if not ended.cancelled():
@@ -225,8 +238,10 @@ class _Link:
                 self.is_broken = True
 
 
-def _give_up_early(writer: asyncio.StreamWriter) -> None:
-    """Have a connection that is cut end, where the system can do that."""
+def _set_user_timeout(writer: asyncio.StreamWriter) -> None:
+    """Set ``TCP_USER_TIMEOUT``, if available, so that a broken link is detected
+    early.
+    """
     option = getattr(socket, "TCP_USER_TIMEOUT", None)
     if option is not None:
         connection = writer.get_extra_info("socket")

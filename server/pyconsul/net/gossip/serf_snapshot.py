@@ -1,4 +1,4 @@
-"""Keeps a pool's snapshot file: lines are written every 500 ms, in a thread."""
+"""Maintain a pool's Serf snapshot file; a thread writes new lines every 500 ms."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _log = logging.getLogger(__name__)
 
 
 class SnapshotKeeper:
-    """One snapshot file between ``open`` and ``close``."""
+    """Buffers Serf snapshot lines, appends them to the file and compacts it."""
 
     def __init__(self, path: Path, *, rejoin_after_leave: bool) -> None:
         self._path = path
@@ -25,7 +25,7 @@ class SnapshotKeeper:
         self._writing: asyncio.Task[None] | None = None
 
     async def open(self) -> SnapshotState:
-        """Read the file and make ready to append; ``StartError``."""
+        """Load the snapshot and open it for appending; can raise ``StartError``."""
         self._log.load(await asyncio.to_thread(load_snapshot, self._path))
         try:
             self._file = await asyncio.to_thread(SnapshotFile, self._path)
@@ -34,13 +34,13 @@ class SnapshotKeeper:
         return self._log.state()
 
     def note(self, line: str) -> None:
-        """Add a line; it is in the file after 500 ms."""
+        """Buffer a line; it is written to the file after 500 ms."""
         self._pending += self._log.add(line)
         if self._timer is None and self._writing is None:
             self._wait()
 
     async def close(self) -> None:
-        """Write what is left and close the file; also twice."""
+        """Write the buffered lines and close the file. This is idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -67,7 +67,7 @@ class SnapshotKeeper:
             self._wait()
 
     def _take(self) -> tuple[bytes, bool]:
-        """Return what to write, and whether it replaces the file."""
+        """Return the bytes to write and whether they replace the file's content."""
         pending = bytes(self._pending)
         self._pending.clear()
         if pending and self._log.should_compact():

@@ -1,4 +1,4 @@
-"""How a pool's packets and streams travel: by UDP and TCP of a port of its own."""
+"""The gossip transport interface, and its implementation on a UDP and TCP port."""
 
 from __future__ import annotations
 
@@ -19,41 +19,41 @@ _PORT_ATTEMPTS = 20
 
 
 Receive = Callable[[bytes, Address], None]
-"""Takes a packet and where it came from."""
+"""A handler that receives a packet and its source address."""
 Serve = Callable[
     [asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]
 ]
-"""Serves one exchange that another member began."""
+"""A handler that serves one inbound stream exchange."""
 
 
 class GossipTransport(Protocol):
-    """What carries a pool: ``bind``, then ``open``, in the end ``close``."""
+    """Carries a pool's packets and streams. Call ``bind``, ``open``, then ``close``."""
 
     def bind(self) -> int:
-        """Return the port at which others reach the pool; ``StartError``."""
+        """Bind and return the port that other members use; can raise ``StartError``."""
         ...
 
     async def open(self, receive: Receive, serve: Serve) -> None:
-        """Begin to take what others send."""
+        """Start passing inbound packets to ``receive`` and streams to ``serve``."""
         ...
 
     def send(self, data: bytes, address: Address) -> None:
-        """Send a packet. It may be lost; ``OSError`` or ``ValueError``."""
+        """Send a packet, best effort; can raise ``OSError`` or ``ValueError``."""
         ...
 
     async def connect(
         self, host: str, port: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Return a stream for one exchange; ``OSError`` or ``StreamError``."""
+        """Open a stream for one exchange; can raise ``OSError`` or ``StreamError``."""
         ...
 
     def close(self) -> None:
-        """Carry nothing more; also twice."""
+        """Stop sending and receiving. This is idempotent."""
         ...
 
 
 class OwnPort:
-    """The ``GossipTransport`` of a port that is the pool's alone."""
+    """A ``GossipTransport`` that listens on a dedicated UDP and TCP port."""
 
     def __init__(self, host: str, port: int, pool: str) -> None:
         self._where = host, port, pool
@@ -62,12 +62,12 @@ class OwnPort:
         self._server: asyncio.Server | None = None
 
     def bind(self) -> int:
-        """Bind both sockets."""
+        """Bind the UDP and TCP sockets and return their port."""
         self._sockets = bind_pair(*self._where)
         return self._sockets[0].getsockname()[1]
 
     async def open(self, receive: Receive, serve: Serve) -> None:
-        """Listen."""
+        """Start receiving packets and accepting streams on the bound sockets."""
         udp, tcp = self._sockets
         loop = asyncio.get_running_loop()
         self._udp, _ = await loop.create_datagram_endpoint(
@@ -83,11 +83,11 @@ class OwnPort:
     async def connect(
         self, host: str, port: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Dial."""
+        """Open a TCP connection to another member."""
         return await asyncio.open_connection(host, port)
 
     def close(self) -> None:
-        """Close both sockets."""
+        """Close the UDP and TCP sockets."""
         if self._udp is not None:
             self._udp.close()
         if self._server is not None:
@@ -98,20 +98,21 @@ class OwnPort:
 
 
 class Packets(asyncio.DatagramProtocol):
-    """Hands packets over; errors of a send concern nobody."""
+    """Passes received UDP packets to a callback and ignores send errors."""
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
 
     def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
-        """Take one packet of the loop."""
+        """Pass a packet and its source address to the callback."""
         self._receive(data, (str(addr[0]), addr[1]))
 
 
 def bind_pair(host: str, port: int, pool: str) -> tuple[socket.socket, socket.socket]:
-    """Return a UDP and a listening TCP socket of one port; ``StartError``.
+    """Bind a UDP socket and a listening TCP socket to the same port.
 
-    ``port`` 0 takes any that is free for both; ``pool`` is ``LAN`` or ``WAN``.
+    Port 0 picks a port that is free for both. ``pool`` (``LAN`` or ``WAN``) appears in
+    the ``StartError`` raised on failure.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for attempt in range(_PORT_ATTEMPTS):
@@ -138,14 +139,14 @@ def bind_pair(host: str, port: int, pool: str) -> tuple[socket.socket, socket.so
 
 
 async def close_stream(writer: asyncio.StreamWriter) -> None:
-    """Close a stream and wait for it; what the peer does about it is ignored."""
+    """Close a stream and wait until it is closed, ignoring socket errors."""
     writer.close()
     with contextlib.suppress(OSError):
         await writer.wait_closed()
 
 
 def _enlarge(sock: socket.socket) -> None:
-    """Ask for a large receive buffer: a burst must not drown the acks."""
+    """Request a large receive buffer so that acks are not dropped in a burst."""
     size = _RECEIVE_BUFFER
     while size >= _RECEIVE_BUFFER_MIN:
         try:

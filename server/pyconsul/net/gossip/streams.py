@@ -1,4 +1,4 @@
-"""The TCP exchanges of a gossip pool: ours with others, and theirs with us."""
+"""The inbound and outbound TCP stream exchanges of a gossip pool."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ _READ_BYTES = 64 << 10
 
 
 class Streams:
-    """Reads and writes whole messages, at most ``STREAMS_MAX`` of others at once.
+    """Runs a pool's stream exchanges, with at most ``STREAMS_MAX`` inbound at a time.
 
-    ``receive`` gets a message of others and returns what to answer; ``done`` is
-    told of ours: its id, the reply (``None``: none came) and why it failed.
+    ``receive`` is called with each inbound message and returns the reply. ``done`` is
+    called after each outbound exchange with its ID, the reply (``None`` if none
+    arrived) and the error message.
     """
 
     def __init__(
@@ -43,7 +44,7 @@ class Streams:
         self.stopped = False
 
     async def exchange(self, stream: OpenStream) -> None:
-        """Write, read the reply if one is due, and tell of it."""
+        """Send a message, read the reply if one is expected, and call ``done``."""
         reply: bytes | None = None
         failure = ""
         host, port = stream.address
@@ -90,10 +91,10 @@ class Streams:
             async with asyncio.timeout(self._options.memberlist_settings().tcp_timeout):
                 await self._serve(reader, writer)
         except (OSError, EOFError):
-            pass  # the peer is gone, or too slow
+            pass  # The peer disconnected or timed out.
         except asyncio.CancelledError:
             if not self.stopped:
-                raise  # by ``stop``: the task ends well, or asyncio complains
+                raise  # After ``stop``, return normally, or asyncio logs an error.
         finally:
             self.incoming -= 1
             self._tasks.discard(task)
@@ -119,7 +120,7 @@ class Streams:
             await writer.drain()
 
     async def _read(self, reader: asyncio.StreamReader, *, reply: bool) -> bytes | None:
-        """Return one whole message, None if the peer closed before."""
+        """Read one complete message; return ``None`` if the peer closes first."""
         settings = self._options.memberlist_settings()
         parser = StreamReader(
             self._keyring,

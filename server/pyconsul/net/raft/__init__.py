@@ -1,1 +1,1 @@
-"""The shell of `pyconsul.raft`: transport, persistence, proposals."""
+"""The I/O layer for `pyconsul.raft`: transport, persistence and proposals."""

@@ -1,7 +1,8 @@
-"""Single connections of the Raft transport: those we dial, those others opened.
+"""The outbound and inbound connections of the Raft transport.
 
-A ``Link`` dials on demand and keeps what was asked, a ``InboundConnection`` connection
-what is to be answered; both in order, since answers name nothing.
+A ``Link`` dials on demand and queues the requests that await a response. An
+``InboundConnection`` queues the responses to send. Both preserve order, because
+responses carry no request ID.
 """
 
 from __future__ import annotations
@@ -26,69 +27,75 @@ APPEND_TIMEOUT_S = 10.0
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 1.0
 MAX_ASKED = 512
-"""Requests of a connection without an answer; the core keeps to fewer."""
+"""Maximum number of outstanding requests per connection; the core stays below it."""
 MAX_BUFFERED = Limit(16 << 20, "raft_unsent_bytes")
-"""What waits to be sent to one server; further entries are sent once it has taken
-these."""
+"""Bytes buffered for sending to one server. More entries are sent once the buffer
+drains.
+"""
 
 UNHEARD_PRE_VOTES = 2
-"""A peer that hung up on so many in a row, and never answered one, knows none."""
+"""Consecutive pre-votes that a peer can drop before it counts as not supporting them.
+
+This applies only to a peer that has never responded to a pre-vote.
+"""
 
 Read = Callable[[], Awaitable[bytes]]
-"""Gives the next bytes of an arriving snapshot; raises when it is cut off."""
+"""Returns the next chunk of an incoming snapshot; raises if the stream is truncated."""
 
 
 class Receiver(Protocol):
-    """Who takes the messages: the driver."""
+    """The consumer of incoming Raft messages, implemented by the Raft driver."""
 
     def receive(self, message: Message, address: str) -> None:
-        """Take a message; raises ``ConsulError`` when it cannot."""
+        """Process a message; raise ``ConsulError`` if it cannot be processed."""
         ...
 
     async def receive_snapshot(
         self, message: SnapshotRequest, address: str, size: int, read: Read
     ) -> None:
-        """Take a snapshot of ``size`` bytes; raises ``ConsulError``."""
+        """Receive a snapshot of ``size`` bytes; raise ``ConsulError`` on failure."""
         ...
 
     def appends_lost(self, server_id: str, *, retry: bool) -> None:
-        """Hear that appends to a server were lost."""
+        """Handle the loss of AppendEntries requests that were sent to a server."""
         ...
 
     def id_of(self, address: str) -> str:
-        """Return the id of the server at ``address``, empty when unknown."""
+        """Return the ID of the server at ``address``, or "" if it is unknown."""
         ...
 
 
 class Owner(Protocol):
-    """What connections need of the transport."""
+    """The part of the Raft transport that its connections use."""
 
     encoder: wire.Encoder
     tls: OutgoingTls | None
     timeout_s: float
     pre_voters: set[str]
-    """Addresses of servers that have answered a pre-vote."""
+    """Addresses of the servers that have responded to a pre-vote."""
 
     @property
     def receiver(self) -> Receiver:
-        """Who takes the messages."""
+        """The consumer of incoming Raft messages."""
         ...
 
-    def mark(self, what: Link | InboundConnection) -> None:
-        """Have ``what`` flushed once the current turn has gathered its bytes."""
+    def mark(self, connection: Link | InboundConnection) -> None:
+        """Schedule a connection to be flushed after the current event loop
+        iteration.
+        """
         ...
 
     def deliver(self, message: Message, address: str) -> None:
-        """Hand an answer to the receiver."""
+        """Pass a response to the receiver."""
         ...
 
     def stalled(self, address: str) -> None:
-        """Give up the appends to a server whose heartbeats get no answer."""
+        """Drop the append connection to a server whose heartbeats have timed out."""
         ...
 
 
 class Link:
-    """The way to one server for one kind of request."""
+    """An outbound connection to one server for appends, heartbeats or votes."""
 
     def __init__(self, owner: Owner, address: str, kind: str) -> None:
         self.owner = owner
@@ -98,7 +105,7 @@ class Link:
         self._loop = asyncio.get_running_loop()
         self._timeout = APPEND_TIMEOUT_S if kind == "append" else owner.timeout_s
         self._peer = ""
-        self._asked: deque[tuple[float, wire.RequestContext]] = deque()
+        self._pending: deque[tuple[float, wire.RequestContext]] = deque()
         self._out: list[bytes] = []
         self._marked = False
         self._connection: _Connection | None = None
@@ -106,26 +113,30 @@ class Link:
         self._backoff = 0.0
         self._not_before = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._unheard = 0
-        """Pre-votes in a row that the peer hung up on."""
+        self._dropped_pre_votes = 0
+        """The number of consecutive pre-votes at which the peer closed the
+        connection.
+        """
 
     def send(self, message: Message) -> None:
-        """Send or queue a request; drop it when neither can be."""
+        """Queue a request for sending; drop it during backoff or if the queue is
+        full.
+        """
         now = self.used_at = self._loop.time()
         self._peer = message.target
         connection = self._connection
         if connection is None and self._dial is None:
             if now < self._not_before and self.kind != "vote":
-                self._tell_lost(retry=False)
+                self._report_lost(retry=False)
                 return
             self._dial = self._loop.create_task(self._connect())
-        full = len(self._asked) >= MAX_ASKED
+        full = len(self._pending) >= MAX_ASKED
         if full or (
             connection is not None and MAX_BUFFERED.is_below(connection.buffered())
         ):
-            self._tell_lost(retry=False)
+            self._report_lost(retry=False)
             return
-        self._asked.append((now, wire.ask(message)))
+        self._pending.append((now, wire.ask(message)))
         self._out.append(self.owner.encoder.request(message))
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout, self._check)
@@ -134,7 +145,7 @@ class Link:
             self.owner.mark(self)
 
     def flush(self) -> None:
-        """Write what was gathered."""
+        """Write the queued requests to the connection."""
         self._marked = False
         if self._connection is not None and self._out:
             data = b"".join(self._out)
@@ -142,69 +153,74 @@ class Link:
             self._connection.write(data)
 
     def answered(self, error: str, plain: object) -> None:
-        """Take the answer to the oldest request; raises ``WireError``."""
-        if not self._asked:
-            raise wire.WireError("an answer to nothing")
-        _, asked = self._asked.popleft()
+        """Handle the response to the oldest request; can raise ``WireError``."""
+        if not self._pending:
+            raise wire.WireError("received a response without a pending request")
+        _, asked = self._pending.popleft()
         self._backoff = 0.0
         if error:
-            _log.debug("raft: refused: peer=%s error=%s", self.address, error)
+            _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
             if asked.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
                 self.owner.deliver(wire.granted_unasked(asked), self.address)
             if self.kind == "append":
-                self._tell_lost(retry=False)
+                self._report_lost(retry=False)
             return
         try:
-            answer = wire.decode_response(asked, plain)
-        except wire.WrongPeerError as stranger:
-            _log.debug("raft: refused: peer=%s error=%s", self.address, stranger)
+            response = wire.decode_response(asked, plain)
+        except wire.WrongPeerError as wrong_peer:
+            _log.debug(
+                "raft: request rejected: peer=%s error=%s", self.address, wrong_peer
+            )
             if self.kind == "append":
-                self._tell_lost(retry=False)
+                self._report_lost(retry=False)
             return
         if asked.kind == wire.PRE_VOTE:
             self.owner.pre_voters.add(self.address)
-        self.owner.deliver(answer, self.address)
+        self.owner.deliver(response, self.address)
 
     def ended(self, connection: _Connection, *, answered: bool) -> None:
-        """Hear that a connection is gone."""
+        """Handle the closing of a connection."""
         if connection is self._connection:
-            unheard = self._hung_up_on()
+            dropped = self._unsupported_pre_vote()
             self.broken(retry=answered)
-            if unheard is not None:
-                self.owner.deliver(wire.granted_unasked(unheard), self.address)
+            if dropped is not None:
+                self.owner.deliver(wire.granted_unasked(dropped), self.address)
 
-    def _hung_up_on(self) -> wire.RequestContext | None:
-        """Return the pre-vote that a peer without pre-votes hung up on, if so.
+    def _unsupported_pre_vote(self) -> wire.RequestContext | None:
+        """Return the pending pre-vote if the peer seems not to support pre-votes.
 
-        Raft before 1.7 closes the connection at a request it does not know; to
-        wait for its consent would leave a mixed cluster without a leader. One
-        that is going down does the same, once: its kind has answered before, or
-        will refuse the next connection.
+        HashiCorp Raft before 1.7 closes the connection on an unknown request, and
+        waiting for its pre-vote would leave a mixed cluster without a leader. A peer
+        that is shutting down also closes the connection, but only once: it has either
+        responded before or will refuse the next connection.
         """
-        asked = self._asked[0][1] if self._asked and not self._out else None
+        asked = self._pending[0][1] if self._pending and not self._out else None
         if asked is None or asked.kind != wire.PRE_VOTE:
             return None
-        self._unheard += 1
-        if self.address in self.owner.pre_voters or self._unheard < UNHEARD_PRE_VOTES:
+        self._dropped_pre_votes += 1
+        if (
+            self.address in self.owner.pre_voters
+            or self._dropped_pre_votes < UNHEARD_PRE_VOTES
+        ):
             return None
         return asked
 
     def broken(self, *, retry: bool) -> None:
-        """Forget the connection and all that waited on it."""
+        """Drop the connection and its pending requests; back off unless ``retry``."""
         if self._connection is not None:
             connection, self._connection = self._connection, None
             connection.abort()
-        self._asked.clear()
+        self._pending.clear()
         self._out.clear()
         self._stop_timer()
         if not retry:
             now = self._loop.time()
             self._backoff = min(max(self._backoff * 2, BACKOFF_MIN_S), BACKOFF_MAX_S)
             self._not_before = now + self._backoff
-        self._tell_lost(retry=retry)
+        self._report_lost(retry=retry)
 
     def close(self) -> None:
-        """End it without telling anybody."""
+        """Close the connection without notifying the receiver."""
         self._stop_timer()
         if self._dial is not None:
             self._dial.cancel()
@@ -212,9 +228,9 @@ class Link:
             connection, self._connection = self._connection, None
             connection.abort()
 
-    def _tell_lost(self, *, retry: bool) -> None:
+    def _report_lost(self, *, retry: bool) -> None:
         if self.kind == "append" and self._peer:
-            # Not in the midst of the core's own sending.
+            # Defer the call, because the core may be in the middle of sending.
             self._loop.call_soon(self._lost, retry)
 
     def _lost(self, retry: bool) -> None:
@@ -228,7 +244,7 @@ class Link:
                 await connect(connection, host, port, self.owner.tls)
         except (OSError, ValueError) as error:
             self._dial = None
-            self._unheard = 0
+            self._dropped_pre_votes = 0
             _log.debug("raft: cannot connect: peer=%s error=%s", self.address, error)
             self.broken(retry=False)
             return
@@ -236,20 +252,22 @@ class Link:
         self._connection = connection
         connection.write(RAFT_TAG)
         self.flush()
-        if self._asked and self._timer is None:
+        if self._pending and self._timer is None:
             self._timer = self._loop.call_later(self._timeout, self._check)
 
     def _check(self) -> None:
         self._timer = None
-        if not self._asked:
+        if not self._pending:
             return
-        due = self._asked[0][0] + self._timeout
+        due = self._pending[0][0] + self._timeout
         now = self._loop.time()
         if due > now:
             self._timer = self._loop.call_later(due - now, self._check)
             return
         if self._connection is not None:
-            _log.debug("raft: no answer: peer=%s kind=%s", self.address, self.kind)
+            _log.debug(
+                "raft: request timed out: peer=%s kind=%s", self.address, self.kind
+            )
             self.broken(retry=False)
             if self.kind == "heartbeat":
                 self.owner.stalled(self.address)
@@ -261,16 +279,16 @@ class Link:
 
 
 class _Connection(asyncio.Protocol):
-    """One dialed connection: bytes in and out of a link."""
+    """The asyncio protocol for the current connection of a ``Link``."""
 
     def __init__(self, link: Link) -> None:
         self._link = link
-        self._answers = wire_readers.ResponseReader()
+        self._responses = wire_readers.ResponseReader()
         self._answered = False
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no asyncio.Transport.
+        # uvloop's transports do not subclass asyncio.Transport.
         self._transport = cast("asyncio.Transport", transport)
 
     def write(self, data: bytes) -> None:
@@ -287,13 +305,13 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            self._answers.feed(data)
-            while (found := self._answers.next()) is not None:
+            self._responses.feed(data)
+            while (found := self._responses.next()) is not None:
                 self._answered = True
                 self._link.answered(*found)
         except wire.WireError as error:
             _log.warning(
-                "raft: bad answer: peer=%s error=%s", self._link.address, error
+                "raft: invalid response: peer=%s error=%s", self._link.address, error
             )
             self.abort()
 
@@ -302,7 +320,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Slot:
-    """The place of one answer among those of its connection."""
+    """A placeholder that keeps a response in request order on its connection."""
 
     __slots__ = ("data", "kind", "served", "tag")
 
@@ -313,35 +331,35 @@ class Slot:
         self.data: bytes | None = None
 
     def settle(self, data: bytes) -> None:
-        """Note the answer's bytes."""
+        """Store the encoded response and schedule a flush of the connection."""
         self.data = data
         self.served.ready()
 
 
 class InboundConnection:
-    """A connection another server opened: answers in the order of requests."""
+    """A connection opened by another server; responses are sent in request order."""
 
     def __init__(self, owner: Owner, writer: asyncio.StreamWriter) -> None:
         self.slots: deque[Slot] = deque()
         self._owner = owner
         self._writer = writer
         self._marked = False
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
 
     def add(self, tag: int, kind: int) -> Slot:
-        """Make the place of the next answer."""
+        """Reserve and return the slot for the next request's response."""
         slot = Slot(self, tag, kind)
         self.slots.append(slot)
         return slot
 
     def ready(self) -> None:
-        """Note that some answer is there."""
+        """Schedule a flush because a response has become available."""
         if not self._marked:
             self._marked = True
             self._owner.mark(self)
 
     def flush(self) -> None:
-        """Write the answers that are next in order."""
+        """Write the available responses, stopping at the first unfilled slot."""
         self._marked = False
         parts: list[bytes] = []
         while self.slots and (data := self.slots[0].data) is not None:
@@ -350,20 +368,20 @@ class InboundConnection:
         if parts and not self._writer.transport.is_closing():
             self._writer.write(b"".join(parts))
         if len(self.slots) < MAX_ASKED:
-            self._room.set()
+            self._has_capacity.set()
 
     async def room(self) -> None:
-        """Wait until few enough requests wait for their answers."""
+        """Wait until the connection has capacity for more requests (backpressure)."""
         if len(self.slots) >= MAX_ASKED:
-            self._room.clear()
-            await self._room.wait()
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
         await self._writer.drain()
 
     async def drain(self) -> None:
-        """Wait until the peer has taken enough."""
+        """Wait until the write buffer has drained."""
         await self._writer.drain()
 
     def end(self) -> None:
-        """Close it."""
-        self._room.set()
+        """Close the connection and wake its reader."""
+        self._has_capacity.set()
         self._writer.close()

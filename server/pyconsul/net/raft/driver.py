@@ -1,9 +1,9 @@
-"""One server's Raft as others call it: proposals, reads, membership, life.
+"""The public interface of a server's Raft: proposals, reads, membership, lifecycle.
 
-The moving parts are in ``pump.py``, snapshots in ``snapshots.py``, the
-start in ``startup.py``. A client that goes away cancels only its own
-future. When the disk fails, waiting proposals fail with its error and this
-server stops leading until restarted.
+The event processing is in ``pump.py``, snapshots are in ``snapshots.py``, and startup
+is in ``startup.py``. A client that disconnects cancels only its own future. If the disk
+fails, pending proposals fail with the disk error and this server cannot be the leader
+until it is restarted.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ from pyconsul.types.operator import RaftStats
 
 
 class RaftDriver(RaftPump):
-    """One server's Raft: see ``docs/design/state.md``.
+    """Runs Raft on one server; ``docs/design/state.md`` describes the design.
 
-    ``bootstrap`` makes an empty log a cluster of this one voter; without it an
-    empty server waits for a leader, or for ``bootstrap()``. ``peers_file`` is
-    ``raft/peers.json``, if recovery is offered. Limits are entries and bytes of
-    log; ``snapshot_interval`` is in seconds.
+    With ``bootstrap``, a server with an empty log forms a single-voter cluster.
+    Otherwise it waits for a leader or for ``bootstrap()``. ``peers_file`` is the path
+    of ``raft/peers.json`` if outage recovery is enabled. The snapshot and trailing
+    limits count log entries or bytes; ``snapshot_interval`` is in seconds.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class RaftDriver(RaftPump):
         )
         super().__init__(store, fsm, node_id, transport, limits, clock)
         self.address = address
-        self._opening = StartupState(
+        self._startup = StartupState(
             node_id=node_id,
             address=address,
             bootstrap=bootstrap,
@@ -89,7 +89,7 @@ class RaftDriver(RaftPump):
     def limit_snapshots(
         self, *, threshold: int, interval: float, trailing_logs: int
     ) -> None:
-        """Take new limits (reload); ``interval`` is in seconds."""
+        """Apply new snapshot limits after a reload; ``interval`` is in seconds."""
         self._snapshots.limits = msgspec.structs.replace(
             self._snapshots.limits,
             threshold=threshold,
@@ -97,28 +97,28 @@ class RaftDriver(RaftPump):
             trailing_logs=trailing_logs,
         )
 
-    # --- life ---
+    # --- lifecycle ---
 
     async def start(self) -> None:
-        """Open the store, restore the newest snapshot, begin.
+        """Open the store, restore the newest snapshot and start Raft.
 
-        Raises ``CorruptLogError`` or ``StartError``. The rest of the log is
-        applied once committed, which a lone voter does at once.
+        Raises ``CorruptLogError`` or ``StartError``. The entries after the snapshot are
+        applied once they are committed, which is immediate for a single voter.
         """
         self._loop = asyncio.get_running_loop()
         self.watch_room()
-        found = await open_store(self.store, self._opening, self.durably)
+        found = await open_store(self.store, self._startup, self.durably)
         if found.snapshot is not None:
-            # Gossip goes on already: a silent server would be suspected.
+            # Gossip is already running, so blocking the loop would raise suspicion.
             take = await self._snapshots.prepared(found.snapshot)
             self._snapshots.replace_state(take)
         now = self._clock()
-        self.core = make_core(self.store, found, self._opening, now)
+        self.core = make_core(self.store, found, self._startup, now)
         self.core.tick(now)
         self._pump()
 
     async def stop(self) -> None:
-        """Finish what is on its way to the disk; fail what still waits."""
+        """Finish the writes in progress, fail pending futures and close the store."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -130,13 +130,13 @@ class RaftDriver(RaftPump):
         self.fail(ConsulError("raft is shutting down"))
         await asyncio.get_running_loop().run_in_executor(None, self.store.close)
 
-    # --- what others call ---
+    # --- public API ---
 
     def propose(self, command: bytes) -> asyncio.Future[object]:
-        """Replicate a command; the future gives what the FSM returned.
+        """Replicate a command; the future resolves to the FSM's result.
 
-        Fails with ``NoLeaderError``, with the ``ConsulError`` the FSM returned,
-        or with one that says why the outcome is unknown.
+        The future fails with ``NoLeaderError``, with the ``ConsulError`` that the FSM
+        returned, or with a ``ConsulError`` that explains why the outcome is unknown.
         """
         future = EagerFuture(loop=self._loop)
         if (broken := self._failed or self._stalled) is not None:
@@ -159,7 +159,9 @@ class RaftDriver(RaftPump):
         return future
 
     def verify_leader(self) -> asyncio.Future[None]:
-        """Resolve once a quorum confirmed this leader and reads are current."""
+        """Return a future that resolves once leadership is confirmed and reads are
+        current.
+        """
         future: asyncio.Future[None] = self._loop.create_future()
         core = self.core
         if self._failed is not None:
@@ -182,20 +184,20 @@ class RaftDriver(RaftPump):
     def change_membership(
         self, change: Callable[[Configuration], Configuration]
     ) -> asyncio.Future[object]:
-        """Change the configuration by one server, e.g. ``c.without(id)``."""
+        """Propose a single-server membership change, such as ``c.without(id)``."""
         return self._propose_now(
             lambda core: core.change_configuration(change(core.configuration))
         )
 
     def add_voter(self, server_id: str, address: str) -> asyncio.Future[object]:
-        """Make a server a voter, or note its new address."""
+        """Add a server as a voter, or update the address of an existing voter."""
         peer = Peer(id=server_id, address=address)
         return self.change_membership(lambda c: c.with_server(peer))
 
     def add_nonvoter(self, server_id: str, address: str) -> asyncio.Future[object]:
-        """Add a server that gets the log and does not vote.
+        """Add a server that receives the log but does not vote.
 
-        A voter of that id stays one and only gets the address.
+        If the server is already a voter, it stays a voter and only its address changes.
         """
 
         def change(old: Configuration) -> Configuration:
@@ -208,7 +210,7 @@ class RaftDriver(RaftPump):
         return self.change_membership(change)
 
     def promote(self, server_id: str) -> asyncio.Future[object]:
-        """Let a member vote; fails with ``ConsulError`` when it is none."""
+        """Make a member a voter; fails with ``ConsulError`` if it is not a member."""
         return self.change_membership(
             lambda c: c.with_server(
                 Peer(id=server_id, address=_member(c, server_id).address)
@@ -216,7 +218,9 @@ class RaftDriver(RaftPump):
         )
 
     def demote(self, server_id: str) -> asyncio.Future[object]:
-        """Take a member's vote; fails with ``ConsulError`` when it is none."""
+        """Make a member a non-voter; fails with ``ConsulError`` if it is not a
+        member.
+        """
         return self.change_membership(
             lambda c: c.with_server(
                 Peer(
@@ -228,11 +232,11 @@ class RaftDriver(RaftPump):
         )
 
     def remove_server(self, server_id: str) -> asyncio.Future[object]:
-        """Remove a member; fails with ``ConsulError`` when it is none."""
+        """Remove a server; fails with ``ConsulError`` if it is not a member."""
         return self.change_membership(lambda c: c.without(_member(c, server_id).id))
 
     def bootstrap(self, configuration: Configuration) -> None:
-        """Begin a cluster on an empty log; raises ``ConsulError``.
+        """Bootstrap a cluster on an empty log; raise ``ConsulError`` on failure.
 
         Every server that bootstraps must be given the same configuration.
         """
@@ -256,7 +260,9 @@ class RaftDriver(RaftPump):
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this server leads or has ever heard a leader since its start."""
+        """Whether this server is the leader or has had leader contact since it
+        started.
+        """
         core = self.core
         return core is not None and (
             core.leadership is not None or core.last_leader_contact is not None
@@ -271,7 +277,9 @@ class RaftDriver(RaftPump):
         return 0 if self.core is None else self.core.state_index()
 
     def transfer_leadership(self, target: str = "") -> str:
-        """Hand over to another voter; return its id. Raises ``ConsulError``."""
+        """Transfer leadership to a voter and return its ID; can raise
+        ``ConsulError``.
+        """
         core = self.core
         if core is None:
             raise NoLeaderError
@@ -287,7 +295,7 @@ class RaftDriver(RaftPump):
 
     @property
     def term(self) -> int:
-        """The current term; 0 before the start."""
+        """The current Raft term, or 0 before ``start``."""
         return self.core.term if self.core else 0
 
     @property
@@ -302,11 +310,13 @@ class RaftDriver(RaftPump):
 
     @property
     def configuration(self) -> Configuration:
-        """The latest membership."""
+        """The latest cluster membership, committed or not."""
         return self.core.configuration if self.core else Configuration()
 
     def has_lease(self) -> bool:
-        """Tell whether default reads may be answered without asking a quorum."""
+        """Return whether this server holds the leader lease and can serve default
+        reads.
+        """
         core = self.core
         return self.is_leader and core is not None and core.has_lease(self._clock())
 
@@ -315,7 +325,7 @@ class RaftDriver(RaftPump):
         return [s.address for s in self.configuration.servers]
 
     def last_contact_ms(self) -> int:
-        """Return milliseconds since the leader was heard; 0 on the leader."""
+        """Return the milliseconds since the last leader contact, or 0 on the leader."""
         core = self.core
         if core is None or core.leadership is not None:
             return 0
@@ -323,7 +333,7 @@ class RaftDriver(RaftPump):
         return 0 if contact is None else int((self._clock() - contact) * 1000)
 
     def raft_stats(self) -> RaftStats:
-        """Return the answer to ``Status.RaftStats``."""
+        """Return the response for the ``Status.RaftStats`` RPC."""
         core = self.core
         if core is None:
             return RaftStats(last_contact="never")
@@ -344,18 +354,18 @@ class RaftDriver(RaftPump):
     # --- snapshots ---
 
     async def snapshot(self) -> None:
-        """Take a snapshot of everything applied by now."""
+        """Take a snapshot of all entries applied so far."""
         await self._snapshots.take()
 
     @property
     def on_restored(self) -> list[Callable[[], None]]:
-        """Called when a leader's snapshot or an archive replaced the state."""
+        """Callbacks run after a leader's snapshot or a restore replaces the state."""
         return self._snapshots.on_restored
 
     def view(self) -> tuple[SnapshotMeta, FsmSnapshot]:
-        """Return everything applied by now, and what it stands for.
+        """Return the snapshot metadata and a point-in-time view of the applied state.
 
-        Raises ``NoLeaderError`` before the first entry.
+        Raises ``NoLeaderError`` before the first entry is applied.
         """
         meta = self.core.applied_meta() if self.core is not None else None
         if meta is None:
@@ -363,10 +373,11 @@ class RaftDriver(RaftPump):
         return meta, self.fsm.snapshot()
 
     async def user_restore(self, chunks: Iterable[bytes], index: int) -> None:
-        """Replace the state by an archive's ``state.bin`` (``PUT /v1/snapshot``).
+        """Replace the state with an archive's ``state.bin`` (``PUT /v1/snapshot``).
 
-        ``index`` is the archive's. The result stands after everything logged;
-        followers get it as a snapshot. Raises ``NoLeaderError``, ``ConsulError``.
+        ``index`` is the archive's index. The restored state gets an index after all
+        logged entries, and followers receive it as a snapshot. Raises ``NoLeaderError``
+        or ``ConsulError``.
         """
         await self._snapshots.user_restore(chunks, index)
 

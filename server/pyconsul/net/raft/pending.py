@@ -1,7 +1,7 @@
-"""Who waits for Raft: commands to be sent, proposals to be applied, reads.
+"""The futures that wait for Raft: queued commands, proposed entries and reads.
 
-The pump says what became of each index; here are the futures. A client that
-goes away cancels only its own.
+``RaftPump`` reports the outcome of each index, and this module resolves the futures. A
+client that disconnects cancels only its own future.
 """
 
 from __future__ import annotations
@@ -18,20 +18,22 @@ from pyconsul.state.chunks import Place, encode_place
 from pyconsul.types.errors import ConsulError
 
 FLUSHED_MAX = 1024
-"""Batches under way whose time is taken; of more the oldest are forgotten."""
+"""Number of in-flight batches whose commit time is measured; the oldest are dropped."""
 
 CHUNK_BYTES = 512 << 10
-"""Larger commands are cut into entries of this size, as Consul's leaders do: what
-else is to be replicated, heartbeats among it, has not to wait for all of it."""
+"""Larger commands are split into entries of this size, as in Consul, so that heartbeats
+and other entries do not wait behind a large command.
+"""
 
 _Futures = list[asyncio.Future[Any]]
 
 
 class Batch:
-    """Commands to be proposed together, and who waits for each.
+    """Commands that are proposed together, with one future per command.
 
-    Large ones are cut up: ``extensions`` then has a chunk's place for each of
-    ``commands``, empty for whole ones. Who waits, waits for the last chunk.
+    Large commands are split into chunks. ``extensions`` then holds the chunk position
+    for each item of ``commands`` (empty for an unsplit command), and a split command's
+    future waits for its last chunk.
     """
 
     __slots__ = ("_ends", "commands", "extensions", "futures")
@@ -43,15 +45,19 @@ class Batch:
         self.extensions: list[bytes] = []
         self.futures = futures
         self._ends: list[int] = []
-        """Where each command ends among ``commands``, once they were cut."""
+        """After splitting, the position in ``commands`` of each command's last
+        chunk.
+        """
 
     def cut(self, first: int) -> None:
-        """Cut large commands; the first of all will stand at index ``first``."""
+        """Split large commands into chunks; ``first`` is the batch's first log
+        index.
+        """
         whole: list[bytes] = self.commands
         parts: list[bytes] = []
         for command in whole:
             count = max(-(-len(command) // CHUNK_BYTES), 1)
-            # An index is written once in a term, and chunks end with the term.
+            # The index is a unique operation ID, because chunks never span terms.
             op = first + len(parts)
             for position in range(count):
                 start = position * CHUNK_BYTES
@@ -63,20 +69,20 @@ class Batch:
         self.commands = parts
 
     def waiting_from(self, first: int) -> Iterable[tuple[int, asyncio.Future[object]]]:
-        """Return who waits, by index; ``first`` is that of the first entry."""
+        """Return (log index, future) pairs, given the batch's first index ``first``."""
         if not self._ends:
             return enumerate(self.futures, first)
         indexes = [first + end for end in self._ends]
         return zip(indexes, self.futures, strict=True)
 
     def fail(self, error: ConsulError) -> None:
-        """Fail everybody."""
+        """Fail all of the batch's futures with ``error``."""
         for future in self.futures:
             fail(future, error)
 
 
 class PendingFutures:
-    """All futures of one driver."""
+    """The unresolved proposal and read futures of one Raft driver."""
 
     def __init__(self, *, in_chunks: bool = False) -> None:
         self._in_chunks = in_chunks
@@ -84,17 +90,18 @@ class PendingFutures:
         """Commands for the next batch; their futures are ``batch_futures``."""
         self.batch_futures: list[asyncio.Future[object]] = []
         self.proposed: dict[int, asyncio.Future[object]] = {}
-        """By index, until applied."""
+        """The futures of proposed entries that are not yet applied, by log index."""
         self.on_commit: Callable[[float], None] | None = None
-        """Told how many milliseconds a batch of commands took, from being
-        proposed here until its first entry was applied."""
+        """Called with the milliseconds from proposing a batch to applying its first
+        entry.
+        """
         self._flushed: deque[tuple[int, float]] = deque(maxlen=FLUSHED_MAX)
         self._reads: dict[int, asyncio.Future[None]] = {}
         self._confirmed: list[tuple[int, asyncio.Future[None]]] = []
         self._read_context = 0
 
     def take_batch(self, first: int) -> Batch:
-        """Return and forget the commands so far; ``first`` is the next index."""
+        """Remove and return the queued commands; ``first`` is the next log index."""
         batch = Batch(self.batch, self.batch_futures)
         self.batch, self.batch_futures = [], []
         largest = max(map(len, batch.commands), default=0)
@@ -103,13 +110,13 @@ class PendingFutures:
         return batch
 
     def batch_proposed(self, first: int, batch: Batch) -> None:
-        """Note that a batch stands in the log from index ``first`` on."""
+        """Register the futures of a batch that was appended at index ``first``."""
         self.proposed.update(batch.waiting_from(first))
         if self.on_commit is not None:
             self._flushed.append((first, time.perf_counter()))
 
     def applied(self, last: int) -> None:
-        """Take the time of the batches that begin at or before ``last``."""
+        """Report the commit time of the batches that start at or before ``last``."""
         flushed = self._flushed
         while flushed and flushed[0][0] <= last:
             _, began = flushed.popleft()
@@ -119,21 +126,23 @@ class PendingFutures:
     # --- reads ---
 
     def add_read(
-        self, future: asyncio.Future[None], ask: Callable[[int], None]
+        self, future: asyncio.Future[None], request: Callable[[int], None]
     ) -> None:
-        """Have a read wait for a quorum, once ``ask`` took its context."""
+        """Register a read that waits for a quorum; ``request`` starts it in the
+        core.
+        """
         self._read_context += 1
-        ask(self._read_context)
+        request(self._read_context)
         self._reads[self._read_context] = future
 
     def confirm(self, reads: Iterable[ReadState]) -> None:
-        """Note that a quorum confirmed these reads."""
+        """Record that a quorum has confirmed these reads."""
         for read in reads:
             if (waiter := self._reads.pop(read.context, None)) is not None:
                 self._confirmed.append((read.index, waiter))
 
     def release_reads(self, applied: int) -> None:
-        """Answer the confirmed reads that need no more than ``applied``."""
+        """Resolve the confirmed reads whose read index is at most ``applied``."""
         if not self._confirmed:
             return
         later: list[tuple[int, asyncio.Future[None]]] = []
@@ -149,7 +158,7 @@ class PendingFutures:
     def fail_after(
         self, index: int, error: ConsulError, unsent_error: ConsulError
     ) -> None:
-        """Fail what was proposed after ``index``, and what never left."""
+        """Fail the proposals after ``index``, and all queued commands and reads."""
         kept = {at: one for at, one in self.proposed.items() if at <= index}
         for at in kept:
             del self.proposed[at]
@@ -157,7 +166,9 @@ class PendingFutures:
         self.proposed.update(kept)
 
     def fail_all(self, error: ConsulError, unsent_error: ConsulError) -> None:
-        """Fail everything: what was proposed, and what never left."""
+        """Fail proposals with ``error``, and queued commands and reads with
+        ``unsent_error``.
+        """
         unsent: _Futures = [
             *self.batch_futures,
             *self._reads.values(),

@@ -1,8 +1,8 @@
-"""The pump of the Raft driver: from the core to disk, FSM and wire, and back.
+"""The Raft driver's event processing: connects the core to the disk, FSM and network.
 
-Proposals that arrive while a sync runs form the next batch; the store's writer
-thread reports back by ``call_soon_threadsafe``. Nothing here blocks the loop:
-applying goes in slices of a few milliseconds.
+Proposals that arrive during a sync form the next batch. The store's writer thread
+reports completion through ``call_soon_threadsafe``. Nothing here blocks the event loop:
+entries are applied in slices of a few milliseconds.
 """
 
 from __future__ import annotations
@@ -48,29 +48,29 @@ from pyconsul.types.errors import (
 _log = logging.getLogger(__name__)
 
 MAX_SYNCS_QUEUED = 2
-"""Batches given to the store at once: one being synced, one ready to go."""
+"""Maximum number of batches in the store: one being synced and one queued."""
 MAX_CALLERS = 64
-"""Addresses remembered of servers that sent messages."""
+"""Maximum number of remembered addresses of servers that sent a message."""
 
 
 class Transport(SnapshotSender, Protocol):
-    """Carries messages to other servers; losing some is allowed."""
+    """Sends Raft messages to other servers; it is allowed to drop messages."""
 
     def attach(self, receiver: Receiver) -> None:
-        """Name who takes the messages."""
+        """Set the consumer of incoming messages."""
         ...
 
     def send(self, address: str, message: Message) -> None:
-        """Send without blocking; what cannot be sent is dropped."""
+        """Send a message without blocking; drop it if it cannot be sent."""
         ...
 
     def refuse_waiting(self, reason: str) -> None:
-        """Answer every request that still waits with an error."""
+        """Respond with an error to every pending inbound request."""
         ...
 
 
 class RaftPump:
-    """The state and the moving parts; ``RaftDriver`` is what others call."""
+    """Executes the Raft core's output. ``RaftDriver`` adds the public interface."""
 
     _loop: asyncio.AbstractEventLoop
 
@@ -85,9 +85,11 @@ class RaftPump:
     ) -> None:
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.on_leader_known: list[Callable[[str], None]] = []
-        """Called with the leader's address, or an empty text, when it changes."""
+        """Called with the new leader's address, or "", whenever the leader changes."""
         self.is_leader = False
-        """Leads, and has applied everything of earlier terms."""
+        """Whether this server is the leader and has applied all earlier terms'
+        entries.
+        """
         self.store = store
         self.fsm = fsm
         self.node_id = node_id
@@ -97,7 +99,7 @@ class RaftPump:
         self._clock = clock
         self._failed: ConsulError | None = None
         self._stalled: ConsulError | None = None
-        """Why nothing can be proposed now: the disk is full."""
+        """The error that proposals fail with while the disk is full."""
         self.waiting = PendingFutures(in_chunks=isinstance(fsm, ChunkedFsm))
         self._applying: list[Entry] = []
         self._apply_at = 0
@@ -105,9 +107,11 @@ class RaftPump:
         self._pump_scheduled = False
         self._tasks: set[asyncio.Task[None]] = set()
         self.addresses: dict[str, str] = {}
-        """Where gossip saw servers last, by id. When all have moved at once, the
-        configuration, which only a leader may change, has none of the addresses
-        that would be needed to elect one."""
+        """The latest server addresses from gossip, by server ID.
+
+        If all servers move at the same time, the Raft configuration has only outdated
+        addresses, and changing it needs a leader. These addresses allow an election.
+        """
         self._callers: dict[str, str] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: float | None = None
@@ -117,7 +121,7 @@ class RaftPump:
 
     @property
     def leader_address(self) -> str:
-        """``ip:port`` of the leader; empty when none is known."""
+        """The leader's ``ip:port``, or "" if no leader is known."""
         core = self.core
         if core is None or self._failed is not None or not core.leader_id:
             return ""
@@ -126,14 +130,16 @@ class RaftPump:
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
     ) -> None:
-        """Wait until the store has done what ``start`` begins."""
+        """Call ``start`` with a completion callback and wait for the store to call
+        it.
+        """
         done: asyncio.Future[OSError | None] = self._loop.create_future()
         start(partial(self._call_on_loop, succeed, done))
         if (error := await done) is not None:
             raise error
 
     def barrier(self) -> asyncio.Future[object]:
-        """Resolve once everything proposed before is applied."""
+        """Return a future that resolves once all earlier proposals are applied."""
         return self._propose_now(lambda core: core.propose(b"", BARRIER))
 
     def _propose_now(self, start: Callable[[Raft], int]) -> asyncio.Future[object]:
@@ -157,7 +163,7 @@ class RaftPump:
         return future
 
     def schedule(self) -> None:
-        """Have the pump run in the loop's next turn."""
+        """Schedule ``_pump`` for the next event loop iteration."""
         if not self._pump_scheduled:
             self._pump_scheduled = True
             self._loop.call_soon(self._pump)
@@ -174,15 +180,15 @@ class RaftPump:
         self.waiting.batch_proposed(first, batch)
 
     def _pump(self) -> None:
-        """Move everything that can move, for one slice of time."""
+        """Propose, persist, send and apply pending work for one time slice."""
         self._pump_scheduled = False
         core = self.core
         if core is None or self._failed is not None:
             return
         deadline = time.perf_counter() + SLICE_SECONDS
         while self._failed is None:
-            room = len(self._in_flight) < MAX_SYNCS_QUEUED and not core.held
-            if self.waiting.batch and room:
+            has_capacity = len(self._in_flight) < MAX_SYNCS_QUEUED and not core.held
+            if self.waiting.batch and has_capacity:
                 self._flush_batch(core)
             ready = core.ready()
             if ready is not None:
@@ -199,12 +205,12 @@ class RaftPump:
         self._arm_timer(core)
 
     def _handle(self, ready: Ready) -> None:
-        """Do what a ``Ready`` says, in its order."""
+        """Execute the steps of a ``Ready`` in the required order."""
         if ready.lost_after is not None:
             lost = ConsulError("leadership lost while committing log")
             self.waiting.fail_after(ready.lost_after, lost, NoLeaderError())
         if ready.standing is not None:
-            self._note(ready.standing)
+            self._on_soft_state(ready.standing)
         if ready.messages:
             self._send(ready.messages)
         if ready.reads:
@@ -234,7 +240,7 @@ class RaftPump:
         try:
             self._loop.call_soon_threadsafe(callback, *args)
         except RuntimeError:
-            pass  # the loop was closed without stop(): nobody waits any more
+            pass  # The loop was closed without stop(), so there is no waiter.
 
     def _on_durable(self, ready: Ready, error: OSError | None) -> None:
         core = self.core
@@ -251,14 +257,14 @@ class RaftPump:
             self._pump()
 
     def watch_room(self) -> None:
-        """Have the store say when its disk is full."""
+        """Subscribe to the store's notifications about a full disk."""
         self.store.on_full(partial(self._call_on_loop, self._on_full))
 
     def _on_full(self, error: OSError | None) -> None:
-        """Stop proposing while the disk is full; ``None``: go on.
+        """Reject proposals while the disk is full; resume if ``error`` is ``None``.
 
-        What was submitted waits in the store, as for a slow disk, so its outcome
-        is open; but nobody is kept waiting for it.
+        Submitted entries stay queued in the store and might still commit. Their futures
+        fail so that clients are not kept waiting.
         """
         core = self.core
         if core is None or self._failed is not None:
@@ -280,7 +286,7 @@ class RaftPump:
         size = 0
         apply = self.fsm.apply
         waiting = self.waiting.proposed
-        answers: list[tuple[asyncio.Future[object], object]] = []
+        results: list[tuple[asyncio.Future[object], object]] = []
         while at < stop:
             entry = entries[at]
             at += 1
@@ -293,7 +299,7 @@ class RaftPump:
                     else:
                         result = apply(entry.index, entry.data)
                 except UnknownCommandError as error:
-                    _answer(answers)
+                    _resolve_all(results)
                     self._stop_before(entry, error)
                     return
                 except CommandError as error:
@@ -304,12 +310,12 @@ class RaftPump:
                     )
                     result = error
                 except Exception as error:
-                    # Every server fails alike; stopping would not undo it.
+                    # The command fails on every server, so stopping would not help.
                     _log.exception("raft: a command failed: index=%d", entry.index)
                     result = ConsulError(f"internal error: {error}")
             future = waiting.pop(entry.index, None)
             if future is not None:
-                answers.append((future, result))
+                results.append((future, result))
             if not at & 15 and time.perf_counter() >= deadline:
                 break
         self._snapshots.applied_bytes += size
@@ -320,13 +326,15 @@ class RaftPump:
             self._applying, self._apply_at = [], 0
         self._release_reads()
         self._snapshots.maybe_take(core)
-        _answer(answers)
+        _resolve_all(results)
 
     def _stop_before(self, entry: Entry, error: UnknownCommandError) -> None:
-        """Take no further part: without the entry this state would differ."""
+        """Stop Raft before an unknown entry, because skipping it would fork the
+        state.
+        """
         text = (
             f"raft: this version of pyconsul does not know log entry {entry.index}: "
-            f"{error}; start a newer one on this data"
+            f"{error}; start a newer version with this data directory"
         )
         _log.error(text)
         self.fail(ConsulError(text))
@@ -336,19 +344,19 @@ class RaftPump:
             return self.fsm.apply_chunk(
                 entry.index, entry.term, entry.data, entry.extensions
             )
-        return ConsulError("this state machine takes no chunks")
+        return ConsulError("this state machine does not support chunked commands")
 
     def _release_reads(self) -> None:
         if self.core is not None:
             self.waiting.release_reads(self.core.log.applied)
 
-    def _note(self, standing: SoftState) -> None:
+    def _on_soft_state(self, standing: SoftState) -> None:
         if standing.leads:
             _log.info("raft: elected: id=%s term=%d", self.node_id, standing.term)
-        self._tell_leader(standing.leads)
-        self._tell_known(self.leader_address)
+        self._notify_leadership(standing.leads)
+        self._notify_leader_address(self.leader_address)
 
-    def _tell_known(self, address: str) -> None:
+    def _notify_leader_address(self, address: str) -> None:
         if address == self._leader_address:
             return
         self._leader_address = address
@@ -358,7 +366,7 @@ class RaftPump:
             except Exception:
                 _log.exception("raft: a leader callback failed")
 
-    def _tell_leader(self, leads: bool) -> None:
+    def _notify_leadership(self, leads: bool) -> None:
         if leads == self.is_leader:
             return
         self.is_leader = leads
@@ -369,23 +377,25 @@ class RaftPump:
                 _log.exception("raft: a leader callback failed")
 
     def drop_waiting(self, error: ConsulError) -> None:
-        """Fail what waits: with ``error``, or as never proposed."""
+        """Fail pending proposals with ``error``, and queued commands as not
+        proposed.
+        """
         self.waiting.fail_all(error, self._failed or NoLeaderError())
 
     def state_replaced(self) -> None:
-        """Forget what was still to be applied to the old state."""
+        """Discard the entries that were waiting to be applied to the replaced state."""
         self._applying, self._apply_at = [], 0
 
     def fail(self, error: ConsulError) -> None:
-        """Stop for good: everything that waits or comes fails with ``error``."""
+        """Stop Raft permanently; pending and future operations fail with ``error``."""
         if self._failed is not None:
             return
         self._failed = error
         if self.core is not None:
             self.core.step_down()
         self.drop_waiting(error)
-        self._tell_leader(False)
-        self._tell_known("")
+        self._notify_leadership(False)
+        self._notify_leader_address("")
         if self._transport is not None:
             self._transport.refuse_waiting(str(error))
         if self._timer is not None:
@@ -437,10 +447,10 @@ class RaftPump:
         return peer.address if peer else self._callers.get(server_id, "")
 
     def receive(self, message: Message, address: str) -> None:
-        """Take a message of the server at ``address``.
+        """Process a message from the server at ``address``.
 
-        A server that has just joined knows its leader by this address only.
-        Raises ``ConsulError`` when this server has stopped.
+        The address is remembered, because a newly joined server has no other way to
+        reach its leader. Raises ``ConsulError`` if this server has stopped.
         """
         core = self.core
         if core is None or self._failed is not None:
@@ -457,22 +467,22 @@ class RaftPump:
     async def receive_snapshot(
         self, message: SnapshotRequest, address: str, size: int, read: Read
     ) -> None:
-        """Take a leader's snapshot of ``size`` bytes; see ``snapshots.py``.
+        """Receive a snapshot of ``size`` bytes from the leader.
 
-        Raises ``ConsulError`` when it cannot be taken now.
+        Raises ``ConsulError`` if the snapshot cannot be accepted now.
         """
         if self.core is None or self._failed is not None:
             raise self._failed or ConsulError("raft is not started")
         await self._snapshots.receive(message, address, size, read)
 
     def appends_lost(self, server_id: str, *, retry: bool) -> None:
-        """Probe a follower anew: the connection its appends went by is gone."""
+        """Probe a follower again after its append connection was lost."""
         if self.core is not None:
             self.core.appends_lost(server_id, retry=retry)
             self.schedule()
 
     def id_of(self, address: str) -> str:
-        """Return the id of the member at ``address``; empty when unknown."""
+        """Return the ID of the member at ``address``, or "" if it is unknown."""
         core = self.core
         if core is not None:
             for server in core.configuration.servers:
@@ -487,9 +497,11 @@ class RaftPump:
             self._pump()
 
 
-def _answer(answers: list[tuple[asyncio.Future[object], object]]) -> None:
-    """Give results to who waits; these may ask for more at once."""
-    for future, result in answers:
+def _resolve_all(results: list[tuple[asyncio.Future[object], object]]) -> None:
+    """Resolve the futures of applied entries; their callbacks can propose
+    immediately.
+    """
+    for future, result in results:
         if isinstance(result, ConsulError):
             fail(future, result)
         else:

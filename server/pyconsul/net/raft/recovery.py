@@ -1,7 +1,7 @@
-"""Recovery from a lost quorum: ``raft/peers.json``, consumed at start.
+"""Outage recovery after a lost quorum, using ``raft/peers.json`` at startup.
 
-The operator stops all servers, puts the same file on each that is left and
-starts them; the file's servers are then the cluster.
+The operator stops all servers, puts the same file on each remaining server and starts
+them. The servers in the file become the new cluster membership.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ MAX_BYTES = 1 << 20
 _HELP = """\
 This directory holds the Raft log and snapshots of a server.
 
-When so many servers are gone for good that no leader can be elected, the
-cluster can be recovered by hand:
+If so many servers are permanently lost that no leader can be elected, you can
+recover the cluster manually:
 
-1. Stop every server that is left.
-2. Write the file peers.json into this directory of each of them. It must be the
-   same everywhere and name every server that is left, for example:
+1. Stop all remaining servers.
+2. Create the file peers.json in this directory on each of them. The file must be
+   identical on all servers and list every remaining server, for example:
 
    [
      {"id": "adf4238a-882b-9ddc-4a9d-5b6758e4159e",
@@ -36,14 +36,16 @@ cluster can be recovered by hand:
       "address": "10.1.0.2:8300", "non_voter": false}
    ]
 
-   "id" is the text in the file node-id of the server's data directory, "address"
-   its server RPC address. "non_voter" may be left out. As with Raft protocol 2
-   the file may be a list of addresses, of servers that were members before:
-   ["10.1.0.1:8300", "10.1.0.2:8300"]
-3. Start the servers. Each reads the file once and deletes it.
+   "id" is the content of the node-id file in the server's data directory, and
+   "address" is its server RPC address. "non_voter" is optional. As with Raft
+   protocol 2, the file can also be a list of the addresses of former members:
 
-Entries that only the lost servers had are gone; entries that were not yet
-committed may become so.
+   ["10.1.0.1:8300", "10.1.0.2:8300"]
+
+3. Start the servers. Each server reads the file once and deletes it.
+
+Entries that existed only on the lost servers are lost. Entries that were not yet
+committed might become committed.
 """
 
 
@@ -54,10 +56,10 @@ class _Server(msgspec.Struct):
 
 
 def read_peers_file(path: Path, known: Configuration) -> Configuration | None:
-    """Return what ``peers.json`` asks for; ``None`` without a file.
+    """Return the membership in ``peers.json``, or ``None`` if the file is missing.
 
-    ``known`` is the membership so far: it has the ids of the servers of which
-    only the address is given. Raises ``StartError``.
+    ``known`` is the previous membership, which supplies the IDs of servers that are
+    listed only by address. Raises ``StartError`` if the file is invalid.
     """
     try:
         with path.open("rb") as file:
@@ -94,17 +96,17 @@ def read_peers_file(path: Path, known: Configuration) -> Configuration | None:
 
 
 def _id_of(address: str, ids: Mapping[str, str]) -> str:
-    """Return a server's id: a vote of an unknown one could not be counted."""
+    """Return the ID of the server at ``address``, which is needed to count its vote."""
     if address not in ids:
         raise StartError(
             f"recovery failed: peers.json: no server was known at {address!r}: "
-            "give its id, too"
+            "specify its id"
         )
     return ids[address]
 
 
 def write_peers_info(directory: Path) -> None:
-    """Put the help text beside where ``peers.json`` belongs, if missing."""
+    """Write the recovery instructions to ``peers.info`` if that file is missing."""
     path = directory / INFO_FILE
     if not path.exists():
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)

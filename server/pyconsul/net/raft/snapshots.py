@@ -1,8 +1,8 @@
-"""Snapshots of a running server: taken, sent, received, installed, restored.
+"""Take, send, receive, install and restore Raft snapshots on a running server.
 
-The loop is never held for long: views are written in slices of a few
-milliseconds, files are written and synced in threads. A snapshot from the
-leader goes from the socket into a file, and the state is restored from there.
+The event loop is never blocked for long: the state is serialized in slices of a few
+milliseconds, and files are written and synced in threads. A snapshot from the leader is
+streamed to a file, and the state is restored from that file.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pyconsul.types.errors import ConsulError, NoLeaderError
 _log = logging.getLogger(__name__)
 
 SLICE_SECONDS = 0.003
-"""The longest the loop is held by applying or by making a snapshot."""
+"""The longest time that applying entries or serializing a snapshot blocks the loop."""
 _WRITE_PIECE = 1 << 20
 
 
@@ -40,7 +40,7 @@ class FsmSnapshot(Protocol):
     """A point-in-time view of the state machine."""
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield ``state.bin`` in small pieces."""
+        """Yield the serialized state (``state.bin``) in small chunks."""
         ...
 
 
@@ -48,45 +48,49 @@ class Fsm(Protocol):
     """The replicated state machine."""
 
     def apply(self, index: int, data: bytes, /) -> object:
-        """Apply one command; a refusal is a ``ConsulError`` returned."""
+        """Apply one command; return (not raise) a ``ConsulError`` to reject it."""
         ...
 
     def snapshot(self) -> FsmSnapshot:
-        """Return a view that later commands do not change."""
+        """Return a view of the state that later commands do not change."""
         ...
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace everything."""
+        """Replace the whole state with the snapshot in ``chunks``."""
         ...
 
 
 @runtime_checkable
 class ChunkedFsm(Protocol):
-    """A state machine that takes commands in chunks, as foreign leaders cut them."""
+    """A state machine that supports large commands that the leader split into
+    chunks.
+    """
 
     def apply_chunk(
         self, index: int, term: int, data: bytes, extensions: bytes, /
     ) -> object:
-        """Take one chunk; the last one gives what ``apply`` would."""
+        """Apply one chunk; the last chunk returns the result of the whole command."""
         ...
 
 
 @runtime_checkable
 class PreparingFsm(Protocol):
-    """A state machine that can read a snapshot in a thread.
+    """A state machine that can parse a snapshot in a worker thread.
 
-    A large one takes seconds, in which a leader that is not heard is replaced.
+    Parsing a large snapshot takes seconds. A leader that blocked the event loop for
+    that long would lose its leadership.
     """
 
     def prepare(self, chunks: Iterable[bytes], /) -> Callable[[], Callable[[], None]]:
-        """Read everything; what returns replaces the state at once.
+        """Parse a snapshot and return a function that swaps it in as the state.
 
-        And that returns what frees the old one, which is for a thread, too.
+        That function returns another function that frees the old state, which should
+        also run in a worker thread.
         """
         ...
 
 
-_Take = Callable[[], Callable[[], None] | None]
+_SwapState = Callable[[], Callable[[], None] | None]
 
 
 class SnapshotSender(Protocol):
@@ -99,51 +103,53 @@ class SnapshotSender(Protocol):
         size: int,
         chunks: Iterator[bytes],
     ) -> Message:
-        """Stream a snapshot and return the answer."""
+        """Stream a snapshot to the server at ``address`` and return its response."""
         ...
 
 
 class Host(Protocol):
-    """What snapshots need of the driver."""
+    """The part of the Raft driver that ``RaftSnapshots`` uses."""
 
     @property
     def core(self) -> Raft | None:
-        """The core, once started."""
+        """The Raft core, or ``None`` before the driver has started."""
         ...
 
     def step(self, message: Message, address: str) -> None:
-        """Give the core a message; raises ``ConsulError``."""
+        """Pass a message to the Raft core; can raise ``ConsulError``."""
         ...
 
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
     ) -> None:
-        """Wait for the store; raises ``OSError``."""
+        """Start a store operation and wait until it is durable; can raise
+        ``OSError``.
+        """
         ...
 
     def barrier(self) -> asyncio.Future[object]:
-        """Resolve once everything proposed before is applied."""
+        """Return a future that resolves once all earlier proposals are applied."""
         ...
 
     def drop_waiting(self, error: ConsulError) -> None:
-        """Fail what waits for its entry."""
+        """Fail all pending proposals with ``error``."""
         ...
 
     def state_replaced(self) -> None:
-        """Forget what was still to be applied to the old state."""
+        """Discard the entries that were waiting to be applied to the replaced state."""
         ...
 
     def fail(self, error: ConsulError) -> None:
-        """Stop for good."""
+        """Stop Raft permanently; all operations then fail with ``error``."""
         ...
 
     def schedule(self) -> None:
-        """Have the pump run soon."""
+        """Schedule the processing of the core's pending output."""
         ...
 
 
 class SnapshotLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """When snapshots are taken and how much log stays behind them."""
+    """The thresholds that trigger a snapshot, and the amount of log kept after it."""
 
     threshold: int
     threshold_bytes: int
@@ -153,7 +159,7 @@ class SnapshotLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RaftSnapshots:
-    """All work with snapshots of one driver."""
+    """Manages the snapshot operations of one Raft driver."""
 
     def __init__(
         self,
@@ -166,7 +172,7 @@ class RaftSnapshots:
         self.applied_bytes = 0
         """Command bytes applied since the last snapshot."""
         self.on_restored: list[Callable[[], None]] = []
-        """Called when the whole state of a running server was replaced."""
+        """Callbacks run after a snapshot replaces the state of a running server."""
         self._host = host
         self._store = store
         self._fsm = fsm
@@ -180,7 +186,7 @@ class RaftSnapshots:
         self._freeing: set[asyncio.Future[None]] = set()
 
     async def stop(self) -> None:
-        """Give up what is under way."""
+        """Cancel the snapshot operations in progress."""
         await asyncio.gather(*self._freeing, return_exceptions=True)
         if self._taking is not None:
             self._taking.cancel()
@@ -189,10 +195,12 @@ class RaftSnapshots:
             self._received.abort()
             self._received = None
 
-    # --- own snapshots ---
+    # --- local snapshots ---
 
     def maybe_take(self, core: Raft) -> None:
-        """Begin a snapshot when enough has been applied."""
+        """Start a snapshot if the applied entries or bytes have reached the
+        threshold.
+        """
         limits = self.limits
         if self._taking is not None or core.held:
             return
@@ -205,7 +213,7 @@ class RaftSnapshots:
         self._taking = asyncio.get_running_loop().create_task(self._take(core))
 
     async def take(self) -> None:
-        """Take a snapshot of everything applied by now."""
+        """Take a snapshot of all entries applied so far."""
         await self._wait_for_taking()
         core = self._host.core
         if core is None:
@@ -245,7 +253,7 @@ class RaftSnapshots:
             self._taking = None
 
     def _first_kept(self, core: Raft, index: int) -> int:
-        """Keep a tail for slow followers: bounded in entries and in bytes."""
+        """Return the first log index to keep for slow followers, within the limits."""
         limits = self.limits
         low = max(index - limits.trailing_logs + 1, core.log.first_index)
         high = index + 1
@@ -262,17 +270,17 @@ class RaftSnapshots:
     async def send(
         self, sender: SnapshotSender, address: str, message: SnapshotRequest
     ) -> None:
-        """Stream the snapshot the core wants sent; tell it what came of it."""
+        """Stream a snapshot to a follower and report the outcome to the core."""
         peer = message.target
         if peer in self._sending:
-            return  # a long stream; its own outcome counts
+            return  # A transfer to this peer is in progress and will report.
         self._sending.add(peer)
         try:
             size = self._store.snapshots.size(message.meta)
             chunks = self._store.snapshots.read(message.meta)
-            _log.info("raft: send snapshot: peer=%s size=%d", address, size)
-            answer = await sender.send_snapshot(address, message, size, chunks)
-            self._host.step(answer, address)
+            _log.info("raft: sending snapshot: peer=%s size=%d", address, size)
+            response = await sender.send_snapshot(address, message, size, chunks)
+            self._host.step(response, address)
         except (OSError, KeyError, ValueError, ConsulError) as error:
             _log.warning("raft: snapshot not sent: peer=%s error=%r", address, error)
             if (core := self._host.core) is not None:
@@ -287,9 +295,9 @@ class RaftSnapshots:
         size: int,
         read: Callable[[], Awaitable[bytes]],
     ) -> None:
-        """Stream a leader's snapshot into a file and have the core judge it.
+        """Stream the leader's snapshot to a file, then pass the request to the core.
 
-        Raises ``ConsulError`` when that is not possible now.
+        Raises ``ConsulError`` if the snapshot cannot be accepted now.
         """
         core = self._host.core
         if core is None or self._receiving or core.held:
@@ -309,7 +317,7 @@ class RaftSnapshots:
                 if writer is not None:
                     await asyncio.to_thread(writer.write, data)
             if writer is not None:
-                # A full disk must say so now: the core counts on what it is given.
+                # Detect a full disk now: the core assumes that the data is stored.
                 await asyncio.to_thread(writer.sync)
             self._host.step(message, address)
             if writer is not None and core.wants_snapshot(message):
@@ -322,12 +330,12 @@ class RaftSnapshots:
             self._receiving = False
 
     async def install(self, ready: Ready, snapshot: SnapshotRequest) -> bool:
-        """Replace log and state by what ``receive`` stored.
+        """Replace the log and the state with the snapshot that ``receive`` stored.
 
-        Returns ``False`` when the disk failed, and with it this server.
+        Return ``False`` if the snapshot cannot be written or read, which stops Raft.
         """
         writer, self._received = self._received, None
-        assert writer is not None, "receive() comes first"
+        assert writer is not None, "receive() must be called first"
         meta = snapshot.meta
         submit = self._store.submit
         durably = self._host.durably
@@ -349,11 +357,11 @@ class RaftSnapshots:
             self._host.fail(ConsulError(text))
             return False
         self.applied_bytes = 0
-        self._tell_restored()
+        self._notify_restored()
         return True
 
-    def replace_state(self, take: _Take) -> None:
-        """Replace the state by what ``prepared`` gave; free the old one beside."""
+    def replace_state(self, take: _SwapState) -> None:
+        """Swap in the state from ``prepared`` and free the old state in a thread."""
         free = take()
         self._host.state_replaced()
         if free is not None:
@@ -362,11 +370,11 @@ class RaftSnapshots:
             self._freeing.add(freeing)
             freeing.add_done_callback(self._freeing.discard)
 
-    async def prepared(self, meta: SnapshotMeta) -> _Take:
-        """Return what replaces the state by a stored snapshot."""
+    async def prepared(self, meta: SnapshotMeta) -> _SwapState:
+        """Load a stored snapshot; return a function that swaps it in as the state."""
         chunks = self._store.snapshots.read(meta)
         if isinstance(self._fsm, PreparingFsm):
-            # Passes over what is being read would stop the loop, too.
+            # Garbage collection passes over the new objects would block the loop.
             gc.disable()
             try:
                 return await asyncio.to_thread(self._fsm.prepare, chunks)
@@ -377,7 +385,7 @@ class RaftSnapshots:
     # --- archives ---
 
     async def user_restore(self, chunks: Iterable[bytes], index: int) -> None:
-        """See ``RaftDriver.user_restore``."""
+        """Replace the state with a snapshot archive whose last index is ``index``."""
         await self._host.barrier()
         core = self._host.core
         if core is None:
@@ -398,7 +406,7 @@ class RaftSnapshots:
             )
             try:
                 await asyncio.to_thread(self._write, meta, chunks)
-            except OSError as error:  # a full disk, say: all is as it was
+            except OSError as error:  # For example a full disk; nothing has changed.
                 raise ConsulError(f"the snapshot was not stored: {error}") from error
             take = await self.prepared(meta)
             await self._host.durably(partial(self._store.reset, meta.index))
@@ -413,9 +421,9 @@ class RaftSnapshots:
             core.held = False
             self._host.schedule()
         await self._host.barrier()
-        self._tell_restored()
+        self._notify_restored()
 
-    def _tell_restored(self) -> None:
+    def _notify_restored(self) -> None:
         for callback in list(self.on_restored):
             callback()
 
@@ -432,7 +440,7 @@ class RaftSnapshots:
 
 
 async def write_slices(write: Callable[[bytes], object], view: FsmSnapshot) -> None:
-    """Write a view, holding the loop a few milliseconds at a time; in threads."""
+    """Serialize a state view in short time slices, calling ``write`` in a thread."""
     pieces: list[bytes] = []
     size = 0
     deadline = time.perf_counter() + SLICE_SECONDS

@@ -1,4 +1,4 @@
-"""Starting Raft: what the store holds, the first entry, recovery by peers.json."""
+"""Raft startup: load the store, bootstrap an empty log, or recover from peers.json."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from pyconsul.types.errors import StartError, os_reason
 _log = logging.getLogger(__name__)
 
 Start = Callable[[Callable[[OSError | None], None]], None]
-"""Begins disk work that reports to the callback it is given."""
+"""Starts a disk operation, which reports its result to the given callback."""
 
 
 class Durably(Protocol):
-    """Waits for disk work; raises ``OSError``."""
+    """Runs a disk operation to completion; raises ``OSError`` if it fails."""
 
     def __call__(self, start: Start) -> Awaitable[None]:
-        """Begin the work and wait for its end."""
+        """Start the disk operation and wait until it completes."""
         ...
 
 
 class StartupState(msgspec.Struct, kw_only=True):
-    """What a server is started with."""
+    """The parameters with which a server starts Raft."""
 
     node_id: str
     address: str
@@ -56,25 +56,25 @@ class StartupState(msgspec.Struct, kw_only=True):
 
 
 async def open_store(
-    store: LogStore, opening: StartupState, durably: Durably
+    store: LogStore, startup: StartupState, durably: Durably
 ) -> Recovered:
-    """Open the store; begin an empty log or recover from a lost quorum.
+    """Open the store, then bootstrap an empty log or apply ``peers.json`` if needed.
 
     Raises ``CorruptLogError`` or ``StartError``.
     """
-    peers_file = opening.peers_file
+    peers_file = startup.peers_file
     try:
         if peers_file is not None:
-            await asyncio.to_thread(_refuse_a_foreign_log, peers_file.parent)
+            await asyncio.to_thread(_reject_consul_log, peers_file.parent)
             await asyncio.to_thread(write_peers_info, peers_file.parent)
         found = await asyncio.to_thread(store.open)
         recovery: Configuration | None = None
         if peers_file is not None:
-            me = Peer(id=opening.node_id, address=opening.address)
+            me = Peer(id=startup.node_id, address=startup.address)
             known = _members(found).with_server(me)
             recovery = await asyncio.to_thread(read_peers_file, peers_file, known)
             if recovery is None:
-                _refuse_a_lost_id(_members(found), me)
+                _reject_changed_id(_members(found), me)
         empty = found.last_index == 0 and found.snapshot is None
         if recovery is not None and peers_file is not None:
             if empty:
@@ -85,8 +85,8 @@ async def open_store(
             await _write_configuration(store, durably, found, recovery)
             await asyncio.to_thread(peers_file.unlink)
             _log.warning("raft: recovered from peers.json: index=%d", found.last_index)
-        elif opening.bootstrap and empty:
-            me = Peer(id=opening.node_id, address=opening.address)
+        elif startup.bootstrap and empty:
+            me = Peer(id=startup.node_id, address=startup.address)
             await _write_configuration(
                 store, durably, found, Configuration(servers=(me,))
             )
@@ -96,26 +96,26 @@ async def open_store(
     return found
 
 
-def _refuse_a_foreign_log(folder: Path) -> None:
-    """Raise ``StartError`` where only Consul's own log is.
+def _reject_consul_log(directory: Path) -> None:
+    """Raise ``StartError`` if the directory holds only a Raft log written by Consul.
 
-    A server that began an empty one beside it would look as if all was lost.
+    Starting with an empty log next to it would look like total data loss.
     """
-    if (folder / "log").exists():
+    if (directory / "log").exists():
         return
     for name in ("raft.db", "wal"):
-        if (folder / name).exists():
+        if (directory / name).exists():
             raise StartError(
-                f"{folder / name} is the log of a Consul server, which cannot be "
+                f"{directory / name} is the log of a Consul server, which cannot be "
                 'read. Save a snapshot there ("consul snapshot save"), start with an '
                 'empty data_dir and restore it ("pyconsul snapshot restore")'
             )
 
 
 def make_core(
-    store: LogStore, found: Recovered, opening: StartupState, now: float
+    store: LogStore, found: Recovered, startup: StartupState, now: float
 ) -> Raft:
-    """Return the core that continues from what the store holds."""
+    """Create the Raft core from the state recovered from the store."""
     meta = found.snapshot
     configurations = [
         (index, decode_configuration(data)) for index, data in found.configurations
@@ -134,36 +134,37 @@ def make_core(
         snapshot_term=meta.term if meta else 0,
     )
     return Raft(
-        opening.node_id,
+        startup.node_id,
         log,
         hard_state=found.hard_state,
         configurations=configurations,
         snapshot=meta,
-        # A term begins as with Consul's leaders, who wait for the barrier.
-        settings=replace(opening.settings, first_entries=(NOOP, BARRIER)),
-        rng=opening.rng,
+        # Like Consul's leaders, start each term with a no-op and a barrier.
+        settings=replace(startup.settings, first_entries=(NOOP, BARRIER)),
+        rng=startup.rng,
         now=now,
     )
 
 
 def _members(found: Recovered) -> Configuration:
-    """Return the members as far as the log knows them."""
+    """Return the latest membership in the recovered log or snapshot."""
     if found.configurations:
         return decode_configuration(found.configurations[-1][1])
     return found.snapshot.configuration if found.snapshot else Configuration()
 
 
-def _refuse_a_lost_id(members: Configuration, me: Peer) -> None:
-    """Raise ``StartError`` for the only server under another id.
+def _reject_changed_id(members: Configuration, me: Peer) -> None:
+    """Raise ``StartError`` if the cluster's only server now has a different ID.
 
-    It would wait for a leader for ever. Of several, the others take it in again.
+    It would wait for a leader indefinitely. In a larger cluster, the other servers add
+    it again under its new ID.
     """
     match members.servers:
         case (one,) if one.id != me.id and one.address == me.address:
             raise StartError(
-                f"the log in data_dir is that of the server with the ID {one.id}, but "
-                f"this one has the ID {me.id}: the file node-id was lost or changed. "
-                f"Write {one.id} into it, or give it with -node-id"
+                f"the log in data_dir belongs to the server with the ID {one.id}, but "
+                f"this server has the ID {me.id}: the file node-id was lost or "
+                f"changed. Write {one.id} into it, or set it with -node-id"
             )
         case _:
             pass
@@ -172,7 +173,7 @@ def _refuse_a_lost_id(members: Configuration, me: Peer) -> None:
 async def _write_configuration(
     store: LogStore, durably: Durably, found: Recovered, configuration: Configuration
 ) -> None:
-    """Append a configuration entry, of a term that nobody has used."""
+    """Append a configuration entry in a new term."""
     data = encode_configuration(configuration)
     state = HardState(term=found.hard_state.term + 1)
     index = found.last_index + 1

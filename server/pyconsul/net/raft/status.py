@@ -1,4 +1,4 @@
-"""What a server tells about its Raft: ``consul info``, ``Status.RaftStats``."""
+"""A server's Raft statistics, for ``consul info`` and ``Status.RaftStats``."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ _SUFFRAGES = {VOTER: "Voter", NONVOTER: "Nonvoter", STAGING: "Staging"}
 
 
 def last_contact_text(core: Raft, contact_ms: int) -> str:
-    """Return ``0`` for the leader, ``never``, or a Go duration."""
+    """Format the last leader contact: ``0`` on the leader, ``never``, or a duration."""
     if core.leadership is not None:
         return "0"
     return "never" if core.last_leader_contact is None else f"{contact_ms}ms"
 
 
 def raft_stats(core: Raft, contact_ms: int) -> RaftStats:
-    """Return what autopilot asks each server for."""
+    """Return the Raft statistics that autopilot uses to assess a server's health."""
     return RaftStats(
         last_contact=last_contact_text(core, contact_ms),
         last_term=core.log.last_term,
@@ -25,7 +25,7 @@ def raft_stats(core: Raft, contact_ms: int) -> RaftStats:
     )
 
 
-def _shown(peer: Peer) -> str:
+def _format_peer(peer: Peer) -> str:
     suffrage = _SUFFRAGES[peer.suffrage]
     return f"{{Suffrage:{suffrage} ID:{peer.id} Address:{peer.address}}}"
 
@@ -46,7 +46,7 @@ def info_section(
         "last_log_term": str(log.last_term),
         "last_snapshot_index": str(log.snapshot_index),
         "last_snapshot_term": str(log.snapshot_term),
-        "latest_configuration": f"[{' '.join(map(_shown, servers))}]",
+        "latest_configuration": f"[{' '.join(map(_format_peer, servers))}]",
         "latest_configuration_index": str(core.configuration_index),
         "num_peers": str(others),
         "protocol_version": "3",

@@ -1,11 +1,13 @@
-"""Raft over TCP: connections to other servers, and theirs to us.
+"""The Raft transport over TCP, for both outbound and inbound connections.
 
-To each server lead three connections, dialed on demand: appends (pipelined),
-heartbeats (which never wait behind entries) and votes; snapshots take one each.
-Answers come in the order of the requests (``raft/wire.py``), so each connection
-has a queue of what was asked, and for those that others opened a queue of what
-is to be answered; a request's ``tag`` finds its place. What cannot be sent is
-dropped: the core sends again, and hears of lost appends.
+Each peer gets three connections, dialed on demand: one for pipelined appends, one for
+heartbeats (so that they never wait behind entries) and one for votes. Each snapshot
+uses a separate connection.
+
+Responses arrive in request order (``raft/wire.py``), so outbound connections queue
+their pending requests and inbound connections queue response slots, found by the
+request's ``tag``. Messages that cannot be sent are dropped: the core retries, and is
+notified of lost appends.
 """
 
 from __future__ import annotations
@@ -46,14 +48,14 @@ SNAPSHOT_TIMEOUT_S = 10.0
 SNAPSHOT_TIMEOUT_BYTES = 256 << 10
 _READ = 1 << 18
 _PIECE = 1 << 20
-_ANSWERS = (AppendResponse, HeartbeatResponse, VoteResponse, TimeoutNowResponse)
+_RESPONSES = (AppendResponse, HeartbeatResponse, VoteResponse, TimeoutNowResponse)
 
 
 class RaftTransport:
-    """One server's side of the Raft connections.
+    """Manages one server's Raft connections.
 
-    ``timeout_s`` is how long a heartbeat or a vote waits for its answer before
-    the connection is given up: about the election timeout.
+    ``timeout_s`` is how long a heartbeat or vote waits for its response before the
+    connection is closed. It should be about the election timeout.
     """
 
     def __init__(
@@ -70,30 +72,30 @@ class RaftTransport:
         self.tls = tls
         self.encoder = wire.Encoder(server_id, address)
         self.pre_voters: set[str] = set()
-        """Addresses of servers that have answered a pre-vote."""
+        """Addresses of the servers that have responded to a pre-vote."""
         self._receiver: Receiver | None = None
         self._links: dict[tuple[str, str], Link] = {}
-        self._served: set[InboundConnection] = set()
+        self._inbound: set[InboundConnection] = set()
         self._slots: dict[int, Slot] = {}
         self._tag = 0
         self._dirty: list[Link | InboundConnection] = []
         self._closed = False
 
     def attach(self, receiver: Receiver) -> None:
-        """Name who takes the messages."""
+        """Set the consumer of incoming messages."""
         self._receiver = receiver
 
     @property
     def receiver(self) -> Receiver:
-        """Who takes the messages."""
-        assert self._receiver is not None, "attach() comes first"
+        """The consumer of incoming Raft messages."""
+        assert self._receiver is not None, "attach() must be called first"
         return self._receiver
 
     def send(self, address: str, message: Message) -> None:
-        """Send a request to ``address``, or an answer to whoever asked."""
+        """Send a request to ``address``, or a response on its request's connection."""
         if self._closed:
             return
-        if isinstance(message, _ANSWERS):
+        if isinstance(message, _RESPONSES):
             slot = self._slots.pop(message.tag, None)
             if slot is not None:
                 slot.settle(self.encoder.response(slot.kind, message))
@@ -117,9 +119,9 @@ class RaftTransport:
         size: int,
         chunks: Iterator[bytes],
     ) -> Message:
-        """Stream a snapshot; return the answer.
+        """Stream a snapshot to the server at ``address`` and return its response.
 
-        Raises ``OSError`` (or ``TimeoutError``), ``ConsulError``.
+        Raises ``OSError`` (including ``TimeoutError``) or ``ConsulError``.
         """
         loop = asyncio.get_running_loop()
         limit = SNAPSHOT_TIMEOUT_S * max(1.0, size / SNAPSHOT_TIMEOUT_BYTES)
@@ -131,12 +133,14 @@ class RaftTransport:
                 while piece := await loop.run_in_executor(None, next, chunks, b""):
                     writer.write(piece)
                     await writer.drain()
-                answers = wire_readers.ResponseReader()
-                while (found := answers.next()) is None:
+                responses = wire_readers.ResponseReader()
+                while (found := responses.next()) is None:
                     data = await reader.read(_READ)
                     if not data:
-                        raise ConnectionResetError("closed before the answer")
-                    answers.feed(data)
+                        raise ConnectionResetError(
+                            "connection closed before the response"
+                        )
+                    responses.feed(data)
                 error, plain = found
                 if error:
                     raise ConsulError(error)
@@ -149,22 +153,22 @@ class RaftTransport:
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Serve a connection whose tag byte has been read, until it ends."""
-        served = InboundConnection(self, writer)
-        self._served.add(served)
+        """Serve an inbound connection, whose type byte was read, until it closes."""
+        inbound = InboundConnection(self, writer)
+        self._inbound.add(inbound)
         try:
             if not self._closed:
-                await self._serve(reader, served)
+                await self._serve(reader, inbound)
         except (OSError, wire.WireError, TimeoutError) as error:
             _log.debug("raft: connection ended: error=%s", error)
         finally:
-            self._served.discard(served)
-            for slot in served.slots:
+            self._inbound.discard(inbound)
+            for slot in inbound.slots:
                 self._slots.pop(slot.tag, None)
-            served.end()
+            inbound.end()
 
     def refuse_waiting(self, reason: str) -> None:
-        """Answer every request that still waits with an error."""
+        """Respond with an error to every pending inbound request."""
         slots, self._slots = list(self._slots.values()), {}
         for slot in slots:
             slot.settle(self.encoder.error(reason))
@@ -175,33 +179,35 @@ class RaftTransport:
         for link in self._links.values():
             link.close()
         self._links.clear()
-        for served in list(self._served):
-            served.end()
-        # Transports are freed in the loop's next turn.
+        for inbound in list(self._inbound):
+            inbound.end()
+        # The transports are freed in the next event loop iteration.
         await asyncio.sleep(0)
 
-    # --- for links and served connections ---
+    # --- used by Link and InboundConnection ---
 
-    def mark(self, what: Link | InboundConnection) -> None:
-        """Have ``what`` flushed once the current turn has gathered its bytes."""
+    def mark(self, connection: Link | InboundConnection) -> None:
+        """Schedule a connection to be flushed after the current event loop
+        iteration.
+        """
         if not self._dirty:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._dirty.append(what)
+        self._dirty.append(connection)
 
     def _flush(self) -> None:
         dirty, self._dirty = self._dirty, []
-        for what in dirty:
-            what.flush()
+        for connection in dirty:
+            connection.flush()
 
     def deliver(self, message: Message, address: str) -> None:
-        """Hand an answer to the receiver."""
+        """Pass a response to the receiver."""
         try:
             self.receiver.receive(message, address)
         except ConsulError:
-            pass  # a stopped server needs no answers
+            pass  # A stopped server ignores responses.
 
     def stalled(self, address: str) -> None:
-        """Give up the appends to a server whose heartbeats get no answer."""
+        """Drop the append connection to a server whose heartbeats have timed out."""
         if (link := self._links.get((address, "append"))) is not None:
             link.broken(retry=False)
 
@@ -213,51 +219,55 @@ class RaftTransport:
                 del self._links[key]
 
     async def _serve(
-        self, reader: asyncio.StreamReader, served: InboundConnection
+        self, reader: asyncio.StreamReader, inbound: InboundConnection
     ) -> None:
         requests = wire_readers.RequestReader()
         while True:
             while (found := requests.next()) is not None:
                 kind, plain = found
                 self._tag += 1
-                slot = served.add(self._tag, kind)
+                slot = inbound.add(self._tag, kind)
                 try:
-                    asked = wire.decode_request(kind, plain, self.server_id, slot.tag)
-                    if not asked.message.sender:
-                        asked = self._name(asked)
+                    incoming = wire.decode_request(
+                        kind, plain, self.server_id, slot.tag
+                    )
+                    if not incoming.message.sender:
+                        incoming = self._with_sender(incoming)
                     self._slots[slot.tag] = slot
-                    message = asked.message
+                    message = incoming.message
                     if isinstance(message, SnapshotRequest):
-                        await self._take(reader, requests, message, asked)
+                        await self._receive_snapshot(
+                            reader, requests, message, incoming
+                        )
                     else:
-                        self.receiver.receive(message, asked.address)
+                        self.receiver.receive(message, incoming.address)
                 except (wire.WireError, ConsulError) as error:
                     self._slots.pop(slot.tag, None)
                     slot.settle(self.encoder.error(str(error)))
                     if kind == wire.SNAPSHOT:
-                        served.flush()
-                        await served.drain()
+                        inbound.flush()
+                        await inbound.drain()
                         return
-            await served.room()
+            await inbound.room()
             data = await reader.read(_READ)
             if not data:
                 return
             requests.feed(data)
 
-    def _name(self, asked: wire.Incoming) -> wire.Incoming:
-        """Name the sender by its address, as those before 1.3.7 need."""
-        sender = self.receiver.id_of(asked.address) or asked.address
-        message = msgspec.structs.replace(asked.message, sender=sender)
-        return wire.Incoming(message, asked.address, asked.size)
+    def _with_sender(self, incoming: wire.Incoming) -> wire.Incoming:
+        """Identify the sender by its address; Raft before 1.3.7 sends no server ID."""
+        sender = self.receiver.id_of(incoming.address) or incoming.address
+        message = msgspec.structs.replace(incoming.message, sender=sender)
+        return wire.Incoming(message, incoming.address, incoming.size)
 
-    async def _take(
+    async def _receive_snapshot(
         self,
         reader: asyncio.StreamReader,
         requests: wire_readers.RequestReader,
         message: SnapshotRequest,
-        asked: wire.Incoming,
+        incoming: wire.Incoming,
     ) -> None:
-        size = asked.size
+        size = incoming.size
         if size > MAX_SNAPSHOT_BYTES:
             raise ConsulError("the snapshot is too large")
         left = size
@@ -277,9 +287,11 @@ class RaftTransport:
         limit = SNAPSHOT_TIMEOUT_S * max(1.0, size / SNAPSHOT_TIMEOUT_BYTES)
         async with asyncio.timeout(limit):
             try:
-                await self.receiver.receive_snapshot(message, asked.address, size, read)
+                await self.receiver.receive_snapshot(
+                    message, incoming.address, size, read
+                )
             except ConsulError:
-                # The sender reads the answer only when it has sent everything.
+                # The sender reads the response only after sending everything.
                 while left:
                     await read()
                 raise

@@ -1,1 +1,1 @@
-"""The port of servers: serving, calling, choosing a server."""
+"""Server RPC: the listener, the client connections and server selection."""

@@ -1,7 +1,7 @@
-"""A client agent's way to the servers: ``Caller`` over RPC.
+"""The ``Caller`` of a client agent, which sends requests to the servers by RPC.
 
-Equal reads share round trips (``calls/coalescing.py``), so that a thousand
-equal waiters cost the server one.
+Identical reads are coalesced (``calls/coalescing.py``), so a thousand identical
+blocking queries cost the server only one request.
 """
 
 from __future__ import annotations
@@ -34,16 +34,18 @@ PING_METHOD = "Status.Ping"
 PING_TIMEOUT_S = 5.0
 RATE_TEXT = "RPC rate limit exceeded"
 RATE = Limit(-1, "client_rpc")
-"""Calls a second of a client agent to its servers (`limits.rpc_rate`); a 429."""
+"""RPCs per second from a client agent to its servers (`limits.rpc_rate`). Additional
+requests get HTTP 429.
+"""
 READS = frozenset(name for name, method in METHODS.items() if method.reads)
 
 
 class ClientCaller:
-    """Implements ``Caller`` by asking servers; needs a running loop.
+    """Implements ``Caller`` by sending RPCs to servers; needs a running event loop.
 
-    ``reads`` are the methods that may be asked twice. ``rate`` is calls a second
-    (``limits.rpc_rate``, ``inf`` for no limit), ``burst`` ``rpc_max_burst``.
-    ``nodes`` tells how many agents gossip, for the pace of rebalancing.
+    ``reads`` are the methods that are safe to retry. ``rate`` is in calls per second
+    (``limits.rpc_rate``, or ``inf`` for no limit) and ``burst`` is ``rpc_max_burst``.
+    ``nodes`` returns the size of the gossip pool, which sets the rebalancing interval.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class ClientCaller:
         self._reads = reads
         self._hold_s = hold_s
         self.times = times or RpcTimeouts()
-        """How long answers are waited for."""
+        """The timeouts for RPC responses."""
         self._nodes = nodes
         self._bucket: TokenBucket | None = None
         self._timer: TimerHandle | None = None
@@ -72,7 +74,9 @@ class ClientCaller:
         self._stopped = False
         self.servers = ServerList(random)
         self.on_server: list[Callable[[], None]] = []
-        """Called when a server is added: what waited for one may try again."""
+        """Callbacks run when a server is added, so that waiting operations can
+        retry.
+        """
         self.routed = ForwardedCalls(
             _ServerTarget(self), random, hold_s, self.times, datacenter
         )
@@ -80,9 +84,9 @@ class ClientCaller:
         self.reconfigure(rate=rate, burst=burst)
 
     def call(self, method: str, args: Any) -> Reply | Future[Reply]:
-        """Ask the servers; see ``types.messages.Caller``.
+        """Send an RPC to a server, as specified by ``types.messages.Caller``.
 
-        Raises ``TooManyRequestsError`` and ``NoServersError`` at once.
+        Raises ``TooManyRequestsError`` and ``NoServersError`` synchronously.
         """
         if self._bucket is not None and not self._bucket.take():
             RATE.reached()
@@ -94,15 +98,15 @@ class ClientCaller:
         return self.routed.start(method, args)
 
     def reconfigure(self, *, rate: float, burst: int) -> None:
-        """Take new limits (reload)."""
+        """Apply a new rate limit after a configuration reload."""
         limited = math.isfinite(rate) and rate >= 0
         clock = asyncio.get_running_loop().time
         self._bucket = TokenBucket(rate, burst, clock) if limited else None
 
-    # -- what gossip tells
+    # -- membership updates from gossip
 
     def add_server(self, name: str, address: str) -> None:
-        """A server is alive at ``address`` (its RPC port)."""
+        """Add or update a live server; ``address`` is its RPC address."""
         old = self.servers.add(name, address)
         if old:
             self.routed.leave(old)
@@ -111,7 +115,9 @@ class ClientCaller:
             callback()
 
     def remove_server(self, name: str) -> None:
-        """A server failed or left: what waits for it asks another."""
+        """Remove a server that failed or left, and retry its calls on another
+        server.
+        """
         address = self.servers.remove(name)
         if address:
             self.routed.leave(address)
@@ -119,11 +125,11 @@ class ClientCaller:
     # -- rebalancing
 
     def start(self) -> None:
-        """Rebalance now and then."""
+        """Start rebalancing periodically across the servers."""
         self._arm()
 
     def stop(self) -> None:
-        """Ask nobody any more; who waits gets an error."""
+        """Stop sending RPCs and fail the pending calls."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -145,7 +151,9 @@ class ClientCaller:
             self._pinging = asyncio.get_running_loop().create_task(self.rebalance())
 
     async def rebalance(self) -> None:
-        """Shuffle, and put the first that answers to the front."""
+        """Shuffle the servers and move the first that responds to a ping to the
+        front.
+        """
         order = self.servers.shuffle()
         healthy = ""
         for address in order:
@@ -155,7 +163,7 @@ class ClientCaller:
         before = self.servers.offline
         self.servers.settle(order, healthy)
         if self.servers.offline and not before:
-            log.warning("router: no server answers a ping: servers=%d", len(order))
+            log.warning("router: no server responded to a ping: servers=%d", len(order))
         if not self._stopped:
             self._arm()
 
@@ -165,7 +173,7 @@ class ClientCaller:
                 address, PING_METHOD, EmptyRequest(), timeout_s=PING_TIMEOUT_S
             )
         except ConsulError as error:
-            log.debug("router: no answer to a ping: server=%s: %s", address, error)
+            log.debug("router: ping failed: server=%s: %s", address, error)
             return False
         return True
 
@@ -175,19 +183,21 @@ class ClientCaller:
         return self.routed.start(method, args, repeats=True)
 
     def send(self, address: str, method: str, args: Any) -> Future[Reply]:
-        """Ask one server once."""
+        """Send an RPC to the server at ``address``, without retries."""
         timeout_s = self.times.timeout_s(args, self._hold_s)
         return self._pool.call(address, method, args, timeout_s=timeout_s)
 
 
 class _ServerTarget:
-    """Asks the first server of the list."""
+    """Routes forwarded calls to the first server in the client's server list."""
 
     def __init__(self, caller: ClientCaller) -> None:
         self._caller = caller
 
     def send(self, call: ForwardedCall) -> Future[Reply] | None:
-        """Ask the first server; a call that was asked before may wait for one."""
+        """Send a call to the first server; a retried call waits if there is no
+        server.
+        """
         address = call.address = self._caller.servers.first
         if not address:
             if not call.tries:
@@ -196,7 +206,7 @@ class _ServerTarget:
         return self._caller.send(address, call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Ask the next; after all of them, pause."""
+        """Mark the server as failed; return whether an untried server remains."""
         servers = self._caller.servers
         servers.fail(call.address)
         return call.tries < len(servers)

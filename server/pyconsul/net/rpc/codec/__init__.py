@@ -1,1 +1,1 @@
-"""The call table as bytes; pure."""
+"""Sans-IO encoding and decoding of RPC requests and replies."""

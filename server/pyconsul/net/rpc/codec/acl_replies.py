@@ -1,4 +1,4 @@
-"""Replies of the methods of ACLs, to the wire and from it."""
+"""The wire formats of the replies to the ACL RPC methods."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ from pyconsul.types.acl import (
 from pyconsul.types.gomsgpack import from_plain, to_plain
 
 
-def _one(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the form of a record, or of none, beside ``QueryMeta``'s fields."""
+def _optional_record(member: str, kind: type[Any]) -> ReplyFormat:
+    """Return the format of a reply with an optional record and the ``QueryMeta``
+    fields.
+    """
     return indexed(
         member,
         lambda value: None if value is None else to_plain(value),
@@ -55,12 +57,12 @@ ANSWERS: dict[str, ReplyFormat] = {
     "ACL.Apply": TEXT,
     "ACL.AuthMethodDelete": BOOLEAN,
     "ACL.AuthMethodList": record_list("AuthMethods", ACLAuthMethodListStub),
-    "ACL.AuthMethodRead": _one("AuthMethod", ACLAuthMethod),
+    "ACL.AuthMethodRead": _optional_record("AuthMethod", ACLAuthMethod),
     "ACL.AuthMethodSet": record(ACLAuthMethod),
     "ACL.Authorize": _authorized,
     "ACL.BindingRuleDelete": BOOLEAN,
     "ACL.BindingRuleList": record_list("BindingRules", ACLBindingRule),
-    "ACL.BindingRuleRead": _one("BindingRule", ACLBindingRule),
+    "ACL.BindingRuleRead": _optional_record("BindingRule", ACLBindingRule),
     "ACL.BindingRuleSet": record(ACLBindingRule),
     "ACL.BootstrapTokens": record(ACLToken),
     "ACL.Get": record_list("ACLs", ACL),
@@ -71,14 +73,14 @@ ANSWERS: dict[str, ReplyFormat] = {
     "ACL.PolicyBatchRead": _policies,
     "ACL.PolicyDelete": TEXT,
     "ACL.PolicyList": record_list("Policies", ACLPolicyListStub),
-    "ACL.PolicyRead": _one("Policy", ACLPolicy),
+    "ACL.PolicyRead": _optional_record("Policy", ACLPolicy),
     "ACL.PolicyResolve": _policies,
     "ACL.PolicySet": record(ACLPolicy),
     "ACL.ReplicationStatus": record(ACLReplicationStatus),
     "ACL.RoleBatchRead": _roles,
     "ACL.RoleDelete": TEXT,
     "ACL.RoleList": _roles,
-    "ACL.RoleRead": _one("Role", ACLRole),
+    "ACL.RoleRead": _optional_record("Role", ACLRole),
     "ACL.RoleResolve": _roles,
     "ACL.RoleSet": record(ACLRole),
     "ACL.TokenBatchRead": meta_record(TokenBatchAnswer),
@@ -88,4 +90,4 @@ ANSWERS: dict[str, ReplyFormat] = {
     "ACL.TokenRead": meta_record(TokenAnswer),
     "ACL.TokenSet": record(ACLToken),
 }
-"""How the reply of each of these methods crosses the wire."""
+"""The reply format of each ACL method."""
