@@ -61,9 +61,13 @@ _TOPICS = {
         "rejoin_after_leave retry_interval retry_join retry_max "
         "skip_leave_on_interrupt start_join"
     ),
-    "Servers, bootstrapping and Raft": "bootstrap* performance raft_* read_replica server server_rejoin_age_max",
+    "Servers, bootstrapping and Raft": (
+        "bootstrap* performance raft_* read_replica server server_rejoin_age_max"
+    ),
     "Autopilot": "autopilot",
-    "Gossip and network segments": "disable_coordinates gossip_* protocol segment* serf_*_allowed_cidrs",
+    "Gossip and network segments": (
+        "disable_coordinates gossip_* protocol segment* serf_*_allowed_cidrs"
+    ),
     "Gossip encryption": "disable_keyring_file encrypt*",
     "WAN federation": "primary_* retry_*_wan start_join_wan translate_wan_addrs",
     "ACLs": "acl* enable_acl_replication",
@@ -83,7 +87,9 @@ _TOPICS = {
         "http_config rpc use_streaming_backend"
     ),
     "Rate limiting, size limits and timeouts": "limits",
-    "Sessions, watches and remote execution": "disable_remote_exec session_ttl_min watches",
+    "Sessions, watches and remote execution": (
+        "disable_remote_exec session_ttl_min watches"
+    ),
     "Web UI": "ui*",
     "Logging and debugging": "enable_debug enable_syslog log_* syslog_facility",
     "Telemetry and metrics": "telemetry",

@@ -24,7 +24,9 @@ NOT_IMPLEMENTED = "not implemented"
 WORKS = KeySupport()
 ACL = KeySupport(NOT_IMPLEMENTED, "access control")
 GRPC = KeySupport(NOT_IMPLEMENTED, "gRPC server tuning")
-MESH = KeySupport(NOT_IMPLEMENTED, "this service mesh feature")
+MESH = KeySupport(NOT_IMPLEMENTED, "this service mesh setting")
+PEERING = KeySupport(NOT_IMPLEMENTED, "cluster peering")
+WAN_GATEWAYS = KeySupport(NOT_IMPLEMENTED, "WAN federation through mesh gateways")
 UI = KeySupport(NOT_IMPLEMENTED, "metrics in the web UI")
 ENTERPRISE = KeySupport("Enterprise", "ignored with a warning")
 """Marks a key that has no effect in Consul's community edition either."""

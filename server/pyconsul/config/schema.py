@@ -16,10 +16,12 @@ from pyconsul.config.key_types import (
     LS,
     MESH,
     MS,
+    PEERING,
     PORT,
     RATE,
     SECONDS,
     UI,
+    WAN_GATEWAYS,
     B,
     I,
     ListOf,
@@ -521,7 +523,7 @@ SCHEMA = obj(
             "Initial CA configuration of a new cluster. To change it afterwards, use "
             "`PUT /v1/connect/ca/configuration`."
         ),
-        enable_mesh_gateway_wan_federation=B("", MESH),
+        enable_mesh_gateway_wan_federation=B("", WAN_GATEWAYS),
         test_ca_leaf_root_change_spread=S("", MESH),
     ),
     data_dir=S(
@@ -721,7 +723,7 @@ SCHEMA = obj(
     node_name=S(
         "Name of the node. It must be unique in the cluster.", default="the host name"
     ),
-    peering=obj(support=MESH, enabled=B),
+    peering=obj(support=PEERING, enabled=B),
     performance=obj(
         leave_drain_time=DURATION(
             "How long a server keeps serving requests after it leaves the cluster."
@@ -771,8 +773,8 @@ SCHEMA = obj(
     primary_datacenter=S(
         "Datacenter that is authoritative for config entries, ACLs and the root CA."
     ),
-    primary_gateways=LS("", MESH),
-    primary_gateways_interval=S("", MESH),
+    primary_gateways=LS("", WAN_GATEWAYS),
+    primary_gateways_interval=S("", WAN_GATEWAYS),
     protocol=I("", idle("gossip always supports protocol versions 2 and 3")),
     raft_logstore=_LOG_STORE,
     raft_prevote_disabled=B(

@@ -1,1 +1,3 @@
-"""memberlist, pure: who lives, told by gossip."""
+"""A sans-IO implementation of memberlist: membership and failure detection by
+gossip.
+"""

@@ -1,22 +1,22 @@
-"""Lifeguard's local health: how much to trust our own view.
+"""Lifeguard's local health score, which estimates how degraded this node is.
 
-A node that misses answers suspects itself first and probes more slowly.
+A node that misses responses assumes that it may be at fault and probes more slowly.
 """
 
 from __future__ import annotations
 
 
 class Awareness:
-    """A score from 0 (healthy) to ``max_multiplier - 1``."""
+    """The local health score, from 0 (healthy) to ``max_multiplier - 1``."""
 
     def __init__(self, max_multiplier: int) -> None:
         self._max = max(0, max_multiplier - 1)
         self.score = 0
 
     def apply(self, delta: int) -> None:
-        """Change the score within its bounds."""
+        """Add ``delta`` to the score, clamped to its range."""
         self.score = min(self._max, max(0, self.score + delta))
 
     def scaled(self, duration_s: float) -> float:
-        """Stretch a duration by the score."""
+        """Return a duration multiplied by ``score + 1``."""
         return duration_s * (self.score + 1)

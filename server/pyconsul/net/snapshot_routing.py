@@ -1,8 +1,8 @@
-"""Who saves and restores: this server, its leader, or any server for a client.
+"""Serve snapshot saves and restores locally, or route them to the right server.
 
-``ServerSnapshots`` and ``ClientSnapshots`` implement ``SnapshotPort``. A restore
-is checked whole, record by record, before anything changes: a server stops on a
-record that it does not know.
+``ServerSnapshots`` and ``ClientSnapshots`` implement ``SnapshotPort``. Every record of
+an archive is validated before a restore changes anything, because an unknown record
+would stop the server.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ _MS = 1_000_000
 
 
 class ServerSnapshots:
-    """A server's own state, or its leader's.
+    """Saves and restores snapshots on a server, forwarding to the leader if needed.
 
-    ``folder`` holds the temporary files. ``hold_s`` is how long a request waits
-    for a leader. ``elsewhere`` gives the RPC address of a server of another
-    datacenter, or ``""``; it may be set at any time.
+    ``folder`` holds the temporary files. ``hold_s`` is how long a request waits for a
+    leader. ``elsewhere`` returns the RPC address of a server in another datacenter, or
+    ``""``; it can be set at any time.
     """
 
     def __init__(
@@ -67,12 +67,12 @@ class ServerSnapshots:
         self._server = server
         self._driver = driver
         self._client = client
-        self._folder = folder
+        self._directory = folder
         self._hold_s = hold_s
         self._restoring = asyncio.Lock()
 
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        """See ``SnapshotPort``."""
+        """Create a snapshot archive locally, or request it from the right server."""
         stale = request.allow_stale and self._driver.has_leader_contact
         address = self._datacenter(request)
         if not address and not stale:
@@ -83,9 +83,9 @@ class ServerSnapshots:
         if not stale:
             await self._driver.verify_leader()
         meta, view = self._driver.view()
-        archive = temporary(self._folder)
+        archive = temporary(self._directory)
         try:
-            with scratch(self._folder) as state:
+            with scratch(self._directory) as state:
                 await write_slices(state.write, view)
                 head = _archive_meta(
                     meta.index, meta.term, meta.configuration, meta.configuration_index
@@ -102,7 +102,7 @@ class ServerSnapshots:
     async def restore(
         self, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """See ``SnapshotPort``."""
+        """Validate and restore an archive, or forward it to the right server."""
         if request.allow_stale:
             raise ConsulError(STALE_RESTORE)
         address = self._datacenter(request) or await self._leader()
@@ -113,7 +113,7 @@ class ServerSnapshots:
             return await self._restore(archive)
 
     async def _restore(self, archive: BinaryIO) -> SnapshotReply:
-        with scratch(self._folder) as state:
+        with scratch(self._directory) as state:
             try:
                 meta = await asyncio.to_thread(read_archive_file, archive, state)
                 await asyncio.to_thread(check_state, _pieces(state))
@@ -133,7 +133,7 @@ class ServerSnapshots:
             raise PermissionDeniedError
 
     def _datacenter(self, request: SnapshotRequest) -> str:
-        """Return whom to ask for another datacenter, ``""`` for this one."""
+        """Return a server of the request's datacenter, or ``""`` if it is local."""
         wanted = request.datacenter
         if not wanted or wanted == self._server.options.datacenter:
             return ""
@@ -164,14 +164,14 @@ class ServerSnapshots:
 
 
 class ClientSnapshots:
-    """Asks the servers a client agent knows, the next when one is gone."""
+    """Sends a client agent's snapshot requests to the first reachable server."""
 
     def __init__(self, servers: ServerList, client: SnapshotClient) -> None:
         self._servers = servers
         self._client = client
 
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        """See ``SnapshotPort``."""
+        """Request a snapshot from each server in turn until one is reachable."""
         last: ConsulError = NoServersError()
         for address in self._servers.addresses:
             try:
@@ -183,7 +183,7 @@ class ClientSnapshots:
     async def restore(
         self, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """See ``SnapshotPort``; once it was sent nobody else is asked."""
+        """Upload an archive to the first reachable server; never retry once sent."""
         if request.allow_stale:
             raise ConsulError(STALE_RESTORE)
         last: ConsulError = NoServersError()
@@ -216,7 +216,7 @@ def _archive_meta(
 
 
 def _pieces(file: BinaryIO) -> Iterator[bytes]:
-    """Yield a file from its beginning."""
+    """Yield a file's content in chunks, starting from its beginning."""
     file.seek(0)
     while piece := file.read(PIECE):
         yield piece

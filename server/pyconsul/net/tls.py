@@ -1,8 +1,8 @@
-"""TLS at the RPC port: the byte 3, a handshake, and then as without.
+"""TLS on the RPC port: the tag byte 3, a handshake, then the normal protocol.
 
-Both sides show the agent's certificate and trust its authorities. A server's names
-``server.DATACENTER.DOMAIN``; that is compared, as addresses say nothing of who has
-them. The byte 7 is for agents that have no certificate yet.
+Both sides present the agent's certificate and trust its CAs. A server is verified by
+the name ``server.DATACENTER.DOMAIN`` in its certificate, because an address does not
+prove identity. The tag byte 7 is for agents that have no certificate yet.
 """
 
 from __future__ import annotations
@@ -24,98 +24,98 @@ _UNTRUSTED = (2, 18, 19, 20, 21)
 
 
 class IncomingTls(Protocol):
-    """What the RPC port answers with; asked anew for each connection."""
+    """The TLS settings for inbound RPC connections, read again for each connection."""
 
     @property
     def answers(self) -> bool:
-        """Whether there is TLS at all."""
+        """Whether the RPC port accepts TLS connections."""
         ...
 
     @property
     def verify_incoming(self) -> bool:
-        """Whether who connects has to show a certificate."""
+        """Whether clients must present a certificate."""
         ...
 
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
-        """Return what handshakes are made with; ``OSError``.
+        """Return the TLS context for inbound connections; can raise ``OSError``.
 
-        ``newcomers``: nobody is asked for a certificate.
+        With ``newcomers``, the context does not request a client certificate.
         """
         ...
 
 
 class DialingTls(Protocol):
-    """What this agent shows and trusts where it connects."""
+    """Provides the certificate and CAs for outbound TLS connections."""
 
     def client_context(self) -> ssl.SSLContext:
-        """Return what handshakes are made with; ``OSError``."""
+        """Return the TLS context for outbound connections; can raise ``OSError``."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class MadeCertificate:
-    """A certificate that is in no file: servers have signed it for this agent."""
+    """An in-memory certificate and key that the servers issued for this agent."""
 
     certificate: str
-    """PEM, with those up to a root after it."""
+    """The certificate in PEM format, followed by its intermediate certificates."""
     private_key: str = field(repr=False)
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Have a context show it."""
+        """Make a TLS context present this certificate."""
         load_certificate(context, self.certificate, self.private_key)
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Files of an agent's certificate and of whom it trusts."""
+    """An agent's TLS certificate, key, trusted CAs and protocol options."""
 
     ca_file: str = ""
     ca_path: str = ""
     cert_file: str = ""
     key_file: str = ""
     newest_only: bool = False
-    """Whether TLS 1.2 is refused."""
+    """Whether TLS 1.3 is required."""
     ciphers: str = ""
-    """OpenSSL's names of those that TLS 1.2 may use; none: its own choice."""
+    """The OpenSSL cipher list for TLS 1.2; empty selects the default list."""
     verify_incoming: bool = False
-    """Whether who connects has to show a certificate."""
+    """Whether clients must present a certificate."""
     made: MadeCertificate | None = None
-    """Shown where there is no ``cert_file``."""
+    """The issued certificate to present if ``cert_file`` is not set."""
     roots: str = ""
-    """PEM of authorities beside those in files."""
+    """PEM CA certificates to trust in addition to ``ca_file`` and ``ca_path``."""
 
     @property
     def complete(self) -> bool:
-        """Whether there are a certificate and an authority."""
-        return bool((self.cert_file or self.made) and self._trusts)
+        """Whether both a certificate and a CA are configured."""
+        return bool((self.cert_file or self.made) and self._has_ca)
 
     @property
     def answers(self) -> bool:
-        """Whether connections can come by TLS, or may come by it alone."""
+        """Whether inbound TLS is available or required."""
         return bool(self.cert_file or self.made or self.verify_incoming)
 
     @property
-    def _trusts(self) -> bool:
+    def _has_ca(self) -> bool:
         return bool(self.ca_file or self.ca_path or self.roots)
 
     def server_context(self, *, newcomers: bool = False) -> ssl.SSLContext:
-        """Return what answers with, and reads, certificates; ``OSError``.
+        """Return the TLS context for inbound RPC connections; can raise ``OSError``.
 
-        ``newcomers``: nobody is asked for a certificate.
+        With ``newcomers``, the context does not request a client certificate.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         if newcomers:
             context.verify_mode = ssl.CERT_NONE
         elif self.verify_incoming:
             context.verify_mode = ssl.CERT_REQUIRED
-        elif self._trusts:
+        elif self._has_ca:
             context.verify_mode = ssl.CERT_OPTIONAL
         return self._with_files(context)
 
     def https_context(self, *protocols: str) -> ssl.SSLContext:
-        """Return what answers browsers, API clients and Envoys; ``OSError``.
+        """Return the TLS context for the HTTPS and gRPC listeners.
 
-        Without a certificate every handshake fails.
+        Without a certificate, every handshake fails. Can raise ``OSError``.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.set_alpn_protocols(protocols or ("h2", "http/1.1"))
@@ -124,7 +124,10 @@ class TlsFiles:
         return self._with_files(context)
 
     def client_context(self) -> ssl.SSLContext:
-        """Return what dials; names are compared by ``check_names``; ``OSError``."""
+        """Return the TLS context for outbound RPC connections; can raise ``OSError``.
+
+        The context does not verify host names; use ``check_names`` for that.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         return self._with_files(context)
@@ -133,18 +136,18 @@ class TlsFiles:
         context.minimum_version = (
             ssl.TLSVersion.TLSv1_3 if self.newest_only else ssl.TLSVersion.TLSv1_2
         )
-        # As in Consul, whoever is among the authorities is one, below another or not.
+        # As in Consul, every configured CA is trusted, even an intermediate CA.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if self.ciphers:
             context.set_ciphers(self.ciphers)
         if self.cert_file:
             try:
-                # OpenSSL would ask at the terminal for the password of a key.
+                # Without a password callback, OpenSSL would prompt at the terminal.
                 context.load_cert_chain(
                     self.cert_file, self.key_file or None, lambda: ""
                 )
             except OSError as error:
-                # Alone it is as good as none for Consul, unless it has the key, too.
+                # Like Consul, ignore a cert_file that has no key and no key_file.
                 if self.key_file:
                     reason = self._reason(error)
                     raise OSError(f"Failed to load cert/key pair: {reason}") from None
@@ -159,36 +162,36 @@ class TlsFiles:
                 else:
                     context.load_verify_locations(cadata=authorities(path))
             except ssl.SSLError:
-                saved = _saved(path) if path == self.ca_file else ""
-                raise OSError(f"failed to parse PEM {path}{saved}") from None
+                hint = _utf16_hint(path) if path == self.ca_file else ""
+                raise OSError(f"failed to parse PEM {path}{hint}") from None
             except OSError as error:
                 raise OSError(f"Error loading from {path}: {error}") from None
         return context
 
     def _reason(self, error: OSError) -> str:
-        """Say which file is missing or wrong: OpenSSL names none."""
+        """Describe which file is missing or invalid, which OpenSSL does not report."""
         for path in (self.cert_file, self.key_file):
             try:
-                if saved := _saved(path):
-                    return f"{path}{saved}"
+                if hint := _utf16_hint(path):
+                    return f"{path}{hint}"
             except OSError as missing:
                 return f"open {path}: {(missing.strerror or '').lower()}"
         reason = (getattr(error, "reason", "") or str(error)).lower().replace("_", " ")
         return f"{self.cert_file} and {self.key_file}: {reason}"
 
 
-def _saved(path: str) -> str:
-    """Say so if a file is in an encoding that OpenSSL finds nothing in."""
+def _utf16_hint(path: str) -> str:
+    """Return an error hint if the file is UTF-16, which OpenSSL cannot read, or ""."""
     with open(path, "rb") as file:
         is_wide = file.read(2) in (BOM_UTF16_LE, BOM_UTF16_BE)
     return ": it is UTF-16; save it as UTF-8" if is_wide else ""
 
 
 def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
-    """Return why the other side is none of ``names``; nothing if it is one."""
+    """Return "" if the peer's certificate has one of ``names``, or else an error."""
     certificate: Any = connection and connection.getpeercert()
     if not certificate:
-        return "tls: it shows no certificate"
+        return "tls: the peer presented no certificate"
     shown = [
         name.lower()
         for kind, name in cast(
@@ -205,12 +208,16 @@ def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingTls:
-    """Where connections have TLS."""
+    """The TLS settings for outbound RPC connections, including which servers use
+    TLS.
+    """
 
     files: DialingTls
     names: Callable[[str, int], Sequence[str] | None]
-    """Returns the names of which a server's certificate must have one; ``()``: any
-    that is trusted will do; ``None``: the server is asked without TLS."""
+    """Returns the accepted certificate names for a server's host and port.
+
+    ``()`` accepts any trusted certificate, and ``None`` disables TLS for that server.
+    """
 
 
 async def connect(
@@ -221,7 +228,10 @@ async def connect(
     *,
     tag: int = TAG_TLS,
 ) -> asyncio.Transport:
-    """Connect to an RPC port; ``OSError``. The protocol hears of it in the end."""
+    """Connect ``protocol`` to an RPC port, using TLS if it is configured.
+
+    ``connection_made`` is called only after verification. Can raise ``OSError``.
+    """
     loop = asyncio.get_running_loop()
     names = tls.names(host, port) if tls else None
     if tls is None or names is None:
@@ -234,7 +244,7 @@ async def connect(
             plain, protocol, context, server_hostname=names[0] if names else None
         )
         if secured is None:
-            raise ConnectionResetError("closed in the handshake")
+            raise ConnectionResetError("connection closed during the TLS handshake")
         shown = secured.get_extra_info("ssl_object")
         if names and (reason := check_names(shown, names)):
             raise ConnectionAbortedError(reason)
@@ -256,7 +266,7 @@ async def connect_streams(
     limit: int = 1 << 16,
     tag: int = TAG_TLS,
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return the streams of a connection to an RPC port; ``OSError``."""
+    """Connect to an RPC port and return asyncio streams; can raise ``OSError``."""
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(limit=limit, loop=loop)
     protocol = asyncio.StreamReaderProtocol(reader, loop=loop)
@@ -265,7 +275,7 @@ async def connect_streams(
 
 
 def tls_error(error: ssl.SSLError) -> str:
-    """Return Go's wording of a failed handshake."""
+    """Return Go's error message for a failed TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _UNTRUSTED:
             return "x509: certificate signed by unknown authority"

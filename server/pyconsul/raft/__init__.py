@@ -1,1 +1,1 @@
-"""Raft, sans-IO: messages and a clock in, a ``Ready`` out."""
+"""Sans-IO Raft: takes messages and the time as input, and outputs ``Ready`` batches."""

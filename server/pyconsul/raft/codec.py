@@ -1,4 +1,4 @@
-"""The bytes of a configuration entry."""
+"""Encode and decode Raft configuration (membership) log entries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _packer: Any = cast(Any, msgpack)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Return the msgpack map real servers write, keys sorted."""
+    """Encode a configuration as Consul's servers do: a msgpack map with sorted keys."""
     servers = [
         {"Address": s.address, "ID": s.id, "Suffrage": s.suffrage}
         for s in configuration.servers
@@ -22,7 +22,7 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Read a configuration entry; raises ``ConfigurationError``."""
+    """Decode a configuration entry; raise ``ConfigurationError`` if it is invalid."""
     if len(data) > _MAX_BYTES:
         raise ConfigurationError("configuration entry is too large")
     try:

@@ -1,11 +1,12 @@
-"""Raft, pure: messages, time and proposals in, ``Ready`` out.
+"""The sans-IO Raft core: takes messages, time and proposals, and outputs ``Ready``.
 
-The shell calls ``tick(now)`` when ``next_deadline()`` comes, ``step(message,
-now)`` for each message, ``propose(...)`` for commands (after a ``tick`` for what
-needs the time: membership, transfer, reads), then takes ``ready()``
-and does what ``Ready`` says (its docstring states the order). Pre-vote,
-check-quorum with a leader lease, pipelined appends, read index, leadership
-transfer, non-voters, single-server membership change.
+The driver calls ``tick(now)`` at ``next_deadline()``, ``step(message, now)`` for each
+message, and ``propose(...)`` for commands. Operations that depend on the time
+(membership changes, transfers, reads) need a ``tick`` first. The driver then calls
+``ready()`` and executes the result in the order that ``Ready`` documents.
+
+The core implements pre-vote, check-quorum with a leader lease, pipelined appends, read
+index, leadership transfer, non-voters and single-server membership changes.
 """
 
 from __future__ import annotations
@@ -35,58 +36,64 @@ from pyconsul.raft.messages import (
 from pyconsul.raft.node import Node, Role
 
 _NOTHING = Ready()
-_OF_LEADERS = (AppendRequest, HeartbeatRequest, SnapshotRequest)
+_LEADER_REQUESTS = (AppendRequest, HeartbeatRequest, SnapshotRequest)
 
 
 class Raft(Node):
-    """One server of a Raft cluster, as its shell knows it.
+    """The Raft state machine of one server, as used by the driver.
 
-    ``configurations`` are the membership entries known from the snapshot and
-    the log, oldest first; each holds from the moment it is appended.
+    ``configurations`` are the membership entries from the snapshot and the log, oldest
+    first. Each takes effect as soon as it is appended.
     """
 
     stalled = False
-    """The disk takes nothing: nobody stands for election who could not keep its
-    own vote."""
-    _standing = SoftState()
-    """What the shell knows."""
+    """Whether the disk is full. The server then does not campaign, because it could not
+    persist its own vote.
+    """
+    _soft_state = SoftState()
+    """The soft state last reported to the driver."""
 
-    # --- what the shell may ask -------------------------------------------
+    # --- queries ------------------------------------------------------------
 
     def caught_up(self) -> bool:
-        """Tell whether a leader has applied everything of earlier terms."""
+        """Return whether this is a leader that has applied all earlier terms'
+        entries.
+        """
         lead = self.leadership
         return lead is not None and self.log.applied >= lead.term_start
 
     def has_lease(self, now: float) -> bool:
-        """Tell whether no other leader can have been elected at ``now``."""
+        """Return whether this server holds the leader lease at ``now``."""
         lead = self.leadership
         if lead is None or lead.handed_over:
-            # A voter told to campaign is heard although this leader is alive.
+            # A transfer target can win an election while this leader is alive.
             return False
         return lead.alone() or now - lead.lease_start < self.settings.lease_timeout
 
     def is_current(self) -> bool:
-        """Tell whether a leader's state answers consistent reads without a quorum.
+        """Return whether consistent reads can be served without contacting a quorum.
 
-        Every answered write is applied already, and nobody else can write.
+        This is true for a caught-up leader that is the only voter: it has applied every
+        acknowledged write, and no other server can write.
         """
         lead = self.leadership
         return lead is not None and lead.alone() and self.caught_up()
 
     def state_index(self) -> int:
-        """Return the index that the FSM stands at; 0 while a leader's snapshot comes.
+        """Return the FSM's applied index, or 0 while a snapshot is being installed.
 
-        The log follows that snapshot at once, the FSM when it has read it.
+        The log switches to the snapshot immediately, but the FSM must first load it.
         """
         return 0 if self.installing else self.log.applied
 
     def wants_snapshot(self, message: SnapshotRequest) -> bool:
-        """Tell whether the snapshot of this request is the next to install."""
+        """Return whether this request's snapshot is the next one to install."""
         return self.install is message
 
     def applied_meta(self) -> SnapshotMeta | None:
-        """Return what a snapshot of everything applied stands for, if of anything."""
+        """Return the metadata for a snapshot of the applied state, or ``None`` if
+        empty.
+        """
         index = self.state_index()
         term = self.log.term(index)
         if not index or term is None:
@@ -100,7 +107,7 @@ class Raft(Node):
         )
 
     def next_deadline(self) -> float | None:
-        """Return when ``tick`` is next due; ``None``: not before a message."""
+        """Return when ``tick`` is next due, or ``None`` if no timer is running."""
         lead = self.leadership
         if lead is not None:
             if lead.alone() and not lead.followers:
@@ -117,7 +124,7 @@ class Raft(Node):
     # --- inputs -------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """Let time pass: elections, heartbeats, the lease."""
+        """Advance the time and handle election, heartbeat and lease timeouts."""
         self.now = max(self.now, now)
         lead = self.leadership
         if lead is None:
@@ -126,11 +133,11 @@ class Raft(Node):
             voters = self.configuration.voters()
             alone = len(voters) == 1 and self.id in voters
             if alone and self.role is not Role.FOLLOWER:
-                return  # its own vote is on its way to the disk
+                return  # Its own vote is still being persisted.
             if alone or (self.now >= self.election_due and self.is_voter()):
                 elections.campaign(self, pre=not alone)
             elif self.leader_id and self.now >= self.election_due:
-                # It may not stand, but knows that nobody leads it any more.
+                # A non-voter cannot campaign, but it forgets the silent leader.
                 self.become_follower(self.term, "")
             return
         if lead.transfer_target and self.now >= lead.transfer_deadline:
@@ -144,23 +151,25 @@ class Raft(Node):
             self.reads.extend(lead.confirmed_reads())
 
     def change_configuration(self, new: Configuration) -> int:
-        """Propose a membership that differs in one server; return its index.
+        """Propose a membership that differs in one server; return its log index.
 
-        Raises ``NotLeaderError``, or ``ConfigurationError`` when another change
-        is under way, this term has committed nothing, or more would change.
+        Raises ``NotLeaderError``. Raises ``ConfigurationError`` if another change is in
+        progress, if nothing is committed in this term, or if several servers differ.
         """
         lead = self.leadership
         if lead is None or lead.transfer_target:
             raise NotLeaderError
         if self.configuration_index > self.log.committed:
-            raise ConfigurationError("another configuration change is under way")
+            raise ConfigurationError("another configuration change is in progress")
         if self.log.committed < lead.term_start:
             raise ConfigurationError("the leader has committed nothing in its term")
         old = {s.id: s for s in self.configuration.servers}
         fresh = {s.id: s for s in new.servers}
         changed = [k for k in old.keys() | fresh.keys() if old.get(k) != fresh.get(k)]
         if len(changed) > 1:
-            raise ConfigurationError("a change may touch one server only")
+            raise ConfigurationError(
+                "a configuration change can affect only one server"
+            )
         if len(fresh) != len(new.servers):
             raise ConfigurationError("found duplicate ID in configuration")
         if not new.voters():
@@ -170,13 +179,15 @@ class Raft(Node):
         return index
 
     def read_index(self, context: int) -> None:
-        """Confirm leadership with a quorum; answered in ``Ready.reads``."""
+        """Start confirming leadership for a read; the result is in ``Ready.reads``."""
         if self.leadership is None:
             raise NotLeaderError
         self.leadership.want_read(context)
 
     def transfer_leadership(self, target: str = "") -> str:
-        """Hand over to ``target`` or the most advanced voter; return its id."""
+        """Start a transfer to ``target`` or the most up-to-date voter; return its
+        ID.
+        """
         lead = self.leadership
         if lead is None:
             raise NotLeaderError
@@ -192,23 +203,23 @@ class Raft(Node):
         return chosen
 
     def step_down(self) -> None:
-        """Stop leading or standing, as when the disk has failed."""
+        """Become a follower with no known leader, for example after a disk failure."""
         self.become_follower(self.term, "")
 
     def stall(self) -> None:
-        """Wait until the disk takes something again and ``stalled`` is unset.
+        """Stop campaigning while the disk is full, until the driver clears ``stalled``.
 
-        A leader of others lets them elect another. One that is alone leads on: it
-        has nobody to fall behind, and reads need no disk.
+        A leader steps down so that the other voters can elect a new leader. A leader
+        that is the only voter stays, because it can still serve reads.
         """
         self.stalled = True
         if self.leadership is None or not self.leadership.alone():
             self.step_down()
 
     def bootstrap(self, configuration: Configuration) -> None:
-        """Begin the log of a new cluster; raises ``ConfigurationError``.
+        """Write the first log entry of a new cluster; can raise ``ConfigurationError``.
 
-        Every server that is told so must be told the same configuration.
+        Every server that bootstraps must be given the same configuration.
         """
         if self.log.last_index or self.log.snapshot_index or self.term:
             raise ConfigurationError("bootstrap only works on new clusters")
@@ -225,19 +236,19 @@ class Raft(Node):
             self.election_due = self.now + spread * self._rng.random()
 
     def appends_lost(self, peer: str, *, retry: bool) -> None:
-        """Note that the connection to ``peer`` broke with appends under way.
+        """Record that the connection to ``peer`` broke with appends in flight.
 
-        It is probed anew: at once with ``retry``, else after its next sign of
-        life.
+        The peer is probed again: immediately with ``retry``, otherwise after its next
+        heartbeat response.
         """
         lead = self.leadership
         if lead is not None and (progress := lead.followers.get(peer)):
             progress.lost(retry=retry)
 
     def step(self, message: Message, now: float) -> None:
-        """Take one message from another server.
+        """Process one message from another server.
 
-        A request gets exactly one answer, in this or a later ``Ready``.
+        Each request gets exactly one response, in the next or a later ``Ready``.
         """
         self.now = max(self.now, now)
         if isinstance(message, TimeoutNow):
@@ -257,13 +268,13 @@ class Raft(Node):
         elif message.term < self.term:
             if isinstance(message, VoteRequest):
                 elections.answer_vote(self, message, granted=False)
-            elif isinstance(message, _OF_LEADERS):
+            elif isinstance(message, _LEADER_REQUESTS):
                 follower.refuse(self, message)
             return
         match message:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 if self.leadership is not None:
-                    # Only a server that lost its memory can lead this term too.
+                    # Only a server that lost its state can also lead this term.
                     follower.refuse(self, message)
                     return
                 follower.follow(self, message)
@@ -278,31 +289,33 @@ class Raft(Node):
             case VoteResponse():
                 elections.on_vote_response(self, message)
             case _:
-                self._on_answer(message)
+                self._on_response(message)
 
     # --- outputs --------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the work that has come up since the last call, if any."""
-        if self._rests():
+        """Return the work produced since the last call, or ``None`` if there is
+        none.
+        """
+        if self._is_idle():
             return None
         ready = Ready()
-        self._note_standing(ready)
+        self._report_soft_state(ready)
         if not self.held:
             self._gather(ready)
         if self.messages:
             ready.messages, self.messages = self.messages, []
         return None if ready == _NOTHING else ready
 
-    def _rests(self) -> bool:
-        """Tell of a leader that is alone, which is asked most, that it has no work.
+    def _is_idle(self) -> bool:
+        """Return whether this is a single-server leader with no work to do.
 
-        It costs a fifth of finding none.
+        This fast path for the most frequent case costs a fifth of the full check.
         """
         lead, log = self.leadership, self.log
         return (
             lead is not None
-            and self._standing.leads
+            and self._soft_state.leads
             and not lead.followers
             and log.handed == log.last_index
             and log.delivered == log.committed
@@ -311,21 +324,23 @@ class Raft(Node):
             and self.handed_state.term == self.term
         )
 
-    def _note_standing(self, ready: Ready) -> None:
-        """Say who leads where that has changed, and what may be lost by it."""
-        known = self._standing
+    def _report_soft_state(self, ready: Ready) -> None:
+        """Add leadership changes, and the proposals they may have lost, to
+        ``ready``.
+        """
+        known = self._soft_state
         if self.lost_term:
             last, _ = self.log.last_at_most(self.log.committed, self.lost_term)
             ready.lost_after, self.lost_term = last, 0
         leads = self.caught_up()
         if leads != known.leads or self.leader_id != known.leader:
-            self._standing = SoftState(
+            self._soft_state = SoftState(
                 term=self.term, leads=leads, leader=self.leader_id
             )
-            ready.standing = self._standing
+            ready.standing = self._soft_state
 
     def _gather(self, ready: Ready) -> None:
-        """Take what is to be persisted, sent and applied."""
+        """Add the state to persist and the entries to send and apply to ``ready``."""
         lead = self.leadership
         if lead is not None:
             if lead.has_unsent_reads():
@@ -357,7 +372,7 @@ class Raft(Node):
             ready.reads, self.reads = self.reads, []
 
     def persisted(self, ready: Ready) -> None:
-        """Note that everything ``ready`` asked to be persisted is durable."""
+        """Record that the snapshot, hard state and entries of ``ready`` are durable."""
         state = ready.hard_state
         if state is not None:
             self.durable_term = state.term
@@ -376,13 +391,13 @@ class Raft(Node):
             self.stable_to(last.index, last.term)
 
     def stable_to(self, index: int, term: int) -> None:
-        """Note that the log is durable up to ``index`` of ``term``."""
+        """Record that the log is durable up to ``index`` in ``term``."""
         self.log.stable_to(index, term)
         if self.leadership is not None:
             self._maybe_commit()
 
     def applied_to(self, index: int) -> None:
-        """Note that the FSM has applied everything up to ``index``."""
+        """Record that the FSM has applied all entries up to ``index``."""
         self.log.applied_to(index)
         self.log.trim(self.settings.cache_entries, self.settings.cache_bytes)
         held = self._configurations
@@ -390,45 +405,48 @@ class Raft(Node):
             held.pop(0)
 
     def advance(self, ready: Ready) -> None:
-        """Do ``persisted`` and ``applied_to`` for a shell that works in place."""
+        """Call ``persisted`` and ``applied_to``, for a driver that works
+        synchronously.
+        """
         self.persisted(ready)
         if ready.committed:
             self.applied_to(ready.committed[-1].index)
 
     def compact(self, meta: SnapshotMeta, first_kept: int) -> None:
-        """Note a durable snapshot; forget entries before ``first_kept``."""
+        """Record a durable snapshot and discard the entries before ``first_kept``."""
         self.snapshot = meta
         self.log.compact(min(first_kept, meta.index + 1), meta.index, meta.term)
 
     def hold(self) -> None:
-        """Let a leader's shell replace log and state; raises ``NotLeaderError``.
+        """Pause the leader so that the driver can replace the log and the state.
 
-        It unsets ``held`` in the end, whatever came of it.
+        The driver must clear ``held`` afterwards, even on failure. Raises
+        ``NotLeaderError``.
         """
         if self.leadership is None or self.held:
             raise NotLeaderError
         self.held = True
 
     def restored(self, meta: SnapshotMeta) -> None:
-        """Note that a leader's shell replaced log and state by a snapshot.
+        """Record that the leader's log and state were replaced by a snapshot.
 
-        Followers get it too: what they had may differ.
+        Followers are also sent the snapshot, because their state may differ from it.
         """
         self.log.restore(meta.index, meta.term)
         self.snapshot = meta
 
     def snapshot_failed(self, peer: str) -> None:
-        """Note that a snapshot did not reach ``peer``.
+        """Record that sending a snapshot to ``peer`` failed.
 
-        It is probed again after its next sign of life.
+        The peer is probed again after its next heartbeat response.
         """
         if self.leadership and (progress := self.leadership.followers.get(peer)):
             progress.begin_probe()
             progress.probe_sent = True
 
-    # --- leading --------------------------------------------------------------------
+    # --- leader ---------------------------------------------------------------------
 
-    def _on_answer(self, message: Message) -> None:
+    def _on_response(self, message: Message) -> None:
         lead = self.leadership
         if lead is None:
             return
@@ -448,7 +466,7 @@ class Raft(Node):
         if lead is None:
             return
         index = lead.quorum_index()
-        # Only entries of the own term commit by counting; earlier ones with them.
+        # Only current-term entries commit by majority; earlier entries follow.
         if index > log.committed and index >= lead.term_start:
             log.committed = index
             lead.committed(self.now)

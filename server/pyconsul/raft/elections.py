@@ -1,4 +1,4 @@
-"""Elections: campaigns, pre-votes, votes, leadership handed over."""
+"""Raft elections: campaigns, pre-votes, votes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pyconsul.raft.replication import Leadership
 
 
 def campaign(node: Node, *, pre: bool, transfer: bool = False) -> None:
-    """Ask for votes of the next term; ``pre`` only asks whether they would come."""
+    """Start an election for the next term; with ``pre``, only run the pre-vote."""
     node.reset_election_timer()
     node.leader_id = ""
     node.votes = {}
@@ -27,8 +27,8 @@ def campaign(node: Node, *, pre: bool, transfer: bool = False) -> None:
         node.vote = node.id
         term = node.term
     for voter in sorted(node.configuration.voters() - {node.id}):
-        # A request must not leave before the own vote is durable: a crash
-        # in between could make this server lead the same term twice.
+        # Send the requests only after this server's own vote is durable. Otherwise, a
+        # crash could let it become leader twice in the same term.
         node.after_persist.append(
             VoteRequest(
                 sender=node.id,
@@ -45,7 +45,7 @@ def campaign(node: Node, *, pre: bool, transfer: bool = False) -> None:
 
 
 def count_vote(node: Node, voter: str, *, granted: bool) -> None:
-    """Take a vote, and what follows when it decides."""
+    """Record a vote, and change role if the election is now won or lost."""
     node.votes.setdefault(voter, granted)
     verdict = tally(node.configuration.voters(), node.votes)
     if verdict == "lost":
@@ -68,7 +68,9 @@ def _become_leader(node: Node) -> None:
 
 
 def leader_is_fresh(node: Node) -> bool:
-    """Tell whether others may not be helped to replace the leader yet."""
+    """Return whether vote requests must be rejected because the leader is still
+    live.
+    """
     if node.role is Role.LEADER or node.now < node.promised_until:
         return True
     contact = node.last_leader_contact
@@ -80,7 +82,7 @@ def leader_is_fresh(node: Node) -> bool:
 
 
 def on_vote_request(node: Node, message: VoteRequest) -> None:
-    """Vote for a log that has all of ours, once a term."""
+    """Grant at most one vote per term, to a candidate whose log is up to date."""
     log = node.log
     free = node.vote in ("", message.sender) and node.leader_id == ""
     may_vote = free or (message.pre and message.term > node.term)
@@ -96,7 +98,7 @@ def on_vote_request(node: Node, message: VoteRequest) -> None:
 
 
 def answer_vote(node: Node, message: VoteRequest, *, granted: bool) -> None:
-    """Answer once everything before it is durable."""
+    """Queue a vote response, to be sent after pending state is durable."""
     node.after_persist.append(
         VoteResponse(
             sender=node.id,
@@ -110,7 +112,7 @@ def answer_vote(node: Node, message: VoteRequest, *, granted: bool) -> None:
 
 
 def on_vote_response(node: Node, message: VoteResponse) -> None:
-    """Count an answer to what is still asked."""
+    """Count a vote or pre-vote response if it belongs to the current campaign."""
     if message.pre and node.role is Role.PRE_CANDIDATE:
         if not message.granted or message.term == node.term + 1:
             count_vote(node, message.sender, granted=message.granted)
@@ -119,8 +121,8 @@ def on_vote_response(node: Node, message: VoteResponse) -> None:
 
 
 def on_timeout_now(node: Node, message: TimeoutNow) -> None:
-    """Stand for election at once, as the leader wishes."""
-    # The wire carries no term here: the sender must be who leads now.
+    """Start an election immediately, as requested by a leadership transfer."""
+    # This message has no term on the wire, so check that the leader sent it.
     trusted = not message.sender or node.leader_id in ("", message.sender)
     if trusted and node.is_voter() and node.role is not Role.LEADER:
         campaign(node, pre=False, transfer=True)

@@ -1,4 +1,4 @@
-"""What a server does for the leader of its term: appends, heartbeats, snapshots."""
+"""A follower's handling of the leader's appends, heartbeats and snapshots."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from pyconsul.raft.node import Node
 
 
 def follow(node: Node, message: Message) -> None:
-    """Take the sender for the leader, which is alive."""
+    """Accept the message's sender as the leader and reset the election timer."""
     node.become_follower(message.term, message.sender)
     node.last_leader_contact = node.now
     node.reset_election_timer()
 
 
 def refuse(node: Node, message: Message) -> None:
-    """Tell a deposed leader, or one cut off while we campaigned, our term."""
+    """Reject a stale leader's request with a response that carries the current term."""
     prev = message.prev_index if isinstance(message, AppendRequest) else 0
-    _answer(node, message, False, prev, node.log.last_index)
+    _respond(node, message, False, prev, node.log.last_index)
 
 
-def _answer(
+def _respond(
     node: Node, message: Message, success: bool, index: int, hint: int, commit: int = 0
 ) -> None:
     node.after_persist.append(
@@ -46,18 +46,20 @@ def _answer(
 
 
 def on_append(node: Node, message: AppendRequest) -> None:
-    """Append what follows a place that both logs have."""
+    """Append the request's entries if the log matches at ``prev_index``, and
+    respond.
+    """
     log = node.log
     entries = message.entries
     last_new = message.prev_index + len(entries)
     if message.prev_index < log.committed:
-        # What is committed here is the same in every leader's log.
+        # Committed entries are identical in every leader's log.
         entries = entries[log.committed - message.prev_index :]
     elif log.term(message.prev_index) != message.prev_term:
         hint_index, _ = log.last_at_most(
             min(message.prev_index, log.last_index), message.prev_term
         )
-        _answer(node, message, False, message.prev_index, hint_index)
+        _respond(node, message, False, message.prev_index, hint_index)
         return
     fresh = entries[log.conflict(entries) :]
     if fresh:
@@ -69,12 +71,12 @@ def on_append(node: Node, message: AppendRequest) -> None:
                 node.adopt(entry.index, decode_configuration(entry.data))
     commit = min(message.commit, last_new)
     log.committed = max(log.committed, commit)
-    _answer(node, message, True, last_new, log.last_index, commit)
+    _respond(node, message, True, last_new, log.last_index, commit)
 
 
 def on_heartbeat(node: Node, message: HeartbeatRequest) -> None:
-    """Answer, which promises the term only, not the entries being written."""
-    answer = HeartbeatResponse(
+    """Respond to a heartbeat, waiting only for the term (not entries) to be durable."""
+    response = HeartbeatResponse(
         sender=node.id,
         target=message.sender,
         term=node.term,
@@ -82,11 +84,13 @@ def on_heartbeat(node: Node, message: HeartbeatRequest) -> None:
         round=message.round,
     )
     durable = node.durable_term == node.term
-    (node.messages if durable else node.after_persist).append(answer)
+    (node.messages if durable else node.after_persist).append(response)
 
 
 def on_snapshot(node: Node, message: SnapshotRequest) -> None:
-    """Take a snapshot's place in the log, or all of it when that is not held."""
+    """Handle a leader's snapshot: commit up to it if the log has it, else install
+    it.
+    """
     meta = message.meta
     log = node.log
     if meta.index > log.committed:
@@ -96,4 +100,4 @@ def on_snapshot(node: Node, message: SnapshotRequest) -> None:
             node.replace_log(meta)
             node.install = message
             node.installing = True
-    _answer(node, message, True, meta.index, log.last_index)
+    _respond(node, message, True, meta.index, log.last_index)

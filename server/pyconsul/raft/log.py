@@ -1,8 +1,8 @@
-"""The core's view of the log: the newest entries in memory, terms of all.
+"""The Raft core's view of the log: recent entries in memory, and all their terms.
 
-Older entries are read back through a ``LogReader`` (the log store), so memory
-stays bounded whatever the log's length. Terms never fall, so they are kept as
-runs: ``(first index of the run, term)``.
+Older entries are read from a ``LogReader`` (the log store), so memory use does not grow
+with the log. Terms never decrease, so they are stored as runs of ``(first index,
+term)``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pyconsul.raft.messages import Entry
 
 
 class LogReader(Protocol):
-    """Reads durable entries back."""
+    """Reads log entries from durable storage."""
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
         """Return entries ``first..last`` in order, cut after ``max_bytes``.
@@ -26,10 +26,13 @@ class LogReader(Protocol):
 
 
 class RaftLog:
-    """Entries ``first_index..last_index`` and four marks on them.
+    """The log entries ``first_index..last_index`` and the progress markers on them.
 
-    ``handed <= last``: given to the store; ``stable <= handed``: durable;
-    ``committed``: a quorum has it; ``applied <= delivered``: given to the FSM.
+    - ``handed``: the last index given to the store.
+    - ``stable``: the last durable index, at most ``handed``.
+    - ``committed``: the last index stored by a quorum.
+    - ``delivered``: the last index given to the FSM.
+    - ``applied``: the last index that the FSM applied, at most ``delivered``.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class RaftLog:
         self.last_term = self.term(last_index) or 0
 
     def term(self, index: int) -> int | None:
-        """Return the term at ``index``; ``None`` when it is not known here."""
+        """Return the term of the entry at ``index``, or ``None`` if it is unknown."""
         if self.first_index <= index <= self.last_index:
             position = bisect_right(self._runs, index, key=lambda run: run[0])
             return self._runs[position - 1][1] if position else None
@@ -68,7 +71,7 @@ class RaftLog:
         return 0 if index == 0 else None
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries that follow the last one."""
+        """Append entries that directly follow the last entry."""
         for entry in entries:
             if entry.term != self.last_term or not self._runs:
                 self._runs.append((entry.index, entry.term))
@@ -78,7 +81,7 @@ class RaftLog:
         self.last_index = entries[-1].index
 
     def truncate_from(self, index: int) -> None:
-        """Drop ``index`` and everything after it (never committed entries)."""
+        """Delete the entries from ``index`` on, which must be uncommitted."""
         assert index > self.committed, "a committed entry would be lost"
         if index < self._cache_first:
             self._entries.clear()
@@ -96,16 +99,16 @@ class RaftLog:
         self.last_term = self.term(index - 1) or 0
 
     def conflict(self, entries: Sequence[Entry]) -> int:
-        """Return the position in ``entries`` of the first one not held here."""
+        """Return the position in ``entries`` of the first entry that this log lacks."""
         for position, entry in enumerate(entries):
             if self.term(entry.index) != entry.term:
                 return position
         return len(entries)
 
     def last_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Return the last place up to ``index`` whose term is at most ``term``.
+        """Find the last entry up to ``index`` whose term is at most ``term``.
 
-        The answer is ``(index, term)``; term 0 means it is no longer known.
+        Return its ``(index, term)``. A term of 0 means that the entry was compacted.
         """
         index = min(index, self.last_index)
         while True:
@@ -119,7 +122,9 @@ class RaftLog:
             index = max(start, self.first_index) - 1
 
     def entries(self, first: int, last: int, count: int, max_bytes: int) -> list[Entry]:
-        """Return entries from ``first`` to ``last``, cut at both limits."""
+        """Return entries ``first`` to ``last``, limited by ``count`` and
+        ``max_bytes``.
+        """
         last = min(last, first + count - 1, self.last_index)
         if first > last:
             return []
@@ -136,7 +141,7 @@ class RaftLog:
         return found
 
     def take_unhanded(self) -> list[Entry]:
-        """Return the entries the store has not been given, and mark them."""
+        """Return the entries not yet given to the store, and advance ``handed``."""
         if self.handed == self.last_index:
             return []
         found = self._entries[self.handed + 1 - self._cache_first :]
@@ -144,17 +149,19 @@ class RaftLog:
         return found
 
     def stable_to(self, index: int, term: int) -> None:
-        """Note that entries to ``index`` are durable, unless since replaced."""
+        """Mark the entries up to ``index`` as durable, unless they were replaced."""
         if index > self.stable and self.term(index) == term:
             self.stable = index
 
     def applied_to(self, index: int) -> None:
-        """Note that the FSM has applied entries to ``index``."""
+        """Record that the FSM has applied the entries up to ``index``."""
         if index > self.applied:
             self.applied = index
 
     def trim(self, keep: int, max_bytes: int) -> None:
-        """Drop applied, durable entries from memory beyond the two limits."""
+        """Evict applied, durable entries from memory down to ``keep`` and
+        ``max_bytes``.
+        """
         over = len(self._entries) > 2 * keep or self._bytes > 2 * max_bytes
         if not over:
             return
@@ -170,7 +177,9 @@ class RaftLog:
             self._bytes = size
 
     def compact(self, first_kept: int, index: int, term: int) -> None:
-        """Forget entries before ``first_kept``; a snapshot stands at ``index``."""
+        """Record a snapshot at ``index`` and discard the entries before
+        ``first_kept``.
+        """
         self.snapshot_index = index
         self.snapshot_term = term
         first_kept = min(first_kept, self.stable + 1, self.applied + 1)
@@ -186,7 +195,7 @@ class RaftLog:
         self.first_index = first_kept
 
     def restore(self, index: int, term: int) -> None:
-        """Become the empty log that follows an installed snapshot."""
+        """Reset to an empty log that follows a snapshot at ``index`` and ``term``."""
         self._entries.clear()
         self._runs.clear()
         self._bytes = 0

@@ -1,7 +1,7 @@
-"""The records of the Raft core: entries, messages, configuration, ``Ready``.
+"""The data types of the Raft core: entries, messages, configuration and ``Ready``.
 
-Indexes are 1-based (0 means none); times are seconds of the shell's clock.
-Entry types are numbered as in Consul's log.
+Indexes start at 1, and 0 means none. Times are seconds on the driver's clock. Entry
+types have the same numbers as in Consul's log.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ STAGING = 2
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One log entry; ``data`` of a configuration entry is its msgpack.
+    """A Raft log entry. A configuration entry's ``data`` is msgpack.
 
-    ``extensions`` name the chunk of a command that ``data`` is, if it is one.
+    If ``data`` is one chunk of a large command, ``extensions`` identifies the chunk.
     """
 
     index: int
@@ -34,7 +34,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Peer(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A server of the cluster: ``suffrage`` is VOTER, NONVOTER or STAGING."""
+    """A server in the Raft cluster; ``suffrage`` is VOTER, NONVOTER or STAGING."""
 
     id: str
     address: str
@@ -42,16 +42,16 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True):
-    """Who takes part in the cluster."""
+    """The membership of a Raft cluster."""
 
     servers: tuple[Peer, ...] = ()
 
     def voters(self) -> frozenset[str]:
-        """Return the ids whose votes and acknowledgements count."""
+        """Return the IDs of the servers that count toward a quorum."""
         return frozenset(s.id for s in self.servers if s.suffrage == VOTER)
 
     def get(self, server_id: str) -> Peer | None:
-        """Return the server of that id, if it is a member."""
+        """Return the server with this ID, or ``None`` if it is not a member."""
         for server in self.servers:
             if server.id == server_id:
                 return server
@@ -67,21 +67,23 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def without(self, server_id: str) -> Configuration:
-        """Return this configuration without the server of that id."""
+        """Return a copy of this configuration without the server ``server_id``."""
         return Configuration(
             servers=tuple(s for s in self.servers if s.id != server_id)
         )
 
 
 class HardState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """What must be durable before a vote or an append is answered."""
+    """The term and vote, which must be durable before responding to a vote or
+    append.
+    """
 
     term: int = 0
     vote: str = ""
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
-    """What a snapshot stands for: everything up to ``index``."""
+    """The last log index and term that a snapshot includes, and its membership."""
 
     index: int
     term: int
@@ -90,9 +92,9 @@ class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
-    """What every message carries; ids name servers, not addresses.
+    """The base of all Raft messages; ``sender`` and ``target`` are server IDs.
 
-    ``tag`` is the shell's name of a request; its one answer carries it too.
+    ``tag`` is the transport's ID for a request and is copied to its response.
     """
 
     sender: str
@@ -111,10 +113,11 @@ class AppendRequest(Message, frozen=True, kw_only=True):
 
 
 class AppendResponse(Message, frozen=True, kw_only=True):
-    """``index`` is the match on success, else the refused ``prev_index``.
+    """The response to an ``AppendRequest``.
 
-    On refusal ``hint_index`` is the last place in the follower's log that may
-    agree with the leader's; ``commit`` is what it now knows to be committed.
+    On success, ``index`` is the last matching index and ``commit`` is the commit index
+    that the follower has learned. On rejection, ``index`` is the rejected
+    ``prev_index``, and ``hint_index`` is the last index at which the logs might match.
     """
 
     success: bool
@@ -124,19 +127,21 @@ class AppendResponse(Message, frozen=True, kw_only=True):
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True):
-    """Leader's sign of life; ``round`` comes back in the answer."""
+    """A leader's heartbeat; the response echoes ``round``."""
 
     round: int = 0
 
 
 class HeartbeatResponse(Message, frozen=True, kw_only=True):
-    """A follower still follows; proves leadership at ``round``'s sending."""
+    """Confirms that the sender still followed the leader when ``round`` was sent."""
 
     round: int = 0
 
 
 class VoteRequest(Message, frozen=True, kw_only=True):
-    """``pre``: would you vote for me in ``term``? Changes nothing."""
+    """Requests a vote in ``term``. With ``pre``, it is a pre-vote and changes no
+    state.
+    """
 
     last_index: int
     last_term: int
@@ -145,55 +150,60 @@ class VoteRequest(Message, frozen=True, kw_only=True):
 
 
 class VoteResponse(Message, frozen=True, kw_only=True):
-    """The answer to a vote or a pre-vote."""
+    """The response to a vote or pre-vote request."""
 
     granted: bool
     pre: bool = False
 
 
 class SnapshotRequest(Message, frozen=True, kw_only=True):
-    """Install a snapshot; the shells carry ``state.bin`` beside it."""
+    """Asks a follower to install a snapshot; the transport sends its data
+    separately.
+    """
 
     meta: SnapshotMeta
 
 
 class TimeoutNow(Message, frozen=True, kw_only=True):
-    """Leadership transfer: campaign at once, whatever ``term`` says."""
+    """Tells a transfer target to start an election now; ``term`` is ignored."""
 
 
 class TimeoutNowResponse(Message, frozen=True, kw_only=True):
-    """The request to campaign has arrived."""
+    """Acknowledges a ``TimeoutNow`` request."""
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):
-    """A confirmed read: valid once ``index`` is applied."""
+    """A read confirmed by a quorum, which can be served once ``index`` is applied."""
 
     context: int
     index: int
 
 
 class SoftState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Who leads, as far as this server knows."""
+    """This server's volatile view of the current term and leader."""
 
     term: int = 0
     leads: bool = False
-    """This server does, and has applied everything of earlier terms."""
+    """Whether this server is the leader and has applied all earlier terms' entries."""
     leader: str = ""
 
 
 class Ready(msgspec.Struct, kw_only=True):
-    """Work the core hands to its shell.
+    """A batch of work that the Raft core hands to its driver.
 
-    First comes what is over: this server led until now, and of what it proposed
-    only entries up to ``lost_after`` are sure to stay; what waits for anything else
-    is refused. ``standing`` is set where it has changed.
+    The driver processes it in this order:
 
-    Order: ``messages`` may leave at once, beside the local sync. ``snapshot``,
-    then ``hard_state``, then ``entries`` are made durable (an entry whose index
-    exists replaces it and all that follow); after that, and after all earlier
-    ``Ready``, the shell calls ``persisted(ready)`` and sends ``after_persist``.
-    ``committed`` is applied in order, then ``applied_to(last index)``; it is
-    always durable already, and no more is given until that call.
+    1. If ``lost_after`` is set, this server lost leadership and only its proposals up
+       to that index are certain to survive; fail all other waiters. ``standing`` is set
+       if the soft state changed.
+    2. Send ``messages``. They need not wait for the disk.
+    3. Persist ``snapshot``, then ``hard_state``, then ``entries``. An entry with an
+       existing index replaces that entry and all later entries.
+    4. Once this and all earlier batches are durable, call ``persisted(ready)`` and send
+       ``after_persist``.
+
+    ``committed`` entries are already durable. Apply them in order and then call
+    ``applied_to(last index)``; the core returns no more of them until that call.
     """
 
     hard_state: HardState | None = None
@@ -207,46 +217,53 @@ class Ready(msgspec.Struct, kw_only=True):
     standing: SoftState | None = None
 
     def must_persist(self) -> bool:
-        """Tell whether anything here needs the disk."""
+        """Return whether this batch has anything to write to disk."""
         return bool(self.entries or self.hard_state or self.snapshot)
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Timings (seconds) and limits; defaults are Consul's at multiplier 5."""
+    """Raft timings (in seconds) and limits; the defaults are Consul's at multiplier
+    5.
+    """
 
     election_timeout: float = 5.0
-    """A follower waits this to twice this for its leader."""
+    """A follower campaigns after one to two times this long without leader contact."""
     founding_spread: float | None = None
-    """The founder of a cluster stands within this, a random part of it, which keeps
-    apart servers that found it at the same time; ``None``: it waits as others do."""
+    """The maximum random delay before the first election after bootstrapping.
+
+    The delay separates servers that bootstrap at the same time. ``None`` uses the
+    normal election timeout.
+    """
     heartbeat_interval: float = 0.75
     lease_timeout: float = 2.5
-    """A leader that no quorum answered for this long steps down."""
+    """A leader steps down after this long without responses from a quorum."""
     snapshot_retry: float = 60.0
-    """How long an unanswered snapshot is waited for before another is sent."""
+    """How long to wait for the response to a snapshot before sending another."""
     commit_interval: float = 0.002
-    """How long a commit may wait for entries to ride with to the followers."""
+    """How long a new commit index can wait to be sent along with new entries."""
     first_entries: tuple[int, ...] = (NOOP,)
-    """Types of the entries that a new leader begins its term with."""
+    """The types of the entries that a new leader appends at the start of its term."""
     max_append_entries: int = 1024
     max_append_bytes: int = 1 << 20
     max_inflight: int = 128
-    """Unanswered append messages a peer (hashicorp/raft: 128)."""
+    """Maximum number of unacknowledged appends per peer (hashicorp/raft: 128)."""
     max_apply_entries: int = 1024
     max_apply_bytes: int = 4 << 20
     cache_entries: int = 1024
     cache_bytes: int = 4 << 20
-    """Applied entries kept in memory for followers; older ones are read back."""
+    """Size of the applied entries cached for followers; older ones are read from
+    disk.
+    """
 
 
 class NotLeaderError(Exception):
-    """The core was asked for what only a leader (or a ready one) can do."""
+    """The operation needs a leader that can accept it, and this server is not one."""
 
 
 class ConfigurationError(Exception):
-    """The membership change is not allowed now; the text says why."""
+    """A membership change is invalid or is not allowed at this time."""
 
 
 def size_of(entries: Iterable[Entry]) -> int:
-    """Return the bytes entries take, headers counted roughly."""
+    """Return the size of the entries in bytes, including an estimate for headers."""
     return sum(len(e.data) + 32 for e in entries)

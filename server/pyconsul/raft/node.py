@@ -1,7 +1,7 @@
-"""The state of one server of a Raft cluster, whatever its role.
+"""The Raft state that a server has in every role.
 
-What becomes of it at a message is in ``elections.py``, ``follower.py`` and
-``replication.py``; ``core.py`` is what a shell calls.
+The message handlers are in ``elections.py``, ``follower.py`` and ``replication.py``.
+``core.py`` is the interface for the driver.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pyconsul.raft.replication import Leadership
 
 
 class Role(Enum):
-    """What a server is in its term; the value is Consul's spelling."""
+    """A server's Raft role; the values are the names that Consul displays."""
 
     FOLLOWER = "Follower"
     PRE_CANDIDATE = "PreCandidate"
@@ -36,7 +36,7 @@ class Role(Enum):
 
 
 class Node:
-    """Term, log, membership and what waits to be handed to the shell."""
+    """A server's term, log and membership, and the output pending for its driver."""
 
     def __init__(
         self,
@@ -67,19 +67,23 @@ class Node:
         self.votes: dict[str, bool] = {}
         self.handed_state = state
         self.durable_term = state.term
-        """What the disk has; answers to heartbeats promise no more."""
+        """The term stored on disk; heartbeat responses never claim a later term."""
         self.lost_term = 0
-        """The term it led last, until the shell knows that this is over."""
+        """The term in which leadership was lost, until it is reported to the driver."""
         self.held = False
-        """Log and state are being replaced, from a ``Ready`` with a snapshot until it
-        is ``persisted``, or from ``hold``. ``ready`` then gives what needs neither."""
+        """Whether the log and state are being replaced by a snapshot.
+
+        This lasts from a ``Ready`` with a snapshot until ``persisted``, or from
+        ``hold`` until the driver clears it. Meanwhile, ``ready`` returns no log or FSM
+        work.
+        """
         self.election_due = 0.0
-        # A voter that crashed may have promised a leader its lease.
+        # Before a restart, this server may have confirmed a leader's lease.
         self.promised_until = now + self.settings.lease_timeout if state.term else now
-        # What the next ``Ready`` will have.
+        # The output for the next ``Ready``.
         self.install: SnapshotRequest | None = None
         self.installing = False
-        """The log follows a leader's snapshot, and the FSM does not yet."""
+        """Whether the log has switched to a leader's snapshot that the FSM lacks."""
         self.messages: list[Message] = []
         self.after_persist: list[Message] = []
         self.reads: list[ReadState] = []
@@ -92,11 +96,11 @@ class Node:
 
     @property
     def configuration_index(self) -> int:
-        """Where the latest membership stands in the log."""
+        """The log index of the latest membership entry."""
         return self._configurations[-1][0]
 
     def applied_configuration(self) -> tuple[int, Configuration]:
-        """Return the membership as of the last applied entry."""
+        """Return the index and membership in effect at the last applied entry."""
         found = self._configurations[0]
         for index, configuration in self._configurations:
             if index <= self.log.applied:
@@ -104,10 +108,11 @@ class Node:
         return found
 
     def is_voter(self) -> bool:
-        """Tell whether this server may stand for election.
+        """Return whether this server can start an election.
 
-        One that an uncommitted change demotes or removes still may: the others
-        can lack that very entry and then elect nobody else (thesis 4.2.2).
+        A server that an uncommitted change demotes or removes still can: the other
+        servers may lack that entry and be unable to elect anyone else (Raft thesis,
+        section 4.2.2).
         """
         if self.id in self.configuration.voters():
             return True
@@ -126,9 +131,9 @@ class Node:
         *,
         extensions: Sequence[bytes] = (),
     ) -> int:
-        """Append entries in order; return the index of the first.
+        """Append entries in order and return the index of the first entry.
 
-        ``extensions`` are one for each entry, or none at all.
+        ``extensions`` must be empty or have one item per entry.
         """
         lead = self.leadership
         if lead is None or lead.transfer_target or self.held:
@@ -148,11 +153,11 @@ class Node:
         return first
 
     def become_follower(self, term: int, leader: str) -> None:
-        """Follow ``leader`` in ``term``, or nobody yet."""
+        """Become a follower in ``term``; ``leader`` is "" if no leader is known."""
         if self.role is not Role.FOLLOWER:
             self.reset_election_timer()
         if self.leadership is not None:
-            # Until now the leader was here; its state is no older than that.
+            # This server was the leader until now, so its state is current.
             self.last_leader_contact = self.now
             self.lost_term = self.term
         if term > self.term:
@@ -163,24 +168,26 @@ class Node:
         self.leadership = None
 
     def reset_election_timer(self) -> None:
-        """Wait once more before standing for election."""
+        """Restart the election timer with a new random timeout."""
         timeout = self.settings.election_timeout
         self.election_due = self.now + timeout * (1 + self._rng.random())
 
     def adopt(self, index: int, configuration: Configuration) -> None:
-        """Take the membership that an entry just appended has."""
+        """Switch to the membership in a newly appended configuration entry."""
         self._configurations.append((index, configuration))
         if self.leadership is not None:
             self.leadership.adopt(configuration, self.now)
 
     def forget_from(self, index: int) -> None:
-        """Drop the log from ``index`` on, and memberships with it."""
+        """Truncate the log from ``index`` on, and revert the memberships it
+        contained.
+        """
         self.log.truncate_from(index)
         while self._configurations[-1][0] >= index:
             self._configurations.pop()
 
     def replace_log(self, meta: SnapshotMeta) -> None:
-        """Become what follows a snapshot: an empty log."""
+        """Reset the log and membership to those of an installed snapshot."""
         self.log.restore(meta.index, meta.term)
         self._configurations = [(meta.configuration_index, meta.configuration)]
         self.snapshot = meta

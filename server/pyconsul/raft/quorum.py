@@ -1,4 +1,4 @@
-"""Majorities: what a set of voters has agreed on."""
+"""Quorum calculations for elections, commits and heartbeat rounds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ Verdict = Literal["won", "lost", "pending"]
 
 
 def majority(count: int) -> int:
-    """Return how many of ``count`` voters are a majority."""
+    """Return the size of a majority of ``count`` voters."""
     return count // 2 + 1
 
 
 def agreed(values: Iterable[float]) -> float:
-    """Return the largest value that a majority has reached; no voters: 0."""
+    """Return the largest value that a majority has reached, or 0 without voters."""
     ordered = sorted(values, reverse=True)
     if not ordered:
         return 0
@@ -22,7 +22,7 @@ def agreed(values: Iterable[float]) -> float:
 
 
 def tally(voters: frozenset[str], votes: Mapping[str, bool]) -> Verdict:
-    """Judge an election; votes of others than ``voters`` do not count."""
+    """Return whether an election is won, lost or pending, counting only ``voters``."""
     yes = sum(1 for v in voters if votes.get(v) is True)
     no = sum(1 for v in voters if votes.get(v) is False)
     needed = majority(len(voters))

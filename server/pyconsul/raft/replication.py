@@ -1,8 +1,8 @@
-"""What only a leader has: followers' progress, lease rounds, pending reads.
+"""The leader's state: follower progress, heartbeat rounds and pending reads (sans-IO).
 
-A *round* numbers one volley of heartbeats. A follower's answer to round ``r``
-proves that it still followed when round ``r`` was *sent*, so one number serves
-the leader's lease, check-quorum and read index. Pure, like the core it is of.
+A *round* is one numbered broadcast of heartbeats. A response to round ``r`` proves that
+the follower still accepted this leader when round ``r`` was *sent*. That one number
+therefore supports the leader lease, check-quorum and read index.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from pyconsul.raft.tracker import Flow, Progress
 
 
 class Leadership:
-    """One term of leading; made on election, dropped on stepping down."""
+    """The leader's state for one term, from its election until it steps down."""
 
     def __init__(
         self,
@@ -45,25 +45,25 @@ class Leadership:
         self.term_start = log.last_index + 1
         self.followers: dict[str, Progress] = {}
         self._departing: dict[str, tuple[Progress, int]] = {}
-        """Servers removed at an index that is not committed yet."""
+        """The progress and removal index of servers whose removal is not committed."""
         self.voters: frozenset[str] = frozenset()
         self.round = 0
         self.lease_start = now
         self.heartbeat_due = now
         self.commit_due = now
-        """When followers are told of a commit, if no entries tell them before."""
+        """When to send the commit index to followers if no append has carried it."""
         self.transfer_target = ""
         self.transfer_deadline = 0.0
         self.handed_over = False
-        """Another was told to campaign: leases are void for the rest of the term."""
+        """Whether a ``TimeoutNow`` was sent, which voids the lease for this term."""
         self._rounds: deque[tuple[int, float]] = deque()
         self._unsent_reads: list[int] = []
         self._reads: deque[tuple[int, int, int]] = deque()
 
     def adopt(self, configuration: Configuration, now: float) -> None:
-        """Follow a new membership: track who joined, forget who left."""
+        """Apply a new membership: track added servers and retire removed servers."""
         if self.alone():
-            # Until now no round was needed; others get a whole lease to answer.
+            # A sole voter sends no rounds, so give new voters a full lease period.
             self.lease_start = now
             self.heartbeat_due = now
         self.voters = configuration.voters()
@@ -77,7 +77,7 @@ class Leadership:
             )
 
     def quorum_index(self) -> int:
-        """Return the highest index that a majority of voters has durably."""
+        """Return the highest index that a majority of voters has stored durably."""
         if len(self.voters) == 1 and self.id in self.voters:
             return self.log.stable
         return int(agreed(self._match(v) for v in self.voters))
@@ -91,7 +91,7 @@ class Leadership:
     # --- rounds: heartbeats, lease, reads -------------------------------
 
     def begin_round(self, now: float) -> Iterable[Message]:
-        """Number a new volley and return its heartbeats."""
+        """Start a new heartbeat round and yield its heartbeats."""
         self.round += 1
         self._rounds.append((self.round, now))
         for context in self._unsent_reads:
@@ -108,15 +108,15 @@ class Leadership:
             )
 
     def want_read(self, context: int) -> None:
-        """Ask that the next round confirm a read."""
+        """Queue a read to be confirmed by the next heartbeat round."""
         self._unsent_reads.append(context)
 
     def has_unsent_reads(self) -> bool:
-        """Tell whether a read waits for a round to be sent."""
+        """Return whether a read is waiting for the next heartbeat round."""
         return bool(self._unsent_reads)
 
     def confirmed_reads(self) -> list[ReadState]:
-        """Advance the lease by the rounds a quorum answered; return its reads."""
+        """Extend the lease to the last round a quorum confirmed; return its reads."""
         confirmed = int(
             agreed(
                 self.round
@@ -134,20 +134,20 @@ class Leadership:
         return found
 
     def alone(self) -> bool:
-        """Tell whether this leader is the only voter."""
+        """Return whether this leader is the only voter."""
         return len(self.voters) == 1 and self.id in self.voters
 
     # --- appends ---------------------------------------------------------
 
     def committed(self, now: float) -> None:
-        """Note that the commit index moved; followers must learn of it soon."""
+        """Schedule telling the followers that the commit index has advanced."""
         if self.commit_due <= now:
             self.commit_due = now + self.settings.commit_interval
 
     def farewells(self, now: float) -> list[Message]:
-        """Tell servers whose removal is committed so, once, as far as they follow.
+        """Return a final append for each replicating server whose removal is committed.
 
-        One that knows can leave at once, and will not stand for election.
+        A server that learns of its removal can leave immediately and will not campaign.
         """
         out: list[Message] = []
         for peer, (progress, index) in sorted(self._departing.items()):
@@ -161,7 +161,7 @@ class Leadership:
         return out
 
     def commit_waits(self) -> bool:
-        """Tell whether some follower is to be told of a commit when it is due."""
+        """Return whether any follower still needs to be sent the commit index."""
         committed = self.log.committed
         for progress in self.followers.values():
             if progress.sent_commit < committed and not progress.paused():
@@ -169,7 +169,7 @@ class Leadership:
         return False
 
     def appends(self, now: float, snapshot: SnapshotMeta | None) -> list[Message]:
-        """Return every append (or snapshot) that may be sent now."""
+        """Return all append and snapshot requests that can be sent now."""
         out: list[Message] = []
         tell_commit = now >= self.commit_due
         for peer, progress in self.followers.items():
@@ -221,7 +221,7 @@ class Leadership:
         )
 
     def on_append_response(self, message: AppendResponse) -> bool:
-        """Learn from an answer; tell whether the peer's match moved."""
+        """Update a follower's progress; return whether its match index advanced."""
         progress = self.followers.get(message.sender)
         if progress is None:
             return False
@@ -234,7 +234,7 @@ class Leadership:
     def on_heartbeat_response(
         self, message: HeartbeatResponse, now: float
     ) -> Message | None:
-        """Note the round; return a probe when appends may have been lost."""
+        """Record a heartbeat response; return a probe if appends may have been lost."""
         progress = self.followers.get(message.sender)
         if progress is None:
             return None

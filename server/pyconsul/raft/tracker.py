@@ -1,4 +1,4 @@
-"""What a leader knows of one follower: where its log agrees, what is under way."""
+"""The leader's record of one follower's log position and in-flight appends."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from enum import Enum
 
 
 class Flow(Enum):
-    """How a follower is fed."""
+    """The mode in which the leader replicates to a follower."""
 
     PROBE = "probe"
-    """Its log is unknown: one append at a time until one is accepted."""
+    """The follower's log position is unknown: send one append at a time."""
     REPLICATE = "replicate"
-    """Its log is known: appends are sent ahead of their answers."""
+    """The follower's log position is known: pipeline the appends."""
     SNAPSHOT = "snapshot"
-    """It needs entries that are gone: wait until a snapshot is installed."""
+    """The follower needs compacted entries: wait until it installs a snapshot."""
 
 
 class Progress:
@@ -52,7 +52,7 @@ class Progress:
         self.snapshot_sent_at = 0.0
 
     def paused(self) -> bool:
-        """Tell whether nothing may be sent until an answer comes."""
+        """Return whether sending to the follower must wait for a response."""
         if self.flow is Flow.PROBE:
             return self.probe_sent
         if self.flow is Flow.REPLICATE:
@@ -60,7 +60,7 @@ class Progress:
         return True
 
     def sent(self, last: int, count: int) -> None:
-        """Note an append that ended at index ``last``, of ``count`` entries."""
+        """Record a sent append of ``count`` entries that ends at index ``last``."""
         if self.flow is Flow.PROBE:
             self.probe_sent = True
         elif count:
@@ -68,7 +68,9 @@ class Progress:
             self.next = last + 1
 
     def accepted(self, index: int) -> bool:
-        """Note success up to ``index``; tell whether ``match`` moved."""
+        """Record an acknowledgement up to ``index``; return whether ``match``
+        advanced.
+        """
         moved = index > self.match
         if moved:
             self.match = index
@@ -83,10 +85,10 @@ class Progress:
         return moved
 
     def refused(self, prev_index: int, retry_after: int) -> bool:
-        """Note a refusal; ``retry_after`` is where both logs may agree.
+        """Record a rejected append; the logs might match at index ``retry_after``.
 
-        Returns ``False`` for an answer that newer knowledge has overtaken. A
-        follower that lost its disk no longer has what it once confirmed.
+        Return ``False`` if the rejection is stale. ``match`` can decrease, because a
+        follower that lost its disk no longer has the entries it acknowledged.
         """
         if self.flow is Flow.SNAPSHOT:
             return False
@@ -102,14 +104,14 @@ class Progress:
         return True
 
     def lost(self, *, retry: bool) -> None:
-        """Note that appends under way were lost; probe now or later."""
+        """Go back to probing after lost appends; with ``retry``, probe immediately."""
         if self.flow is not Flow.SNAPSHOT:
             self._enter(Flow.PROBE)
             self.next = self.match + 1
             self.probe_sent = not retry
 
     def begin_snapshot(self, index: int, now: float) -> None:
-        """Note that the snapshot up to ``index`` was sent at ``now``."""
+        """Record that a snapshot up to ``index`` was sent at time ``now``."""
         self._enter(Flow.SNAPSHOT)
         self.snapshot_index = index
         self.snapshot_sent_at = now

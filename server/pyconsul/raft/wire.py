@@ -1,9 +1,9 @@
-"""Raft between processes: requests and answers as bytes.
+"""The wire format of Raft requests and responses (sans-IO).
 
-A request is a type byte and one msgpack map, an answer a msgpack string (the
-error's text, empty for none) and one map; both of the old dialect (raw, no
-bin), keys sorted. Answers come in the order of the requests and say less than
-the core's records do, so who asks keeps an ``RequestContext`` of each request. Pure.
+A request is a type byte and a msgpack map. A response is a msgpack string (the error,
+empty on success) and a map. Both use the old msgpack format (raw, no bin) with sorted
+keys. Responses arrive in request order and omit fields that the core needs, so the
+sender keeps a ``RequestContext`` for each request.
 """
 
 from __future__ import annotations
@@ -41,14 +41,16 @@ PRE_VOTE = 4
 
 PROTOCOL_VERSION = 3
 MAX_MESSAGE_BYTES = 64 << 20
-"""The largest request; appends hold 1 MiB, or one entry that is larger."""
+"""Maximum request size. An append holds up to 1 MiB, or a single larger entry."""
 MAX_COMMAND_BYTES = Limit(MAX_MESSAGE_BYTES - (1 << 16), "raft_command_bytes")
-"""One write; it is refused: a command that no follower takes would stop the cluster."""
+"""Size of one write in the Raft log; a larger write is rejected, because followers
+could not accept it and the cluster would stall.
+"""
 MAX_ENTRIES = 1 << 16
 MAX_EXTENSIONS_BYTES = 4096
-"""Of an entry; they say in a few bytes which chunk of a command it is."""
+"""Maximum size of an entry's extensions, which identify a command chunk."""
 NO_TIME = b"\x01" + bytes(12) + b"\xff\xff"
-"""Go's zero time: nobody needs to know when an entry was appended."""
+"""Go's zero time, sent as ``AppendedAt`` because the real time is not needed."""
 
 _SNAPSHOT_VERSION = 1
 _MAX_INDEX = (1 << 63) - 1
@@ -59,16 +61,18 @@ _U64 = struct.Struct(">BQ").pack
 
 
 class WireError(Exception):
-    """The bytes are no valid message; the text is fit for the answer."""
+    """A Raft message is invalid. The error text can be sent in the response."""
 
 
 class WrongPeerError(WireError):
-    """Another server is at the address now: it must not vote or acknowledge
-    in the place of the one asked, which may have promised otherwise."""
+    """A response came from a different server than the one that was addressed.
+
+    Its vote or acknowledgement must not count for the intended server.
+    """
 
 
 class RequestContext(msgspec.Struct, frozen=True, gc=False):
-    """What the answer to a request is about and does not say itself."""
+    """The fields of a sent request that are needed to decode its response."""
 
     kind: int
     me: str
@@ -82,7 +86,7 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
 
 
 class Incoming(msgspec.Struct, frozen=True):
-    """A request as read; ``size`` bytes of a snapshot follow it."""
+    """A decoded request and its sender's address; ``size`` snapshot bytes follow it."""
 
     message: Message
     address: str
@@ -90,7 +94,7 @@ class Incoming(msgspec.Struct, frozen=True):
 
 
 def uint(value: int) -> bytes:
-    """Return the shortest msgpack of a number that is not negative."""
+    """Return the shortest msgpack encoding of a non-negative integer."""
     if value < 0x80:
         return bytes((value,))
     if value < 0x100:
@@ -103,7 +107,7 @@ def uint(value: int) -> bytes:
 
 
 def raw(data: bytes) -> bytes:
-    """Return the msgpack of a raw of the old dialect."""
+    """Encode bytes as a raw value in the old msgpack format."""
     size = len(data)
     if size < 32:
         return bytes((0xA0 | size,)) + data
@@ -115,7 +119,9 @@ def raw(data: bytes) -> bytes:
 def encode_entries(
     entries: Sequence[Entry], times: Sequence[bytes] | None = None
 ) -> bytes:
-    """Return the array of Log maps; ``times`` are AppendedAt, 15 bytes each."""
+    """Encode entries as an array of Log maps; ``times`` are 15-byte AppendedAt
+    values.
+    """
     count = len(entries)
     head = bytes((0x90 | count,)) if count < 16 else _U16(0xDC, count)
     parts = [head]
@@ -145,10 +151,10 @@ def encode_entries(
 
 
 class Encoder:
-    """Encodes what one server sends.
+    """Encodes the Raft requests and responses that one server sends.
 
-    ``identify`` adds the header keys ID and Addr, as newer servers do. The last
-    batch of entries is kept: all followers mostly get the same.
+    ``identify`` adds the header keys ID and Addr, as newer servers do. The last encoded
+    batch of entries is cached, because followers usually get the same batch.
     """
 
     def __init__(self, server_id: str, address: str, *, identify: bool = True) -> None:
@@ -161,12 +167,12 @@ class Encoder:
         if identify:
             where = b"\x00\x89\xa4Addr" + raw(self._address) + b"\xa7Entries"
             who = b"\xa2ID" + raw(self._id) + leader
-            self._answer = b"\xa0\x87\xa4Addr" + raw(self._address) + b"\xa2ID"
-            self._answer += raw(self._id) + b"\xa7LastLog"
+            self._response_head = b"\xa0\x87\xa4Addr" + raw(self._address) + b"\xa2ID"
+            self._response_head += raw(self._id) + b"\xa7LastLog"
         else:
             where = b"\x00\x87\xa7Entries"
             who = leader
-            self._answer = b"\xa0\x85\xa7LastLog"
+            self._response_head = b"\xa0\x85\xa7LastLog"
         self._append_head = where
         self._append_middle = who
         self._batch_key = (0, 0, 0)
@@ -179,7 +185,7 @@ class Encoder:
         size: int = 0,
         times: Sequence[bytes] | None = None,
     ) -> bytes:
-        """Return a request; ``size`` is that of the snapshot that follows."""
+        """Encode a request; ``size`` is the length of the snapshot that follows it."""
         if isinstance(message, AppendRequest):
             return self._append(message, self._entries(message.entries, times))
         if isinstance(message, HeartbeatRequest):
@@ -212,10 +218,10 @@ class Encoder:
             return self._map(SNAPSHOT, fields)
         if isinstance(message, TimeoutNow):
             return self._map(TIMEOUT_NOW, fields)
-        raise TypeError(f"{type(message).__name__} is no request")
+        raise TypeError(f"{type(message).__name__} is not a request")
 
     def response(self, kind: int, message: Message) -> bytes:
-        """Return the answer to a request of ``kind``."""
+        """Encode the response to a request of type ``kind``."""
         if kind == APPEND and isinstance(message, (AppendResponse, HeartbeatResponse)):
             success = True
             last = 0
@@ -224,7 +230,7 @@ class Encoder:
                 last = message.hint_index
             return b"".join(
                 (
-                    self._answer,
+                    self._response_head,
                     uint(last),
                     b"\xaeNoRetryBackoff\xc2\xafProtocolVersion\x03\xa7Success",
                     b"\xc3" if success else b"\xc2",
@@ -246,7 +252,7 @@ class Encoder:
         return b"\xa0" + self._map(None, fields)
 
     def error(self, text: str) -> bytes:
-        """Return an answer that is an error: the text, and an empty map."""
+        """Encode an error response: the message and a map with only header fields."""
         return cast(bytes, _pack(_text(text)[:4096])) + self._map(
             None, {"ProtocolVersion": PROTOCOL_VERSION}
         )
@@ -258,7 +264,7 @@ class Encoder:
             return b"\x90"
         if times is not None:
             return encode_entries(entries, times)
-        # Index and term name an entry and, by log matching, all before it.
+        # By log matching, an index and term identify all entries up to them.
         key = (entries[0].index, entries[-1].index, entries[-1].term)
         if key != self._batch_key:
             self._batch = encode_entries(entries)
@@ -290,7 +296,7 @@ class Encoder:
 
 
 def ask(message: Message) -> RequestContext:
-    """Return what must be kept of a request until its answer comes."""
+    """Return the context to keep for a request until its response arrives."""
     me, peer, term = message.sender, message.target, message.term
     if isinstance(message, AppendRequest):
         last = message.prev_index + len(message.entries)
@@ -308,56 +314,60 @@ def ask(message: Message) -> RequestContext:
     return RequestContext(TIMEOUT_NOW, me, peer, term)
 
 
-def granted_unasked(asked: RequestContext) -> VoteResponse:
-    """Return the answer to a pre-vote of a peer that knows only real votes.
+def granted_unasked(context: RequestContext) -> VoteResponse:
+    """Return a granted pre-vote on behalf of a peer that does not support pre-votes.
 
-    Its consent means nothing: it will say at the vote what it thinks.
+    This is safe because the peer still decides in the real vote.
     """
     return VoteResponse(
-        sender=asked.peer, target=asked.me, term=asked.term, granted=True, pre=True
+        sender=context.peer,
+        target=context.me,
+        term=context.term,
+        granted=True,
+        pre=True,
     )
 
 
 def is_unknown_request(error: str) -> bool:
-    """Say whether an answer's error means that the peer has no such request."""
+    """Return whether an error means that the peer does not support the request type."""
     return "unknown rpc type" in error or "unexpected command" in error
 
 
-def decode_response(asked: RequestContext, plain: object) -> Message:
-    """Return the answer's record; raises ``WrongPeerError``, ``WireError``."""
+def decode_response(context: RequestContext, plain: object) -> Message:
+    """Decode a response; can raise ``WrongPeerError`` or ``WireError``."""
     fields = _fields(plain)
-    me, peer = asked.peer, asked.me
-    answered_by = _string(fields, b"ID")
-    if answered_by and answered_by != me:
-        raise WrongPeerError(f"{answered_by!r} answered for {me!r}")
-    if asked.kind == TIMEOUT_NOW:
-        return TimeoutNowResponse(sender=me, target=peer, term=asked.term)
+    me, peer = context.peer, context.me
+    responder = _string(fields, b"ID")
+    if responder and responder != me:
+        raise WrongPeerError(f"{responder!r} responded instead of {me!r}")
+    if context.kind == TIMEOUT_NOW:
+        return TimeoutNowResponse(sender=me, target=peer, term=context.term)
     term = _number(fields, b"Term")
-    if asked.kind in (VOTE, PRE_VOTE):
-        pre = asked.kind == PRE_VOTE
+    if context.kind in (VOTE, PRE_VOTE):
+        pre = context.kind == PRE_VOTE
         granted = fields.get(b"Granted") is True
-        if pre and granted and term < asked.term:
-            # Others answer a pre-vote with the term they are in.
-            term = asked.term
+        if pre and granted and term < context.term:
+            # Other implementations respond to a pre-vote with their current term.
+            term = context.term
         return VoteResponse(sender=me, target=peer, term=term, granted=granted, pre=pre)
     success = fields.get(b"Success") is True
-    if asked.heartbeat and success:
-        return HeartbeatResponse(sender=me, target=peer, term=term, round=asked.round)
+    if context.heartbeat and success:
+        return HeartbeatResponse(sender=me, target=peer, term=term, round=context.round)
     return AppendResponse(
         sender=me,
         target=peer,
         term=term,
         success=success,
-        index=asked.last if success else asked.prev,
+        index=context.last if success else context.prev,
         hint_index=_number(fields, b"LastLog"),
-        commit=asked.commit if success else 0,
+        commit=context.commit if success else 0,
     )
 
 
 def decode_request(kind: int, plain: object, target: str, tag: int = 0) -> Incoming:
-    """Return a request to the server ``target``; raises ``WireError``.
+    """Decode a request sent to server ``target``; raise ``WireError`` if it is invalid.
 
-    ``message.sender`` is empty when the header does not name the sender's id.
+    ``message.sender`` is empty if the header does not include the sender's ID.
     """
     fields = _fields(plain)
     version = _number(fields, b"ProtocolVersion")
@@ -418,7 +428,7 @@ def _read_append(
     entries: list[Entry] = []
     if logs:
         if not isinstance(logs, list):
-            raise WireError("Entries is no array")
+            raise WireError("Entries is not an array")
         expected = prev
         newest = prev_term
         try:
@@ -461,14 +471,14 @@ def _fields(plain: object) -> dict[bytes, object]:
 def _number(fields: dict[bytes, object], name: bytes) -> int:
     value = fields.get(name) or 0
     if type(value) is not int or not 0 <= value <= _MAX_INDEX:
-        raise WireError(f"{name.decode()} is no index")
+        raise WireError(f"{name.decode()} is not a valid index")
     return value
 
 
 def _bytes(fields: dict[bytes, object], name: bytes) -> bytes:
     value = fields.get(name) or b""
     if not isinstance(value, bytes):
-        raise WireError(f"{name.decode()} is no string")
+        raise WireError(f"{name.decode()} is not a string")
     return value
 
 

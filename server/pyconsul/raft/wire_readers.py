@@ -1,6 +1,6 @@
-"""Raft's connections cut into messages: requests one way, answers the other.
+"""Split the byte streams of Raft connections into requests and responses (sans-IO).
 
-What is read is plain msgpack; ``wire.py`` says what it means. Pure.
+The results are plain msgpack values, which ``wire.py`` decodes into messages.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ _msgpack: Any = cast(Any, msgpack)
 
 
 class RequestReader:
-    """Cuts the bytes of a connection into requests."""
+    """Splits the bytes of an inbound connection into Raft requests."""
 
     def __init__(self) -> None:
         self._unpacker: Any = _unpacker()
         self._kind: int | None = None
 
     def feed(self, data: bytes) -> None:
-        """Take bytes; raises ``WireError`` when a message is too large."""
+        """Buffer received bytes; raise ``WireError`` if a message is too large."""
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[int, object] | None:
-        """Return the next whole request's type and map, if there is one."""
+        """Return the type and map of the next complete request, or ``None``."""
         if self._kind is None:
             head: bytes = self._unpacker.read_bytes(1)
             if not head:
@@ -51,24 +51,26 @@ class RequestReader:
 
 
 class ResponseReader:
-    """Cuts the bytes of a connection into answers."""
+    """Splits the bytes of an outbound connection into Raft responses."""
 
     def __init__(self) -> None:
         self._unpacker: Any = _unpacker()
         self._error: str | None = None
 
     def feed(self, data: bytes) -> None:
-        """Take bytes; raises ``WireError`` when a message is too large."""
+        """Buffer received bytes; raise ``WireError`` if a message is too large."""
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[str, object] | None:
-        """Return the next answer's error text and map, if there is one."""
+        """Return the error string and map of the next complete response, or
+        ``None``.
+        """
         if self._error is None:
             error = _next(self._unpacker)
             if error is _MISSING:
                 return None
             if not isinstance(error, bytes):
-                raise WireError("an answer must begin with its error text")
+                raise WireError("a response must begin with an error string")
             self._error = error.decode("utf-8", "replace")
         found = _next(self._unpacker)
         if found is _MISSING:

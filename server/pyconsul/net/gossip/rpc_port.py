@@ -33,11 +33,11 @@ Otherwise, packets for a broken link would wait minutes for TCP to retransmit.
 """
 IDLE_S = 60.0
 FRAME_BYTES_MAX = Limit(64 << 10, "area_packet_bytes")
-"""Size of a packet between servers in a network area. A larger packet closes the
+"""Size of a packet between servers in a network area; a larger packet closes the
 connection.
 """
 LINKS_MAX = Limit(1024, "area_connections")
-"""Number of servers in a network area that packets are sent to. Packets for additional
+"""Number of servers in a network area that packets are sent to; packets for additional
 servers are dropped.
 """
 WAITING_MAX = 256

@@ -29,7 +29,7 @@ BACKOFF_MAX_S = 1.0
 MAX_ASKED = 512
 """Maximum number of outstanding requests per connection; the core stays below it."""
 MAX_BUFFERED = Limit(16 << 20, "raft_unsent_bytes")
-"""Bytes buffered for sending to one server. More entries are sent once the buffer
+"""Bytes buffered for sending to one server; more entries are sent once the buffer
 drains.
 """
 
@@ -156,17 +156,17 @@ class Link:
         """Handle the response to the oldest request; can raise ``WireError``."""
         if not self._pending:
             raise wire.WireError("received a response without a pending request")
-        _, asked = self._pending.popleft()
+        _, context = self._pending.popleft()
         self._backoff = 0.0
         if error:
             _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
-            if asked.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
-                self.owner.deliver(wire.granted_unasked(asked), self.address)
+            if context.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
+                self.owner.deliver(wire.granted_unasked(context), self.address)
             if self.kind == "append":
                 self._report_lost(retry=False)
             return
         try:
-            response = wire.decode_response(asked, plain)
+            response = wire.decode_response(context, plain)
         except wire.WrongPeerError as wrong_peer:
             _log.debug(
                 "raft: request rejected: peer=%s error=%s", self.address, wrong_peer
@@ -174,7 +174,7 @@ class Link:
             if self.kind == "append":
                 self._report_lost(retry=False)
             return
-        if asked.kind == wire.PRE_VOTE:
+        if context.kind == wire.PRE_VOTE:
             self.owner.pre_voters.add(self.address)
         self.owner.deliver(response, self.address)
 
@@ -194,8 +194,8 @@ class Link:
         that is shutting down also closes the connection, but only once: it has either
         responded before or will refuse the next connection.
         """
-        asked = self._pending[0][1] if self._pending and not self._out else None
-        if asked is None or asked.kind != wire.PRE_VOTE:
+        context = self._pending[0][1] if self._pending and not self._out else None
+        if context is None or context.kind != wire.PRE_VOTE:
             return None
         self._dropped_pre_votes += 1
         if (
@@ -203,7 +203,7 @@ class Link:
             or self._dropped_pre_votes < UNHEARD_PRE_VOTES
         ):
             return None
-        return asked
+        return context
 
     def broken(self, *, retry: bool) -> None:
         """Drop the connection and its pending requests; back off unless ``retry``."""

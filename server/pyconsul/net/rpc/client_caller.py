@@ -34,7 +34,7 @@ PING_METHOD = "Status.Ping"
 PING_TIMEOUT_S = 5.0
 RATE_TEXT = "RPC rate limit exceeded"
 RATE = Limit(-1, "client_rpc")
-"""RPCs per second from a client agent to its servers (`limits.rpc_rate`). Additional
+"""RPCs per second from a client agent to its servers (`limits.rpc_rate`); additional
 requests get HTTP 429.
 """
 READS = frozenset(name for name, method in METHODS.items() if method.reads)

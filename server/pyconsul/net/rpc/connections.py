@@ -1,7 +1,7 @@
-"""The connections of the RPC port, by what their first byte said.
+"""The protocols for inbound RPC connections, selected by a connection's first byte.
 
-Calls on yamux streams or on the bare connection, and the streams that Raft and
-snapshots are handed. All are counted out by the server when they end.
+They serve calls on yamux streams or on a plain connection, and provide the streams for
+Raft and snapshots. Each unregisters its connection from the server on close.
 """
 
 from __future__ import annotations
@@ -35,114 +35,114 @@ _MAX_SNAPSHOT_REQUEST = 64 * 1024
 SnapshotHook = Callable[
     [asyncio.StreamReader, asyncio.StreamWriter, Any], Coroutine[Any, Any, None]
 ]
-"""Serves a snapshot stream: reader, writer, the plain request map."""
+"""Serves a snapshot stream, given its reader, writer and decoded request map."""
 
 
 class ServerLink(YamuxLink):
-    """A yamux connection: one conversation a stream."""
+    """An inbound yamux connection, with one ``RpcDispatcher`` per stream."""
 
     def __init__(self, server: RpcServer, transport: asyncio.Transport) -> None:
         super().__init__(server.loop, client=False, settings=server.limits.yamux)
         self.buffered = 0
         self._server = server
         self._accepted = transport
-        self._conversations: dict[int, RpcDispatcher] = {}
+        self._dispatchers: dict[int, RpcDispatcher] = {}
         self.connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Count it out."""
+        """Unregister the closed connection from the server."""
         self._server.forget(self._accepted)
         super().connection_lost(exc)
 
     def go_away(self) -> None:
-        """Ask the client to open no more streams."""
+        """Send a yamux GoAway frame so that the client opens no more streams."""
         self.session.go_away()
         self.schedule_flush()
 
     def on_event(self, event: Event) -> None:
-        """Take an event of the session."""
-        conversations = self._conversations
+        """Dispatch a yamux event to its stream's ``RpcDispatcher``."""
+        dispatchers = self._dispatchers
         match event:
             case StreamData(stream, data):
-                conversation = conversations.get(stream)
-                if conversation is None:
+                dispatcher = dispatchers.get(stream)
+                if dispatcher is None:
                     self.session.consumed(stream, len(data))
                     return
                 try:
-                    conversation.receive(data)
+                    dispatcher.receive(data)
                 except FramingError as error:
-                    self._malformed(stream, conversation, error)
+                    self._malformed(stream, dispatcher, error)
             case StreamOpened(stream):
                 self.session.accept(stream)
-                conversations[stream] = RpcDispatcher(
-                    self._server.service, self, stream
-                )
+                dispatchers[stream] = RpcDispatcher(self._server.service, self, stream)
             case StreamEnded(stream):
-                conversation = conversations.pop(stream, None)
-                if conversation is not None and conversation.busy:
-                    # Nobody waits for the answer any more.
-                    conversation.cancel()
+                dispatcher = dispatchers.pop(stream, None)
+                if dispatcher is not None and dispatcher.busy:
+                    # The client no longer waits for the response.
+                    dispatcher.cancel()
                     self.session.reset(stream)
                 else:
-                    if conversation is not None:
-                        conversation.cancel()
+                    if dispatcher is not None:
+                        dispatcher.cancel()
                     self.session.finish(stream)
             case StreamReset(stream):
-                conversation = conversations.pop(stream, None)
-                if conversation is not None:
-                    conversation.cancel()
+                dispatcher = dispatchers.pop(stream, None)
+                if dispatcher is not None:
+                    dispatcher.cancel()
             case StreamDrained(stream):
-                conversation = conversations.get(stream)
-                if conversation is not None:
+                dispatcher = dispatchers.get(stream)
+                if dispatcher is not None:
                     try:
-                        conversation.resume()
+                        dispatcher.resume()
                     except FramingError as error:
-                        self._malformed(stream, conversation, error)
+                        self._malformed(stream, dispatcher, error)
             case _:
                 pass
 
     def after_events(self) -> None:
-        """Drop a client that keeps too much unfinished."""
+        """Drop the connection if its incomplete requests exceed the buffer limit."""
         if self.buffered > self._server.limits.max_buffered:
             self.drop("too many incomplete requests")
 
     def on_gone(self, reason: str) -> None:
-        """Cancel what runs for a client that has gone."""
+        """Cancel the running calls of a client that has disconnected."""
         if reason != "EOF":
             _log.warning("rpc: multiplexed connection dropped: %s", reason)
         self._server.forget_link(self)
-        conversations, self._conversations = self._conversations, {}
-        for conversation in conversations.values():
-            conversation.cancel()
+        dispatchers, self._dispatchers = self._dispatchers, {}
+        for dispatcher in dispatchers.values():
+            dispatcher.cancel()
 
-    # The channel of the conversations.
+    # The Channel interface used by RpcDispatcher.
 
     def write(self, stream: int, data: bytes) -> bool:
-        """Send bytes of an answer; whether more may follow at once."""
+        """Send response bytes; return whether more can be written without waiting."""
         self.session.send(stream, data)
         self.schedule_flush()
         return not self.session.pending(stream)
 
     def consumed(self, stream: int, size: int) -> None:
-        """Note that the conversation has taken ``size`` bytes."""
+        """Return ``size`` bytes to the stream's receive window."""
         self.session.consumed(stream, size)
 
     def finish(self, stream: int) -> None:
-        """End it once everything is sent."""
+        """Close the stream after its pending data is sent."""
         self.session.finish(stream)
         self.schedule_flush()
 
     def _malformed(
-        self, stream: int, conversation: RpcDispatcher, error: FramingError
+        self, stream: int, dispatcher: RpcDispatcher, error: FramingError
     ) -> None:
         _log.warning("rpc: stream dropped: %s", error)
-        del self._conversations[stream]
-        conversation.cancel()
+        del self._dispatchers[stream]
+        dispatcher.cancel()
         self.session.reset(stream)
 
 
 class SingleLink(asyncio.Protocol):
-    """A bare connection: one conversation."""
+    """An inbound RPC connection without multiplexing, served by one
+    ``RpcDispatcher``.
+    """
 
     def __init__(
         self, server: RpcServer, transport: asyncio.Transport, service: Service
@@ -150,55 +150,55 @@ class SingleLink(asyncio.Protocol):
         self.buffered = 0
         self._server = server
         self._transport = transport
-        self._conversation = RpcDispatcher(service, self)
+        self._dispatcher = RpcDispatcher(service, self)
         self._full = False
         self._held = 0
         self._paused = False
 
     def data_received(self, data: bytes) -> None:
-        """Take bytes of the client."""
+        """Dispatch received bytes; pause reading if too many wait behind a call."""
         self._held += len(data)
         try:
-            self._conversation.receive(data)
+            self._dispatcher.receive(data)
         except FramingError as error:
             self._malformed(error)
-        if self._held > self._server.limits.max_held and self._conversation.busy:
+        if self._held > self._server.limits.max_held and self._dispatcher.busy:
             self._paused = True
             self._transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Count it out."""
+        """Unregister the closed connection and cancel its running call."""
         self._server.forget(self._transport)
-        self._conversation.cancel()
+        self._dispatcher.cancel()
 
     def pause_writing(self) -> None:
-        """Hear that the client takes too little."""
+        """Record that the write buffer is full."""
         self._full = True
 
     def resume_writing(self) -> None:
-        """Hear that the client takes more again."""
+        """Resume serving calls once the write buffer has drained."""
         self._full = False
         try:
-            self._conversation.resume()
+            self._dispatcher.resume()
         except FramingError as error:
             self._malformed(error)
 
-    # The channel of the conversation.
+    # The Channel interface used by RpcDispatcher.
 
     def write(self, stream: int, data: bytes) -> bool:
-        """Send bytes of an answer; whether more may follow at once."""
+        """Send response bytes; return whether more can be written without waiting."""
         self._transport.write(data)
         return not self._full
 
     def consumed(self, stream: int, size: int) -> None:
-        """Note that the conversation has taken ``size`` bytes."""
+        """Record that ``size`` bytes were processed, and resume reading if paused."""
         self._held -= size
         if self._paused:
             self._paused = False
             self._transport.resume_reading()
 
     def finish(self, stream: int) -> None:
-        """End it once everything is sent."""
+        """Close the connection after its pending data is sent."""
         self._transport.close()
 
     def _malformed(self, error: FramingError) -> None:
@@ -207,7 +207,7 @@ class SingleLink(asyncio.Protocol):
 
 
 class CountedStreams(asyncio.StreamReaderProtocol):
-    """asyncio's stream protocol, counted by the server."""
+    """An asyncio stream protocol that unregisters its connection on close."""
 
     def __init__(
         self,
@@ -220,13 +220,15 @@ class CountedStreams(asyncio.StreamReaderProtocol):
         self._counted = transport
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Count it out."""
+        """Unregister the closed connection from the server."""
         self._server.forget(self._counted)
         super().connection_lost(exc)
 
 
 class SnapshotStart(asyncio.Protocol):
-    """Reads the request of a snapshot stream, then hands the rest over."""
+    """Reads the request of a snapshot connection, then passes the stream to the
+    hook.
+    """
 
     def __init__(
         self, server: RpcServer, transport: asyncio.Transport, hook: SnapshotHook
@@ -240,7 +242,7 @@ class SnapshotStart(asyncio.Protocol):
         )
 
     def data_received(self, data: bytes) -> None:
-        """Take bytes of the client."""
+        """Buffer bytes until the request is complete, then start the hook."""
         self._data += data
         unpacker = new_unpacker(2 * READER_LIMIT + _MAX_SNAPSHOT_REQUEST)
         try:
@@ -259,6 +261,6 @@ class SnapshotStart(asyncio.Protocol):
         self._server.run("snapshot", writer, self._hook(reader, writer, request))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Count it out."""
+        """Cancel the handshake timeout and unregister the closed connection."""
         self._timer.cancel()
         self._server.forget(self._transport)

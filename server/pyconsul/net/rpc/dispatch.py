@@ -1,8 +1,7 @@
-"""The serving side of one net/rpc conversation: read a call, answer it, again.
+"""The server side of a net/rpc stream: read each request and write its response.
 
-A conversation runs on a yamux stream or on a bare connection; ``Channel`` is
-what it needs of either. Calls of one conversation are answered one by one, as
-Go does; no call makes a task.
+The stream is either a yamux stream or a plain connection; ``Channel`` abstracts both.
+As in Go, the calls on one stream are served one at a time. No call creates a task.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ _log = logging.getLogger(__name__)
 
 
 class Channel(Protocol):
-    """A stream or connection as a conversation sees it."""
+    """The interface to the yamux stream or connection that ``RpcDispatcher`` serves."""
 
     buffered: int
     """Bytes of incomplete messages held for this connection."""
 
     def write(self, stream: int, data: bytes) -> bool:
-        """Send; whether the peer took it all, else ``resume`` follows."""
+        """Send data; return ``False`` if the dispatcher must wait for ``resume``."""
         ...
 
     def consumed(self, stream: int, size: int) -> None:
@@ -44,23 +43,23 @@ class Channel(Protocol):
         ...
 
     def finish(self, stream: int) -> None:
-        """End the stream after what was written."""
+        """Close the stream after its pending data is sent."""
         ...
 
 
 class Service:
-    """What all conversations of a server share."""
+    """The state shared by a server's dispatchers: the caller, methods and limits."""
 
     def __init__(self, caller: Caller, methods: Methods, max_message: int) -> None:
         self.caller = caller
         self.methods = methods
         self.max_message = max_message
         self.running = 0
-        """Calls that wait for an answer."""
+        """The number of calls in progress."""
         self.services = {name.partition(".")[0] for name in methods}
 
     def unknown(self, name: str) -> str:
-        """Return what Go says of a method nobody serves."""
+        """Return Go's error message for an unknown RPC method."""
         service, dot, _ = name.rpartition(".")
         if not dot:
             return f"{ILL_FORMED}{name}"
@@ -74,9 +73,9 @@ class RpcDispatcher:
         "_blocked",
         "_channel",
         "_counted",
+        "_encoding",
         "_ended",
         "_held",
-        "_making",
         "_reader",
         "_service",
         "_stream",
@@ -88,42 +87,42 @@ class RpcDispatcher:
         self._channel = channel
         self._stream = stream
         self._reader = PairReader(service.max_message)
-        self._held: deque[bytes] = deque()  # came while a call was running
+        self._held: deque[bytes] = deque()  # Received during a call.
         self._waiting: asyncio.Future[Reply] | None = None
-        self._making: asyncio.Future[list[bytes]] | None = None  # a long reply
-        self._blocked = False  # a reply waits for the peer's window
-        self._counted = 0  # our part of channel.buffered
+        self._encoding: asyncio.Future[list[bytes]] | None = None  # A large reply.
+        self._blocked = False  # A reply is waiting for the peer's window.
+        self._counted = 0  # This stream's share of channel.buffered.
         self._ended = False
 
     @property
     def busy(self) -> bool:
-        """Whether a call runs, or its answer is still on the way out."""
-        return self._waiting is not None or self._making is not None or self._blocked
+        """Whether a call is running or its response is still being sent."""
+        return self._waiting is not None or self._encoding is not None or self._blocked
 
     def receive(self, data: bytes) -> None:
-        """Take bytes of the stream. Raises ``FramingError``."""
+        """Process bytes received on the stream; can raise ``FramingError``."""
         if self._ended:
             self._channel.consumed(self._stream, len(data))
         elif self.busy:
-            # Not granted again: what a peer can pile up is its window.
+            # Do not return these bytes to the window, so it bounds the backlog.
             self._held.append(data)
         else:
             self._feed(data)
 
     def resume(self) -> None:
-        """Go on after a reply that had to wait. Raises ``FramingError``."""
+        """Continue after a blocked reply was sent; can raise ``FramingError``."""
         if self._blocked and not self._ended:
             self._blocked = False
-            self._go_on()
+            self._serve_buffered()
 
     def cancel(self) -> None:
-        """Drop the conversation, and the call it waits for."""
+        """Stop serving the stream and cancel its running call."""
         self._ended = True
         self._count(0)
         self._held.clear()
-        if self._making is not None:
-            self._making.cancel()
-            self._making = None
+        if self._encoding is not None:
+            self._encoding.cancel()
+            self._encoding = None
             self._service.running -= 1
         waiting, self._waiting = self._waiting, None
         if waiting is not None:
@@ -134,8 +133,8 @@ class RpcDispatcher:
         self._channel.consumed(self._stream, len(data))
         self._serve_all(self._reader.feed(data))
 
-    def _go_on(self) -> None:
-        """Serve what came meanwhile, until a call waits again."""
+    def _serve_buffered(self) -> None:
+        """Serve the buffered requests until a call has to wait."""
         self._serve_all(self._reader.next())
         while self._held and not self.busy and not self._ended:
             self._feed(self._held.popleft())
@@ -151,63 +150,63 @@ class RpcDispatcher:
         self._counted = size
 
     def _serve(self, header: dict[str, Any], body: Any) -> bool:
-        """Run one call; whether the next may be read. Raises ``FramingError``."""
+        """Run one call and return whether the next request can be read."""
         service = self._service
         name, seq = header.get("ServiceMethod", ""), header.get("Seq", 0)
         if name.__class__ is not str or seq.__class__ is not int:
             raise FramingError("malformed header")
         method = service.methods.get(name)
         if method is None:
-            self._refuse(name, seq, service.unknown(name))
+            self._reject(name, seq, service.unknown(name))
             return False
         try:
             args = method.args_from_plain(body)
         except ConsulError as error:
-            self._refuse(name, seq, f"{UNREADABLE}{error}")
+            self._reject(name, seq, f"{UNREADABLE}{error}")
             return False
         except Exception as error:
-            _log.exception("rpc: the argument of %s cannot be read", name)
-            self._refuse(name, seq, f"{UNREADABLE}{type(error).__name__}")
+            _log.exception("rpc: cannot decode the argument of %s", name)
+            self._reject(name, seq, f"{UNREADABLE}{type(error).__name__}")
             return False
         try:
-            answer = service.caller.call(name, args)
+            outcome = service.caller.call(name, args)
         except Exception as error:
             return self._write_error(name, seq, error)
-        if isinstance(answer, Reply):
-            return self._write_reply(name, seq, method, args, answer)
-        self._waiting = answer
+        if isinstance(outcome, Reply):
+            return self._write_reply(name, seq, method, args, outcome)
+        self._waiting = outcome
         service.running += 1
-        answer.add_done_callback(partial(self._settled, name, seq, method, args))
+        outcome.add_done_callback(partial(self._on_call_done, name, seq, method, args))
         return False
 
-    def _settled(
+    def _on_call_done(
         self,
         name: str,
         seq: int,
         method: RpcMethod,
         args: Any,
-        answer: asyncio.Future[Reply],
+        outcome: asyncio.Future[Reply],
     ) -> None:
-        if self._waiting is not answer:
-            if not answer.cancelled():
-                answer.exception()  # nobody waits for it any more
+        if self._waiting is not outcome:
+            if not outcome.cancelled():
+                outcome.exception()  # Mark it as retrieved; there is no waiter.
             return
         self._waiting = None
         self._service.running -= 1
-        if answer.cancelled():
+        if outcome.cancelled():
             done = self._write_error(name, seq, ConsulError("the call was cancelled"))
-        elif (error := answer.exception()) is not None:
+        elif (error := outcome.exception()) is not None:
             done = self._write_error(name, seq, error)
         else:
-            done = self._write_reply(name, seq, method, args, answer.result())
+            done = self._write_reply(name, seq, method, args, outcome.result())
         if done:
             self._continue()
 
     def _continue(self) -> None:
         try:
-            self._go_on()
+            self._serve_buffered()
         except ConsulError as error:
-            _log.warning("rpc: conversation dropped: %s", error)
+            _log.warning("rpc: stream dropped: %s", error)
             self._channel.finish(self._stream)
             self.cancel()
 
@@ -216,30 +215,32 @@ class RpcDispatcher:
     ) -> bool:
         header = {"Error": "", "Seq": seq, "ServiceMethod": name}
         if is_long(method, reply.value):
-            made = run_sliced(encode_long(header, method, reply, args))
-            if isinstance(made, asyncio.Future):
-                self._making = made
+            chunks = run_sliced(encode_long(header, method, reply, args))
+            if isinstance(chunks, asyncio.Future):
+                self._encoding = chunks
                 self._service.running += 1
-                made.add_done_callback(partial(self._made, name, seq))
+                chunks.add_done_callback(partial(self._on_encoded, name, seq))
                 return False
-            return self._write_all(made)
+            return self._write_all(chunks)
         try:
             encoded = encode_pair(header, method.reply_to_plain(reply, args))
         except Exception as error:
             return self._write_error(name, seq, error)
         return self._write(encoded)
 
-    def _made(self, name: str, seq: int, made: asyncio.Future[list[bytes]]) -> None:
-        """Send a long reply that is ready."""
-        if self._making is not made:
+    def _on_encoded(
+        self, name: str, seq: int, chunks: asyncio.Future[list[bytes]]
+    ) -> None:
+        """Send a large reply once it is encoded."""
+        if self._encoding is not chunks:
             return
-        self._making = None
+        self._encoding = None
         self._service.running -= 1
-        error = made.exception()
+        error = chunks.exception()
         if error is not None:
             done = self._write_error(name, seq, error)
         else:
-            done = self._write_all(made.result())
+            done = self._write_all(chunks.result())
         if done:
             self._continue()
 
@@ -253,8 +254,8 @@ class RpcDispatcher:
             encode_pair({"Error": text, "Seq": seq, "ServiceMethod": name}, {})
         )
 
-    def _refuse(self, name: str, seq: int, text: str) -> None:
-        """Answer a call that cannot be read; Go closes the stream after it."""
+    def _reject(self, name: str, seq: int, text: str) -> None:
+        """Reject an undecodable request and close the stream, as Go does."""
         header = {"Error": text, "Seq": seq, "ServiceMethod": name}
         self._channel.write(self._stream, encode_pair(header, {}))
         self._channel.finish(self._stream)

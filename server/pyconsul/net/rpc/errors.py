@@ -1,9 +1,9 @@
-"""The RPC face's errors: text goes out, a class comes in.
+"""Convert between RPC error messages and exception classes.
 
-A server sends ``str(error)``; ``error_from_text`` gives the class back, so
-that a client agent's HTTP face answers with the status a server would have
-used. Texts are those of Consul's RPC and of what ``endpoints/`` raises;
-everything else is a plain ``ConsulError`` (500).
+A server sends ``str(error)``. ``error_from_text`` restores the class, so that a client
+agent's HTTP API returns the same status as a server would. It recognizes the messages
+of Consul's RPC and of ``endpoints/``; any other message becomes a plain ``ConsulError``
+(HTTP 500).
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from pyconsul.types.errors import (
 
 NO_CONNECTION = "rpc error getting client: failed to get conn: "
 
-# What a server says of a call it cannot read; it closes the stream after it.
+# Errors for an undecodable request. The server closes the stream after them.
 NO_SERVICE = "rpc: can't find service "
 ILL_FORMED = "rpc: service/method request ill-formed: "
 UNREADABLE = "codec.decoder: "
 ENDING = (NO_METHOD, NO_SERVICE, ILL_FORMED, UNREADABLE)
 
-# First match decides. Substrings, as callers of Consul match them.
+# Matched as substrings, as Consul's clients do. The first match wins.
 _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("Permission denied", PermissionDeniedError),
     ("ACL not found", PermissionDeniedError),
@@ -51,8 +51,8 @@ _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("Intention not found", NotFoundError),
     ("No area with ID ", NotFoundError),
 )
-# Texts of ``BadRequestError`` as endpoints and codecs raise it. Prefixes: the
-# same words inside a longer text are another error's cause.
+# Prefixes of the ``BadRequestError`` messages from endpoints and codecs. The same words
+# later in a message are only the cause of a different error.
 _BAD_REQUEST = (
     "Bad request: Provider State ",
     "Invalid area: ",
@@ -65,7 +65,9 @@ _BAD_REQUEST = (
 
 
 class RpcConnectionError(ConsulError):
-    """The call failed with its connection; ``sent``: it may have been done."""
+    """An RPC failed with a connection error. If ``sent``, it might have been
+    executed.
+    """
 
     def __init__(self, text: str, *, sent: bool) -> None:
         super().__init__(text)
@@ -73,21 +75,21 @@ class RpcConnectionError(ConsulError):
 
 
 def error_from_text(text: str) -> ConsulError:
-    """Return the error a peer means, without the prefixes of relaying agents."""
+    """Return the exception for an RPC error message, without forwarding prefixes."""
     relays = 0
     while text.startswith(RELAYED):
         text = text[len(RELAYED) :]
         relays += 1
-    error = _meant(text)
+    error = _classify(text)
     error.relays = relays
     return error
 
 
-def _meant(text: str) -> ConsulError:
+def _classify(text: str) -> ConsulError:
     for part, kind in _CONTAINED:
         if part in text:
             error = kind.__new__(kind)
-            error.args = (text,)  # some classes take no text of their own
+            error.args = (text,)  # Some constructors take no message.
             return error
     if text.startswith(_BAD_REQUEST):
         return BadRequestError(text)
@@ -95,7 +97,7 @@ def _meant(text: str) -> ConsulError:
 
 
 def dial_error(address: str, error: OSError) -> RpcConnectionError:
-    """Return the failure to connect, in Go's words."""
+    """Return the error for a failed dial, with Go's message."""
     if isinstance(error, TimeoutError) or error.errno == errno.ETIMEDOUT:
         reason = "i/o timeout"
     elif error.errno and error.errno > 0:
@@ -108,5 +110,5 @@ def dial_error(address: str, error: OSError) -> RpcConnectionError:
 
 
 def broken_call(reason: str = "EOF", *, sent: bool) -> RpcConnectionError:
-    """Return the failure of a call whose connection or stream broke."""
+    """Return the error for a call whose connection or stream broke."""
     return RpcConnectionError(f"{RELAYED}{reason}", sent=sent)

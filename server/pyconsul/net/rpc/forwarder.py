@@ -1,4 +1,4 @@
-"""Followers ask the leader over the pool of RPC connections."""
+"""Forward RPCs from a follower to the leader over the connection pool."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ from pyconsul.types.messages import Reply
 
 
 class CallPool(Protocol):
-    """Connections to other servers (``pool.py``)."""
+    """A pool of RPC connections to servers, implemented in ``pool.py``."""
 
     def call(
         self, address: str, method: str, args: Any, *, timeout_s: float
     ) -> Future[Reply]:
-        """Ask the server at ``ip:port``.
+        """Send an RPC to the server at ``address`` (``ip:port``).
 
-        Connection failures are ``RpcConnectionError``; cancelling gives up.
+        Connection failures are reported as ``RpcConnectionError``. Cancelling the
+        future abandons the call.
         """
         ...
 
 
 class LeaderForwarder:
-    """Implements ``endpoints.server.Forwarder``."""
+    """Forwards RPCs to the leader; implements ``endpoints.server.Forwarder``."""
 
     def __init__(
         self,
@@ -36,6 +37,6 @@ class LeaderForwarder:
         self._hold_s = hold_s
 
     def forward(self, method: str, args: Any, address: str) -> Future[Reply]:
-        """Ask ``address`` once, for as long as the call may take there."""
+        """Send an RPC to ``address`` once, with a timeout that allows for blocking."""
         timeout_s = self._times.timeout_s(args, self._hold_s)
         return self._pool.call(address, method, args, timeout_s=timeout_s)

@@ -1,7 +1,7 @@
-"""net/rpc over msgpack: the framing both sides share.
+"""The framing of net/rpc over msgpack, shared by clients and servers.
 
-A call is two msgpack values each way, a header and a body, without lengths.
-``PairReader`` cuts a stream's bytes into such pairs; ``encode_pair`` makes them.
+Each request and response is two msgpack values, a header and a body, with no length
+prefix. ``PairReader`` splits a stream into such pairs and ``encode_pair`` encodes them.
 """
 
 from __future__ import annotations
@@ -14,36 +14,38 @@ from pyconsul.types.gomsgpack import msgpack
 from pyconsul.types.messages import Reply
 
 MIB = 1 << 20
-MAX_ITEMS = 1 << 22  # of one array or map: a length claims memory at once
-_KEEP = MIB  # an encoder that held more gives its memory back
+MAX_ITEMS = 1 << 22  # Per array or map, because a declared length allocates memory.
+_KEEP = MIB  # The encoder's buffer is released after a larger message.
 
 
 class RpcMethod(Protocol):
-    """What the RPC face knows of a method (``net/rpc/codec/methods.py``)."""
+    """The codec of an RPC method, implemented in ``net/rpc/codec/methods.py``."""
 
     @property
     def many(self) -> str:
-        """The member of its replies that may have very many items, if any."""
+        """The name of the reply field that can hold very many items, or ""."""
         ...
 
     def args_to_plain(self, args: Any, /) -> Any:
-        """Return the plain values of an argument."""
+        """Convert the request arguments to plain msgpack values."""
         ...
 
     def args_from_plain(self, plain: Any, /) -> Any:
-        """Return the argument; raises ``ConsulError`` when it is malformed."""
+        """Decode the request arguments; raise ``ConsulError`` if they are malformed."""
         ...
 
     def reply_to_plain(self, reply: Reply, args: Any, /) -> Any:
-        """Return the plain values of a reply."""
+        """Convert a reply to plain msgpack values."""
         ...
 
     def reply_from_plain(self, plain: Any, args: Any, /) -> Reply:
-        """Return the reply; raises ``ConsulError`` when it is malformed."""
+        """Decode a reply; raise ``ConsulError`` if it is malformed."""
         ...
 
     def absent_reply(self, error: str, /) -> Reply | None:
-        """Return the reply that an error text stands for, if it is one."""
+        """Return the empty reply for a "not found" error, or ``None`` for other
+        errors.
+        """
         ...
 
 
@@ -51,18 +53,20 @@ Methods = Mapping[str, RpcMethod]
 
 
 class FramingError(ConsulError):
-    """The bytes are no net/rpc conversation, or exceed the limit."""
+    """The stream is not valid net/rpc, or a message exceeds the size limit."""
 
 
 def known_methods() -> Methods:
-    """Return the table of the cluster's methods."""
+    """Return the table of all RPC methods, importing it on first use."""
     from pyconsul.net.rpc.codec.methods import METHODS
 
     return METHODS
 
 
 def new_unpacker(limit: int) -> Any:
-    """Return a streaming decoder of Go's dialect; ``limit`` bytes a value."""
+    """Return a streaming decoder for Go's msgpack, limited to ``limit`` bytes a
+    value.
+    """
     return msgpack.Unpacker(
         raw=False,
         unicode_errors="surrogateescape",
@@ -75,7 +79,7 @@ def new_unpacker(limit: int) -> Any:
 
 
 _OutOfData: type[Exception] = msgpack.OutOfData
-# TypeError: a map's key that cannot be one, such as a list.
+# TypeError is raised for an unhashable map key, such as a list.
 MALFORMED: tuple[type[Exception], ...] = (
     ValueError,
     TypeError,
@@ -85,10 +89,10 @@ MALFORMED: tuple[type[Exception], ...] = (
 
 
 class PairReader:
-    """Cuts one stream into (header, body) pairs; ``limit`` bytes a pair.
+    """Splits a stream into (header, body) pairs of at most ``limit`` bytes each.
 
-    A decoder takes 44 kB, and a microsecond to make: there is one only while a pair
-    is incomplete, not while thousands of streams wait for an answer.
+    A decoder uses 44 kB but takes only a microsecond to create. It therefore exists
+    only while a pair is incomplete, not while thousands of streams wait for responses.
     """
 
     __slots__ = ("_fed", "_header", "_limit", "_seen", "_unpacker")
@@ -98,15 +102,15 @@ class PairReader:
         self._unpacker: Any = None
         self._header: dict[str, Any] | None = None
         self._fed: int = 0
-        self._seen: int = 0  # of _fed, where the last pair ended
+        self._seen: int = 0  # The offset in _fed where the last pair ended.
 
     @property
     def buffered(self) -> int:
-        """Bytes of a pair that is not complete."""
+        """The number of buffered bytes that are not yet returned as a pair."""
         return self._fed - self._seen
 
     def feed(self, data: bytes) -> tuple[dict[str, Any], Any] | None:
-        """Take bytes; the first pair that is complete. Raises ``FramingError``."""
+        """Add bytes and return the first complete pair; can raise ``FramingError``."""
         self._fed += len(data)
         if self._fed - self._seen > self._limit:
             raise FramingError(f"message exceeds {self._limit} bytes")
@@ -115,11 +119,11 @@ class PairReader:
         try:
             self._unpacker.feed(data)
         except MALFORMED as error:
-            raise FramingError(f"message cannot be held: {error}") from error
+            raise FramingError(f"cannot buffer the message: {error}") from error
         return self.next()
 
     def next(self) -> tuple[dict[str, Any], Any] | None:
-        """Return the next complete pair of what was fed, if any."""
+        """Return the next complete buffered pair, or ``None``."""
         if self._fed == self._seen:
             return None
         unpack = self._unpacker.unpack
@@ -128,7 +132,7 @@ class PairReader:
             if header is None:
                 header = unpack()
                 if header.__class__ is not dict:
-                    raise FramingError("header is no map")
+                    raise FramingError("header is not a map")
                 self._header = cast(dict[str, Any], header)
             body = unpack()
         except _OutOfData:
@@ -146,7 +150,7 @@ class PairReader:
 
 
 class _Encoder:
-    """One packer kept for all messages: making one costs more than using it."""
+    """A shared msgpack packer, because creating one costs more than using it."""
 
     __slots__ = ("pack",)
 
@@ -154,7 +158,7 @@ class _Encoder:
         self.renew()
 
     def renew(self) -> None:
-        """Start over with a small buffer."""
+        """Replace the packer to release its grown buffer."""
         self.pack = msgpack.Packer(
             use_bin_type=False, unicode_errors="surrogateescape", buf_size=64 * 1024
         ).pack
@@ -164,9 +168,9 @@ _encoder = _Encoder()
 
 
 def encode_pair(header: Mapping[str, Any], body: Any) -> bytes:
-    """Return the bytes of a header and a body.
+    """Encode a header and a body as msgpack.
 
-    Raises ``ConsulError`` for values msgpack cannot carry.
+    Raises ``ConsulError`` for values that msgpack cannot represent.
     """
     try:
         encoded = cast(bytes, _encoder.pack(header) + _encoder.pack(body))

@@ -1,4 +1,4 @@
-"""Calls of an agent that has no certificate yet: one a connection, by the byte 7."""
+"""RPCs from an agent with no certificate yet: one per connection, with type byte 7."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ _READ = 1 << 16
 async def call_without_certificate(
     address: str, tls: OutgoingTls, method: str, args: Any
 ) -> Reply:
-    """Call a method of ``server.NEWCOMERS``; raises ``ConsulError``."""
-    # The table is long, and most agents ask nothing this way.
+    """Call a method in ``server.NEWCOMERS`` over TLS; raise ``ConsulError`` on
+    failure.
+    """
+    # Imported here because the table is large and most agents never need this call.
     from pyconsul.net.rpc.codec.methods import METHODS
 
     codec = METHODS[method]
@@ -51,7 +53,7 @@ async def call_without_certificate(
         reason = str(error) or "i/o timeout"
         raise ConsulError(f"rpcinsecure error making call: {reason}") from None
     finally:
-        writer.transport.abort()  # nothing else comes
+        writer.transport.abort()  # No more data is expected.
     header, body = pair
     if refusal := str(header.get("Error", "")):
         raise error_from_text(f"rpcinsecure error making call: {refusal}")

@@ -1,7 +1,7 @@
-"""Replies with very many items: written and read by turns.
+"""Encode and decode replies with very many items in time slices.
 
-A reply has its items in one member, ``RpcMethod.many``. They cross the wire as in any
-other reply; only nothing else waits until all of them are encoded or decoded.
+The items are in the reply field named by ``RpcMethod.many``. The wire format is the
+same as for any reply; slicing only keeps the work from blocking the event loop.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from pyconsul.types.gomsgpack import msgpack, pack
 from pyconsul.types.messages import Reply
 
 LONG = 500
-"""Items up to which a reply is written or read at once."""
+"""Replies with up to this many items are encoded or decoded in one step."""
 
 PIECE = 1 << 20
-"""Bytes of a reply that are handed on together."""
+"""Approximate size in bytes of each chunk of an encoded reply."""
 
-_BATCH = 100  # items encoded or decoded between two looks at the time
+_BATCH = 100  # Items encoded or decoded between time checks.
 
 
 def is_long(method: RpcMethod, items: object) -> bool:
-    """Tell whether a reply has too many items to be dealt with at once."""
+    """Return whether a reply has too many items to be processed in one step."""
     return (
         bool(method.many)
         and isinstance(items, list)
@@ -35,7 +35,7 @@ def is_long(method: RpcMethod, items: object) -> bool:
 def encode_long(
     header: Mapping[str, Any], method: RpcMethod, reply: Reply, args: Any
 ) -> SlicedWork[list[bytes]]:
-    """Return what ``encode_pair`` would, in pieces."""
+    """Encode a reply in time slices; the chunks join to ``encode_pair``'s output."""
     items: list[Any] = reply.value
     empty = method.reply_to_plain(_with(reply, items[:0]), args)
     packer = msgpack.Packer()
@@ -50,7 +50,7 @@ def encode_long(
         for at in range(0, len(items), _BATCH):
             some = items[at : at + _BATCH]
             plain = method.reply_to_plain(_with(reply, some), args)[name]
-            # Without the head of an array, which has three bytes from 16 items on.
+            # Strip the array header: one byte below 16 items, else three bytes.
             part = pack(plain)[1 if len(some) < 16 else 3 :]
             parts.append(part)
             size += len(part)
@@ -62,14 +62,14 @@ def encode_long(
 
 
 def read_long(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
-    """Return what ``reply_from_plain`` would; raises ``ConsulError``."""
+    """Decode a reply in time slices; raise ``ConsulError`` if it is malformed."""
     items: list[Any] = plain[method.many]
     reply = method.reply_from_plain({**plain, method.many: None}, args)
     found: list[Any] = _Items()
     for at in range(0, len(items), _BATCH):
         some = {**plain, method.many: items[at : at + _BATCH]}
         found += method.reply_from_plain(some, args).value
-        # Freed now: all at once would take long, too.
+        # Free the items now, because freeing all at the end would also block.
         items[at : at + _BATCH] = [None] * len(some[method.many])
         yield
     reply.value = found
@@ -77,7 +77,7 @@ def read_long(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
 
 
 class _Items(list[Any]):
-    """A long list that frees what it held by turns, too."""
+    """A large list that frees its items in time slices when it is deleted."""
 
     def __del__(self) -> None:
         run_sliced(_free(self[:]))

@@ -1,9 +1,8 @@
-"""Calls to servers: one multiplexed connection an address, dialed on demand.
+"""The RPC client: one multiplexed connection per server, dialed on demand.
 
-``RpcPool.call`` answers by a plain future. Calls of one turn of the loop leave
-in one write; each call in flight has a yamux stream of its own, and idle
-streams are used again. A future that is cancelled resets its stream, which
-makes the server drop the call.
+``RpcPool.call`` returns a plain future. Calls made in one event loop iteration are sent
+in one write. Each call in flight has its own yamux stream, and idle streams are reused.
+Cancelling a future resets its stream, which makes the server drop the call.
 """
 
 from __future__ import annotations
@@ -57,31 +56,33 @@ _TAG = b"\x04"
 
 
 class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits of the pool; seconds, bytes, counts."""
+    """The timeouts (in seconds) and size limits of an RPC connection pool."""
 
     dial_timeout_s: float = 10.0
     idle_s: float = 120.0
-    """A connection without calls is closed after this."""
+    """A connection is closed after this long without calls."""
     idle_streams: int = 32
-    """Streams kept for reuse (64 on servers)."""
+    """The number of idle streams kept for reuse (64 on servers)."""
     max_reply: int = 256 * MIB
     max_waiting: int = 65536
-    """Calls of one connection that wait for it, or for a stream."""
+    """Maximum number of calls queued for a connection or for a free stream."""
     tick_s: float = 0.25
-    """How exactly time-outs are kept."""
+    """The resolution of timeouts."""
     silence_s: float = math.inf
-    """A peer that says nothing for so long after a call is asked if it lives."""
+    """A server that is silent for this long after a call is sent a ping."""
     doubt_s: float = math.inf
-    """Who does not even answer that for so long is told to ``RpcPool.on_silent``;
-    for longer if that is what it usually takes."""
+    """A server that ignores a ping for this long is reported to ``RpcPool.on_silent``.
+
+    The wait is longer on a connection with a high RTT.
+    """
     yamux: YamuxSettings = YamuxSettings()
 
 
 class _Call(asyncio.Future[Reply]):
-    """A call under way: the caller's future, and where the answer will come.
+    """The future of an RPC in flight, along with its connection and stream.
 
-    ``cancel`` is overridden rather than watched by a callback, which would
-    cost every call a turn of the loop.
+    ``cancel`` is overridden because a done callback would cost every call an extra
+    event loop iteration.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class _Call(asyncio.Future[Reply]):
         self.stream = 0
 
     def cancel(self, msg: Any | None = None) -> bool:
-        """Cancel; the server is told by a reset of the stream."""
+        """Cancel the call and notify the server by resetting its stream."""
         if not super().cancel(msg):
             return False
         if self.link is not None:
@@ -110,14 +111,14 @@ class _Call(asyncio.Future[Reply]):
         return True
 
     def fail(self, error: ConsulError) -> None:
-        """End with an error, unless it is over."""
+        """Fail the call with ``error``, unless it is already done."""
         self.link = None
         if not self.done():
             self.set_exception(error)
 
 
 class _Stream:
-    """A stream of ours: the call it carries, if any."""
+    """An outbound yamux stream and the call that currently uses it, if any."""
 
     __slots__ = ("call", "reader")
 
@@ -127,10 +128,10 @@ class _Stream:
 
 
 class RpcPool:
-    """Multiplexed connections to servers; every method runs on one loop.
+    """A pool of multiplexed connections to servers, for use on a single event loop.
 
-    Requests that name no datacenter are for ``datacenter``, and say so: Consul
-    1.7.3 does not take none for its own (observed).
+    A request without a datacenter is sent with ``datacenter`` filled in, because Consul
+    1.7.3 does not treat an empty value as its own datacenter (observed).
     """
 
     def __init__(
@@ -145,10 +146,10 @@ class RpcPool:
         self._datacenter = datacenter
         self._tls = tls
         self.on_silent: Callable[[str], None] | None = None
-        """Gets the address of a server that may be gone; its calls go on."""
+        """Called with the address of an unresponsive server, whose calls continue."""
         self._methods = known_methods() if methods is None else methods
         self._by_address: dict[str, _ClientLink] = {}
-        self._links: set[_ClientLink] = set()  # also those that take no new calls
+        self._links: set[_ClientLink] = set()  # Includes draining connections.
         self._dials: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._tick_at = 0.0
@@ -187,7 +188,7 @@ class RpcPool:
         return call
 
     async def close(self) -> None:
-        """Close every connection; calls under way fail."""
+        """Close every connection and fail the calls in flight."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -202,16 +203,16 @@ class RpcPool:
         await asyncio.gather(*(link.lost for link in links))
 
     def renew(self) -> None:
-        """Make new connections for new calls: there may be TLS, or no more."""
+        """Use new connections for future calls, as needed after TLS settings change."""
         self._by_address.clear()
 
     def forget(self, link: _ClientLink) -> None:
-        """Give the connection no new calls."""
+        """Stop assigning new calls to a connection."""
         if self._by_address.get(link.address) is link:
             del self._by_address[link.address]
 
     def lost(self, link: _ClientLink) -> None:
-        """Tick the connection no more."""
+        """Remove a closed connection from the pool."""
         self.forget(link)
         self._links.discard(link)
 
@@ -242,7 +243,7 @@ class RpcPool:
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now = loop.time()
         if now - self._tick_at > self.limits.tick_s:
-            # We stood still: servers are judged once what they said has been read.
+            # The loop was blocked: read pending responses before checking timeouts.
             self._tick_in(loop, 0.0)
             return
         for link in list(self._links):
@@ -257,7 +258,7 @@ class RpcPool:
 
 
 class _ClientLink(YamuxLink):
-    """A connection to one server: calls wait, run, and give streams back."""
+    """A yamux connection to one server that queues calls and assigns them streams."""
 
     def __init__(
         self, pool: RpcPool, loop: asyncio.AbstractEventLoop, address: str
@@ -265,35 +266,35 @@ class _ClientLink(YamuxLink):
         super().__init__(loop, client=True, settings=pool.limits.yamux)
         self.address = address
         self.lost: asyncio.Future[None] = loop.create_future()
-        """Done when the connection is closed, or could not be made."""
+        """Resolves when the connection is closed or the dial has failed."""
         self._pool = pool
         self._limits = pool.limits
         self._waiting: deque[_Call] = deque()
         self._streams: dict[int, _Stream] = {}
-        self._idle: list[int] = []  # the last one used is the next one used
-        self._idle_low = 0  # the fewest of them since the last tick
+        self._idle: list[int] = []  # Reused in LIFO order.
+        self._idle_low = 0  # Minimum idle count since the last tick.
         self._idle_since = loop.time()
         self._running = 0
         self._dialed_at = loop.time()
         self._begun_at = 0.0
-        """When the last call began; 0 once the peer has shown that it lives."""
-        self._doubted = False
+        """When the last call started, or 0 once its liveness check is done."""
+        self._unresponsive = False
 
     # Calls.
 
     def submit(self, call: _Call) -> None:
-        """Send a call, or let it wait for the connection or for a stream."""
+        """Send a call, or queue it until the connection or a stream is available."""
         call.link = self
         if self.transport is None or self._waiting:
             if len(self._waiting) >= self._limits.max_waiting:
-                call.fail(broken_call("too many calls wait", sent=False))
+                call.fail(broken_call("too many calls are queued", sent=False))
             else:
                 self._waiting.append(call)
         elif not self._begin(call):
             self._waiting.append(call)
 
     def abandon(self, call: _Call) -> None:
-        """Forget a call nobody waits for; the server learns it by RST."""
+        """Drop a cancelled or timed-out call and reset its stream."""
         call.link = None
         stream = self._streams.get(call.stream)
         if stream is not None and stream.call is call:
@@ -303,7 +304,9 @@ class _ClientLink(YamuxLink):
             self.schedule_flush()
 
     def _begin(self, call: _Call) -> bool:
-        """Send a call on an idle or a new stream; whether there was one."""
+        """Send a call on an idle or new stream; return ``False`` if none is
+        available.
+        """
         session = self.session
         if self._idle:
             ident = self._idle.pop()
@@ -331,8 +334,8 @@ class _ClientLink(YamuxLink):
             waiting.popleft()
 
     def _close_idle(self) -> None:
-        """Close streams beyond those to keep, when none of them was needed."""
-        # Not as each call ends: a steady load would open them again at once.
+        """Close the surplus streams that stayed idle during the whole last tick."""
+        # Closing them as each call ends would make a steady load reopen them.
         excess = self._idle_low - self._limits.idle_streams
         if excess > 0:
             for ident in self._idle[:excess]:
@@ -346,14 +349,14 @@ class _ClientLink(YamuxLink):
         if not self._running:
             self._idle_since = self.loop.time()
 
-    # The connection's life.
+    # Connection lifecycle.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         if self.gone:
             cast(asyncio.Transport, transport).abort()
             return
-        # At least that, until a ping has measured it.
+        # Use the dial time as the RTT until a ping has measured it.
         self.session.round_trip_s = self.loop.time() - self._dialed_at
         cast(asyncio.Transport, transport).write(_TAG)
         self._begin_waiting()
@@ -364,19 +367,19 @@ class _ClientLink(YamuxLink):
         succeed(self.lost, None)
 
     def not_connected(self, error: RpcConnectionError) -> None:
-        """Fail what waits: there will be no connection."""
+        """Fail the queued calls after the dial has failed."""
         if self.transport is not None:
-            return  # it was made while the dial was given up; its loss is told
+            return  # It connected during cancellation; connection_lost follows.
         self._pool.lost(self)
         self.gone = True
         self._fail_waiting(error)
         succeed(self.lost, None)
 
     def close(self) -> None:
-        """Close in order; calls under way fail."""
+        """Close the connection gracefully and fail the calls in flight."""
         self.session.go_away()
         if self.transport is None and not self.gone:
-            return  # the dial's cancellation ends it
+            return  # Cancelling the dial cleans up.
         self.drop("EOF")
 
     def tick(self, now: float) -> None:
@@ -398,11 +401,11 @@ class _ClientLink(YamuxLink):
             if self._running:
                 self.session.ping(now)
             self._begun_at = 0.0
-        patience_s = max(self._limits.doubt_s, 1.5 * self.session.round_trip_s)
-        doubted = self.session.unheard_s(now) >= patience_s
-        if doubted and not self._doubted and self._pool.on_silent is not None:
+        timeout_limit_s = max(self._limits.doubt_s, 1.5 * self.session.round_trip_s)
+        unresponsive = self.session.unheard_s(now) >= timeout_limit_s
+        if unresponsive and not self._unresponsive and self._pool.on_silent is not None:
             self._pool.on_silent(self.address)
-        self._doubted = doubted
+        self._unresponsive = unresponsive
         super().tick(now)
         idle = not self._running and not self._waiting
         if idle and not self.gone:
@@ -454,7 +457,7 @@ class _ClientLink(YamuxLink):
     def _on_data(self, ident: int, stream: _Stream, data: bytes) -> None:
         call = stream.call
         if call is None:
-            self._discard(ident)  # nothing was asked
+            self._discard(ident)  # Unsolicited data.
             return
         try:
             pair = stream.reader.feed(data)
@@ -481,7 +484,7 @@ class _ClientLink(YamuxLink):
         text: str = header.get("Error", "")
         ending = text.startswith(ENDING) or self.session.pending(ident)
         if ending or stream.reader.buffered:
-            self._discard(ident)  # the server closes it, or answers unasked
+            self._discard(ident)  # The stream is closing or has extra data.
         else:
             self._idle.append(ident)
         if call.done():
@@ -508,7 +511,7 @@ class _ClientLink(YamuxLink):
         except ConsulError as error:
             call.set_exception(error)
         except Exception as error:
-            _log.exception("rpc: the reply of %s cannot be read", call.name)
+            _log.exception("rpc: cannot decode the reply of %s", call.name)
             call.set_exception(
                 ConsulError(f"{call.name}: bad reply: {type(error).__name__}")
             )
@@ -519,7 +522,7 @@ class _ClientLink(YamuxLink):
                 link_futures(reply, call)
 
     def _on_end(self, ident: int, *, sent: bool) -> None:
-        """Fail the call of a stream the server ended, or take it out of use."""
+        """Remove a stream that the server closed, and fail its call if it has one."""
         stream = self._streams.pop(ident, None)
         if stream is None:
             return

@@ -1,7 +1,8 @@
-"""The RPC port: the first byte of a connection says what it carries.
+"""The listener on the RPC port. A connection's first byte (tag) selects its protocol.
 
-Tags: 0 calls on the bare connection, 1 Raft, 4 calls on yamux streams, 5 a
-snapshot stream, 6 gossip of network areas, 8 gRPC. Everything else is closed.
+The tags are 0 (calls without multiplexing), 1 (Raft), 3 (TLS), 4 (calls over yamux), 5
+(snapshot), 6 (network area gossip), 7 (TLS without a client certificate) and 8 (gRPC).
+Connections with any other tag are closed.
 """
 
 from __future__ import annotations
@@ -52,49 +53,50 @@ TAG_MULTIPLEX = 4
 TAG_SNAPSHOT = 5
 TAG_GOSSIP = 6
 TAG_GRPC = 8
-_POLL_S = 0.01  # while stopping
+_POLL_S = 0.01  # Polling interval during shutdown.
 NEWCOMERS = frozenset({"AutoEncrypt.Sign", "AutoConfig.InitialConfiguration"})
-"""What agents may call that have no certificate yet."""
+"""The RPC methods that an agent can call before it has a certificate."""
 _REFUSED = {
     TAG_TLS: "TLS is not configured",
-    TAG_MULTIPLEX_OLD: "the old multiplexing is not served",
+    TAG_MULTIPLEX_OLD: "legacy multiplexing is not supported",
     TAG_NEWCOMER: "TLS is not configured",
     0x16: "TLS is not configured",
 }
 
 
 class Acceptor(Protocol):
-    """Who takes connections with the tag of Raft, or of gossip."""
+    """A handler for connections with the Raft or gossip tag."""
 
     def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> Coroutine[Any, Any, None]:
-        """Serve the connection until it ends; run in a task of the server."""
+        """Serve a connection until it closes. The server runs this in a task."""
         ...
 
 
 CLIENT_CONNECTIONS = Limit(100, "rpc_conns_per_client")
-"""RPC connections of one address (`limits.rpc_max_conns_per_client`); one more is
-closed."""
+"""RPC connections from one IP address (`limits.rpc_max_conns_per_client`); additional
+connections are closed.
+"""
 
 
 class RpcServerLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits of the RPC port; seconds, bytes, counts (0: no limit)."""
+    """The timeouts (in seconds) and size limits of the RPC server; 0 means no limit."""
 
     max_conns_per_client: int = 100
     handshake_timeout_s: float = 5.0
     max_message: int = 64 * MIB
     max_buffered: int = 256 * MIB
-    """Incomplete messages of one connection."""
+    """Maximum bytes of incomplete messages per connection."""
     max_held: int = 256 * 1024
-    """Bytes read ahead on a bare connection while a call runs."""
+    """Maximum bytes read ahead on a non-multiplexed connection while a call runs."""
     stop_grace_s: float = 0.5
     tick_s: float = 1.0
     yamux: YamuxSettings = YamuxSettings()
 
 
 class RpcServer:
-    """Listens on the RPC port and serves ``caller`` there."""
+    """Listens on the RPC port and dispatches requests to ``caller``."""
 
     def __init__(
         self,
@@ -108,7 +110,9 @@ class RpcServer:
         raft_names: Sequence[str] = (),
         methods: Methods | None = None,
     ) -> None:
-        """``raft_names``: who comes by TLS for Raft has one in its certificate."""
+        """Create the server. Raft peers on TLS need a certificate for a ``raft_names``
+        name.
+        """
         self._caller = caller
         self.limits = limits or RpcServerLimits()
         methods = known_methods() if methods is None else methods
@@ -130,23 +134,23 @@ class RpcServer:
 
     @property
     def connections(self) -> int:
-        """How many connections there are."""
+        """The number of open connections."""
         return len(self._transports)
 
     @property
     def most_connections(self) -> int:
-        """How many connections the client with the most of them has."""
+        """The largest number of open connections from a single IP address."""
         return max(self._by_ip.values(), default=0)
 
     @property
     def address(self) -> tuple[str, int]:
-        """The address bound, once started: (ip, port)."""
+        """The bound (IP, port) of a started server."""
         assert self._servers, "the server is not started"
         name = self._servers[0].sockets[0].getsockname()
         return cast(str, name[0]), cast(int, name[1])
 
     async def start(self, host: str, port: int, *more_hosts: str) -> None:
-        """Listen. Raises ``StartError``."""
+        """Listen on ``port`` at each host; raise ``StartError`` if binding fails."""
         self._loop = asyncio.get_running_loop()
         for one in (host, *more_hosts):
             try:
@@ -165,7 +169,7 @@ class RpcServer:
         self._timer = self._loop.call_later(self.limits.tick_s, self._tick)
 
     async def stop(self) -> None:
-        """Listen no more, let running calls finish briefly, close everything."""
+        """Stop listening, wait briefly for running calls, and close all connections."""
         if not self._servers or self._loop is None:
             return
         for server in self._servers:
@@ -184,7 +188,7 @@ class RpcServer:
         for transport in list(self._transports):
             transport.close()
         await asyncio.gather(*tasks, return_exceptions=True)
-        # A peer that reads nothing must not hold the stop up.
+        # A peer that stops reading must not delay the shutdown.
         for _ in range(100):
             if not self._transports:
                 break
@@ -202,7 +206,7 @@ class RpcServer:
         return self._loop
 
     def admit(self, transport: asyncio.BaseTransport) -> bool:
-        """Count a connection; whether its source may have another one."""
+        """Register a connection; return ``False`` if its IP address is at the limit."""
         ip = peer_address(transport.get_extra_info("peername"))
         limit = self.limits.max_conns_per_client
         if limit > 0 and self._by_ip[ip] >= limit:
@@ -213,7 +217,7 @@ class RpcServer:
         return True
 
     def forget(self, transport: asyncio.BaseTransport) -> None:
-        """Count a connection out."""
+        """Unregister a closed connection."""
         ip = self._transports.pop(transport, None)
         if ip is not None:
             self._by_ip[ip] -= 1
@@ -221,8 +225,8 @@ class RpcServer:
                 del self._by_ip[ip]
 
     def serve(self, transport: asyncio.Transport, tag: int, rest: bytes = b"") -> None:
-        """Go on with a connection whose first byte was ``tag``."""
-        if reason := self._is_refused(transport, tag):
+        """Hand a connection to the protocol selected by its first byte, ``tag``."""
+        if reason := self._rejection_reason(transport, tag):
             peer = transport.get_extra_info("peername")
             _log.warning("%s: conn=from=%s:%d", reason, *peer[:2])
             transport.close()
@@ -233,7 +237,7 @@ class RpcServer:
             _switch(transport, link, rest)
         elif tag == TAG_SINGLE:
             _switch(transport, SingleLink(self, transport, self.service), rest)
-        elif tag == TAG_NEWCOMER and _is_secured(transport):
+        elif tag == TAG_NEWCOMER and _is_tls(transport):
             _switch(transport, SingleLink(self, transport, self.for_newcomers), rest)
         elif tag == TAG_RAFT and self.raft is not None:
             reader, writer = self.open_streams(transport, rest)
@@ -247,11 +251,11 @@ class RpcServer:
             tag in (TAG_TLS, TAG_NEWCOMER)
             and self._tls is not None
             and self._tls.answers
-            and not _is_secured(transport)
+            and not _is_tls(transport)
         ):
-            transport.pause_reading()  # what comes next is not for us
+            transport.pause_reading()  # The TLS handshake follows.
             new = tag == TAG_NEWCOMER
-            task = self.loop.create_task(self._secure(transport, self._tls, new=new))
+            task = self.loop.create_task(self._start_tls(transport, self._tls, new=new))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         elif tag == TAG_GRPC:
@@ -263,25 +267,28 @@ class RpcServer:
             _log.warning("rpc: %s: byte=%d from=%s", reason, tag, peer)
             transport.close()
 
-    def _is_refused(self, transport: asyncio.Transport, tag: int) -> str:
-        """Return why a connection that is not secured enough ends."""
-        if not _is_secured(transport):
+    def _rejection_reason(self, transport: asyncio.Transport, tag: int) -> str:
+        """Return why a connection violates the TLS requirements, or "" if it does
+        not.
+        """
+        if not _is_tls(transport):
             wanted = self._tls is not None and self._tls.verify_incoming
             if wanted and tag not in (TAG_TLS, TAG_NEWCOMER):
                 return "Non-TLS connection attempted with VerifyIncoming set"
         elif tag == TAG_RAFT and self.raft_names:
-            shown = transport.get_extra_info("ssl_object")
-            return check_names(shown, self.raft_names)
+            ssl_object = transport.get_extra_info("ssl_object")
+            return check_names(ssl_object, self.raft_names)
         return ""
 
-    async def _secure(
+    async def _start_tls(
         self, plain: asyncio.Transport, tls: IncomingTls, *, new: bool
     ) -> None:
-        """Go on by TLS, where one of the other tags follows.
+        """Upgrade a connection to TLS, after which the client sends another tag.
 
-        From who is ``new`` calls come at once, and few may.
+        If ``new`` is set, the client has no certificate: it sends no second tag and can
+        call only the ``NEWCOMERS`` methods.
         """
-        inside = _Newcomer(self) if new else _Secured(self)
+        inside = _TlsWithoutCertificate(self) if new else _TlsTag(self)
         timeout_s = self.limits.handshake_timeout_s
         try:
             secured = await self.loop.start_tls(
@@ -294,7 +301,7 @@ class RpcServer:
         except OSError as error:
             peer = plain.get_extra_info("peername")
             reason = describe_handshake_error(error)
-            _log.warning('rpc: no TLS: from=%s error="%s"', peer, reason)
+            _log.warning('rpc: TLS handshake failed: from=%s error="%s"', peer, reason)
             plain.abort()
             secured = None
         self.forget(plain)
@@ -304,7 +311,7 @@ class RpcServer:
     async def _serve_grpc(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        # Only client agents of Consul come this way: HTTP/2 is imported for them.
+        # Only Consul's client agents use gRPC here, so HTTP/2 is imported on demand.
         from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
         from pyconsul.net.rpc.streaming.subscribe import PATH, subscribe
 
@@ -314,7 +321,9 @@ class RpcServer:
     def open_streams(
         self, transport: asyncio.Transport, rest: bytes
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Hand a connection over to asyncio streams; ``rest`` was read already."""
+        """Wrap a connection in asyncio streams; ``rest`` holds the bytes already
+        read.
+        """
         reader = asyncio.StreamReader(limit=READER_LIMIT, loop=self.loop)
         protocol = CountedStreams(self, transport, reader)
         transport.set_protocol(protocol)
@@ -329,7 +338,7 @@ class RpcServer:
         writer: asyncio.StreamWriter,
         serving: Coroutine[Any, Any, None],
     ) -> None:
-        """Run a connection's coroutine in a task, and close after it."""
+        """Run a connection's handler in a task and close the connection afterwards."""
 
         async def whole() -> None:
             try:
@@ -344,11 +353,11 @@ class RpcServer:
         task = self.loop.create_task(whole())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        # It never began if the server stopped at once.
+        # The coroutine never starts if the task is cancelled immediately.
         task.add_done_callback(lambda _: serving.close())
 
     def forget_link(self, link: ServerLink) -> None:
-        """Tick a link no more."""
+        """Unregister a closed yamux connection so that it gets no more ticks."""
         self._links.discard(link)
 
     def _tick(self) -> None:
@@ -361,14 +370,14 @@ class RpcServer:
 def _switch(
     transport: asyncio.Transport, protocol: asyncio.Protocol, rest: bytes
 ) -> None:
-    """Give the connection to ``protocol``, with what was read of it."""
+    """Switch a connection to ``protocol`` and replay the bytes already read."""
     transport.set_protocol(protocol)
     if rest:
         protocol.data_received(rest)
 
 
-class _Tagged(asyncio.BaseProtocol):
-    """A connection whose tag has to come in time."""
+class _AwaitingTag(asyncio.BaseProtocol):
+    """A new connection that must send its tag byte before the handshake timeout."""
 
     def __init__(self, server: RpcServer) -> None:
         self._server = server
@@ -378,7 +387,7 @@ class _Tagged(asyncio.BaseProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         if not self._server.admit(transport):
-            # Consul closes the excess connection without a word.
+            # Consul closes the excess connection without a response.
             self._transport.abort()
             return
         self._timer = self._server.loop.call_later(
@@ -386,7 +395,7 @@ class _Tagged(asyncio.BaseProtocol):
         )
 
     def tagged(self, tag: int, rest: bytes = b"") -> None:
-        """Go on, unless the connection was refused."""
+        """Serve the connection according to its tag, unless it was rejected."""
         if self._timer is None or self._transport is None:
             return
         self._timer.cancel()
@@ -400,8 +409,8 @@ class _Tagged(asyncio.BaseProtocol):
             self._server.forget(self._transport)
 
 
-class _FirstByte(_Tagged, asyncio.BufferedProtocol):
-    """Reads the tag and no further: the handshake of TLS may come after it."""
+class _FirstByte(_AwaitingTag, asyncio.BufferedProtocol):
+    """Reads only the tag byte, because a TLS handshake may follow it."""
 
     def __init__(self, server: RpcServer) -> None:
         super().__init__(server)
@@ -414,8 +423,8 @@ class _FirstByte(_Tagged, asyncio.BufferedProtocol):
         self.tagged(self._tag[0])
 
 
-class _Secured(_Tagged, asyncio.Protocol):
-    """What comes by TLS; it may come before the connection is said to be there."""
+class _TlsTag(_AwaitingTag, asyncio.Protocol):
+    """Reads the tag sent over TLS; data can arrive before ``connection_made``."""
 
     _early = b""
 
@@ -430,8 +439,8 @@ class _Secured(_Tagged, asyncio.Protocol):
             self.tagged(self._early[0], self._early[1:])
 
 
-class _Newcomer(_Secured):
-    """Who comes without a certificate: there is no tag, calls follow at once."""
+class _TlsWithoutCertificate(_TlsTag):
+    """A TLS connection without a client certificate; calls follow with no tag."""
 
     def data_received(self, data: bytes) -> None:
         self._early += data
@@ -439,5 +448,5 @@ class _Newcomer(_Secured):
             self.tagged(TAG_NEWCOMER, self._early)
 
 
-def _is_secured(transport: asyncio.Transport) -> bool:
+def _is_tls(transport: asyncio.Transport) -> bool:
     return transport.get_extra_info("ssl_object") is not None

@@ -1,8 +1,8 @@
-"""The servers a client agent knows, in the order they are asked (pure).
+"""A client agent's list of servers, in order of preference (sans-IO).
 
-The first is asked for everything; one that fails goes to the end. A rebalance
-shuffles the list and brings the first that answers a ping to the front, so that
-the agents of a cluster spread over its servers.
+All requests go to the first server, and a server that fails moves to the end. A
+rebalance shuffles the list and moves the first server that responds to a ping to the
+front, which spreads a cluster's agents across its servers.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from random import Random
 REBALANCE_MIN_S = 120.0
 REBALANCE_STAGGER_S = 60.0
 REBALANCE_PER_NODE_S = 0.015625
-"""All agents together rebalance at most 64 times a second for each server."""
+"""Limits all agents together to 64 rebalances per second per server."""
 
 OFFLINE_RETRY_S = 10.0
-"""When no server answered a ping, they are asked again this soon."""
+"""Seconds until the next ping attempt when no server has responded."""
 
 
 class ServerList:
-    """Names and addresses (``ip:port``) of servers of one datacenter."""
+    """The names and addresses (``ip:port``) of one datacenter's servers."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
         self._order: list[str] = []
         self._names: dict[str, str] = {}
         self.offline = False
-        """No server answered the last pings; an added server ends it."""
+        """Whether all servers failed the last pings. Adding a server clears it."""
 
     @property
     def first(self) -> str:
-        """The server to ask; empty when none is known, or all are offline."""
+        """The preferred server's address, or "" if there is none or all are offline."""
         return self._order[0] if self._order and not self.offline else ""
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All servers in their order."""
+        """The addresses of all servers, in order of preference."""
         return tuple(self._order)
 
     def __len__(self) -> int:
         return len(self._order)
 
     def add(self, name: str, address: str) -> str:
-        """Add a server, or note its new address; returns the one it replaced.
+        """Add a server or update its address; return the replaced address, or "".
 
-        New servers come to a random place, so that agents spread over them.
+        A new server gets a random position, so that agents spread across the servers.
         """
         self.offline = False
         old = self._names.get(name, "")
@@ -59,33 +59,37 @@ class ServerList:
         return old
 
     def remove(self, name: str) -> str:
-        """Forget a server; returns the address it had, or nothing."""
+        """Remove a server and return its address, or "" if it was unknown."""
         address = self._names.pop(name, "")
         if address:
             self._order.remove(address)
         return address
 
     def fail(self, address: str) -> None:
-        """A call to ``address`` failed: if it was the first, it becomes the last."""
+        """Move a server to the end after a failed call, if it is currently the
+        first.
+        """
         if len(self._order) > 1 and self._order[0] == address:
             self._order.append(self._order.pop(0))
 
     def put_last(self, name: str) -> None:
-        """Ask a server only when no other answers."""
+        """Move the named server to the end of the list."""
         if address := self._names.get(name):
             self._order.remove(address)
             self._order.append(address)
 
     def shuffle(self) -> list[str]:
-        """Begin a rebalance: return the servers in the order to ping them."""
+        """Start a rebalance: return the addresses in the order in which to ping
+        them.
+        """
         order = list(self._order)
         self._random.shuffle(order)
         return order
 
     def settle(self, order: list[str], healthy: str) -> None:
-        """End a rebalance: ``healthy`` answered, or none did when it is empty.
+        """Finish a rebalance; ``healthy`` is the server that responded, or "" if none.
 
-        Servers added or removed while pings were under way stay so.
+        Servers added or removed during the pings stay added or removed.
         """
         if not healthy:
             self.offline = bool(self._order)
@@ -101,12 +105,12 @@ class ServerList:
         """Return seconds until the next rebalance in a cluster of ``nodes``."""
         if self.offline:
             return OFFLINE_RETRY_S * (0.5 + self._random.random())
-        calm = REBALANCE_MIN_S + self._random.random() * REBALANCE_STAGGER_S
-        return max(calm, REBALANCE_PER_NODE_S * nodes / max(len(self._order), 1))
+        minimum_s = REBALANCE_MIN_S + self._random.random() * REBALANCE_STAGGER_S
+        return max(minimum_s, REBALANCE_PER_NODE_S * nodes / max(len(self._order), 1))
 
 
 class TokenBucket:
-    """``rate`` calls a second, with up to ``burst`` at once."""
+    """A rate limiter that allows ``rate`` calls per second and bursts of ``burst``."""
 
     def __init__(self, rate: float, burst: int, clock: Callable[[], float]) -> None:
         self._rate = rate
@@ -116,7 +120,7 @@ class TokenBucket:
         self._at = clock()
 
     def take(self) -> bool:
-        """Tell whether one more call may be made now."""
+        """Consume a token if one is available; return whether the call is allowed."""
         now = self._clock()
         self._tokens = min(self._burst, self._tokens + (now - self._at) * self._rate)
         self._at = now

@@ -1,7 +1,8 @@
-"""Archives over RPC: tag 5, a request map, bytes; a reply map, bytes.
+"""The client and server sides of snapshot save and restore over RPC (tag 5).
 
-Both sides are here. An archive goes through files without
-names, so that its size costs no memory; its end is the end of the connection.
+The client sends a request map and the server a reply map; an archive follows the map as
+raw bytes and ends when the connection closes. Archives are buffered in anonymous
+temporary files, so their size does not affect memory use.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ from pyconsul.types.snapshots import (
 from pyconsul_client.formats.host_port import split_host_port
 
 PIECE = 256 * 1024
-"""Bytes of an archive under way at once."""
+"""The chunk size in bytes for transferring an archive."""
 
 CONNECT_S = 10.0
 ANSWER_S = 600.0
-"""How long a server may be silent: it checks and restores a whole archive."""
+"""The read timeout in seconds; long enough to verify and restore a whole archive."""
 
 _TAG = b"\x05"
 _MAX_REPLY = 64 * 1024
@@ -43,7 +44,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class FileSnapshot:
-    """A ``SavedSnapshot`` that is complete, in a file read from its beginning."""
+    """A ``SavedSnapshot`` that reads a complete archive from a local file."""
 
     def __init__(self, reply: SnapshotReply, file: BinaryIO) -> None:
         self.reply = reply
@@ -51,16 +52,16 @@ class FileSnapshot:
         file.seek(0)
 
     async def read(self) -> bytes:
-        """See ``SavedSnapshot``."""
+        """Return the next chunk of the archive, or ``b""`` at its end."""
         return await asyncio.to_thread(self._file.read, PIECE)
 
     def close(self) -> None:
-        """See ``SavedSnapshot``."""
+        """Close and discard the archive file."""
         dispose(self._file)
 
 
 class _StreamSnapshot:
-    """A ``SavedSnapshot`` on its way from another server."""
+    """A ``SavedSnapshot`` that streams an archive from another server."""
 
     def __init__(self, reply: SnapshotReply, rest: bytes, streams: Streams) -> None:
         self.reply = reply
@@ -68,7 +69,7 @@ class _StreamSnapshot:
         self._reader, self._writer = streams
 
     async def read(self) -> bytes:
-        """See ``SavedSnapshot``."""
+        """Return the next chunk of the archive, or ``b""`` at its end."""
         if self._rest:
             piece, self._rest = self._rest, b""
             return piece
@@ -78,17 +79,18 @@ class _StreamSnapshot:
             raise ConsulError(f"snapshot stream broke: {error}") from error
 
     def close(self) -> None:
-        """See ``SavedSnapshot``."""
+        """Close the connection to the server."""
         self._writer.close()
 
 
-# -- asking
+# -- client side
 
 
 class SnapshotClient:
-    """Asks servers. Where nobody listens, ``RpcConnectionError`` has no ``sent``.
+    """Sends snapshot save and restore requests to servers.
 
-    As in ``RpcPool``, requests without a datacenter are for ``datacenter``.
+    A failed dial raises ``RpcConnectionError`` with ``sent`` false. As in ``RpcPool``,
+    a request without a datacenter is sent with ``datacenter`` filled in.
     """
 
     def __init__(self, *, datacenter: str = "", tls: OutgoingTls | None = None) -> None:
@@ -96,11 +98,11 @@ class SnapshotClient:
         self._tls = tls
 
     async def save(self, address: str, request: SnapshotRequest) -> SavedSnapshot:
-        """Begin to save; raises ``ConsulError``."""
+        """Request a snapshot and return its stream; can raise ``ConsulError``."""
         streams = await self._open(address, request)
         try:
-            _end(streams[1])
-            reply, rest = await self._answer(address, streams[0])
+            _half_close(streams[1])
+            reply, rest = await self._read_reply(address, streams[0])
         except BaseException:
             streams[1].close()
             raise
@@ -109,16 +111,16 @@ class SnapshotClient:
     async def restore(
         self, address: str, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Send an archive from where it stands; raises ``ConsulError``."""
+        """Upload an archive, from its current position; can raise ``ConsulError``."""
         names = self._tls and self._tls.names(*split_host_port(address))
-        if names is not None:  # by TLS, where the end of an archive is not told
+        if names is not None:  # TLS has no half-close, so send the size.
             start = archive.tell()
             request = replace(request, size=archive.seek(0, os.SEEK_END) - start)
             archive.seek(start)
         reader, writer = await self._open(address, request)
         try:
             await self._send(writer, archive)
-            reply, _ = await self._answer(address, reader)
+            reply, _ = await self._read_reply(address, reader)
             return reply
         finally:
             writer.close()
@@ -147,16 +149,16 @@ class SnapshotClient:
             while piece := await asyncio.to_thread(archive.read, PIECE):
                 writer.write(piece)
                 await writer.drain()
-            _end(writer)
+            _half_close(writer)
         except OSError:
-            # A server that refuses early closes: its answer says why.
+            # A server that rejects the request closes early; its reply says why.
             return
 
     @staticmethod
-    async def _answer(
+    async def _read_reply(
         address: str, reader: asyncio.StreamReader
     ) -> tuple[SnapshotReply, bytes]:
-        """Return the reply and what came after it."""
+        """Read the reply map; return it and the bytes that followed it."""
         data = b""
         while True:
             try:
@@ -181,8 +183,8 @@ class SnapshotClient:
         return reply, rest
 
 
-def _end(writer: asyncio.StreamWriter) -> None:
-    """End what is sent, where one direction can end alone: TLS cannot do that."""
+def _half_close(writer: asyncio.StreamWriter) -> None:
+    """Half-close the connection if the transport supports it; TLS does not."""
     if writer.can_write_eof():
         writer.write_eof()
 
@@ -199,7 +201,7 @@ def _first_value(data: bytes) -> tuple[Any, bytes] | None:
     return value, data[unpacker.tell() :]
 
 
-# -- answering
+# -- server side
 
 
 async def serve_snapshots(
@@ -209,7 +211,7 @@ async def serve_snapshots(
     writer: asyncio.StreamWriter,
     plain: Any,
 ) -> None:
-    """Serve one connection with the snapshot tag: a hook of ``RpcServer``."""
+    """Serve one snapshot connection; this is the ``snapshot`` hook of ``RpcServer``."""
     try:
         request = from_plain(plain, SnapshotRequest)
         if request.op == SAVE:
@@ -235,7 +237,7 @@ async def _serve_save(
                 writer.write(piece)
                 await writer.drain()
         except ConsulError:
-            # Too late for an error: what is cut off cannot be taken for whole.
+            # It is too late to send an error; abort so the archive is not accepted.
             cast("asyncio.Transport", writer.transport).abort()
             raise
     finally:

@@ -1,9 +1,9 @@
-"""Requests for other datacenters, asked of the servers there.
+"""Forward RPCs to the servers of other datacenters.
 
-Gossip tells where servers are; only asking tells whether one answers. A server
-that does not is passed over until it answers a ping, so that a cut link costs
-the request that finds it, and no other. A request is passed on as it came: any
-server of a datacenter knows its leader.
+Gossip provides the servers' addresses, but only a request shows whether a server is
+reachable. An unresponsive server is skipped until it responds to a ping, so a broken
+link delays only the request that discovers it. Requests are forwarded unchanged,
+because any server can forward them to its own leader.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ log = logging.getLogger("pyconsul.wan")
 
 PING_S = 5.0
 AGAIN_MIN_S, AGAIN_MAX_S = 0.5, 8.0
-"""Between pings of a server that does not answer; the pause doubles."""
+"""Bounds of the exponential backoff between pings of an unresponsive server."""
 DYING_S = 0.02
-"""A process that was killed may leave its port open for a moment."""
+"""Seconds for which a killed process may keep its port open."""
 JUDGED_S = 0.1
-"""Requests wait so long to hear from the first ping how a server failed."""
+"""Seconds that requests wait for the first ping to show how a server failed."""
 
 WAN_LIMITS = RpcPoolLimits(
     dial_timeout_s=0.9,
@@ -47,15 +47,18 @@ WAN_LIMITS = RpcPoolLimits(
         keepalive_s=5.0, keepalive_timeout_s=0.6, keepalive_round_trips=4.5
     ),
 )
-"""Who is silent for most of a second is passed over, and the connection is given up.
-A lost packet comes again after the round trip and 0.2 s, the next time after twice
-that, and what must not be repeated should not fail for two of them: where a round trip
-takes 0.3 s, the connection has two seconds. Idle ones are kept: a new one costs a round
-trip, and may fail for a packet, too."""
+"""Pool limits for WAN links: a server that is silent for most of a second is skipped
+and its connection is closed.
+
+TCP retransmits a lost packet after one RTT plus 0.2 s, and again after twice that time.
+A call that cannot be retried should survive two losses, so a connection with an RTT of
+0.3 s gets two seconds. Idle connections are kept, because a new connection costs a
+round trip and can also fail from packet loss.
+"""
 
 
 class WanCaller:
-    """Implements ``Caller`` for every datacenter but the own; needs a loop."""
+    """Implements ``Caller`` for remote datacenters; needs a running event loop."""
 
     def __init__(
         self, pool: CallPool, random: Random, times: RpcTimeouts | None = None
@@ -64,16 +67,16 @@ class WanCaller:
         self._pool = pool
         self._random = random
         self._servers: dict[str, ServerList] = {}
-        self._silent: dict[str, _Silent] = {}
-        """By address: servers that did not answer when last asked."""
-        # Servers there hold a request while they have no leader: nobody waits here.
-        self._routed = ForwardedCalls(_Remote(self), random, 0.0, self.times, "")
+        self._unresponsive: dict[str, _UnresponsiveServer] = {}
+        """The servers that did not respond to their last request, by address."""
+        # Remote servers hold requests while they have no leader, so hold time is 0.
+        self._routed = ForwardedCalls(_RemoteTarget(self), random, 0.0, self.times, "")
         self._shared = ReadCoalescer(self._start_read, random, 0.0, self.times)
 
     def call(self, method: str, args: Any) -> Future[Reply]:
-        """Ask a server of ``args.datacenter``.
+        """Send an RPC to a server in ``args.datacenter``.
 
-        Raises ``NoPathToDatacenterError`` when no server of it is known.
+        Raises ``NoPathToDatacenterError`` if that datacenter has no known server.
         """
         if args.datacenter not in self._servers:
             raise NoPathToDatacenterError
@@ -82,38 +85,40 @@ class WanCaller:
         return self._routed.start(method, args)
 
     def address_in(self, datacenter: str) -> str:
-        """Return a server of a datacenter, one that answers if there is one."""
+        """Return a server address in a datacenter, preferring responsive ones, or
+        "".
+        """
         servers = self._servers.get(datacenter)
         if servers is None:
             return ""
-        return min(servers.addresses, key=self._trouble)
+        return min(servers.addresses, key=self._rank)
 
     def stop(self) -> None:
-        """Ask nobody any more; who waits gets an error."""
+        """Stop sending RPCs and fail the pending calls."""
         self._servers.clear()
-        for address in list(self._silent):
+        for address in list(self._unresponsive):
             self._leave(address)
         self._routed.stop()
 
-    # -- what gossip tells
+    # -- membership updates from gossip
 
     def add_server(self, datacenter: str, name: str, address: str) -> None:
-        """A server is alive; ``address`` is that of its RPC."""
+        """Add or update a live server; ``address`` is its RPC address."""
         servers = self._servers.get(datacenter)
         if servers is None:
             servers = self._servers[datacenter] = ServerList(self._random)
         if old := servers.add(name, address):
             self._leave(old)
-        if silent := self._silent.get(address):
+        if silent := self._unresponsive.get(address):
             silent.again.set()
 
     def doubt_server(self, datacenter: str, name: str) -> None:
-        """Others do not see a server: ask it last. Our link to it may work."""
+        """Try a server last because gossip says that it failed; it may still work."""
         if servers := self._servers.get(datacenter):
             servers.put_last(name)
 
     def remove_server(self, datacenter: str, name: str) -> None:
-        """A server has left."""
+        """Remove a server that has left the WAN pool."""
         servers = self._servers.get(datacenter)
         if servers is None:
             return
@@ -124,12 +129,12 @@ class WanCaller:
             self._leave(address)
 
     def _leave(self, address: str) -> None:
-        """Ask a server no more, unless another path to it is left."""
+        """Stop using an address, unless another known server still has it."""
         if self._knows(address):
             return
-        if silent := self._silent.pop(address, None):
+        if silent := self._unresponsive.pop(address, None):
             silent.task.cancel()
-            succeed(silent.judged, None)
+            succeed(silent.first_ping, None)
         self._routed.leave(address)
 
     # -- calls
@@ -138,85 +143,89 @@ class WanCaller:
         return self._routed.start(method, args, repeats=True)
 
     def ask(self, call: ForwardedCall) -> Future[Reply]:
-        """Ask the first server that answers; raises why none does."""
+        """Send a call to the best server; raise the last error if all are down."""
         if call.args.datacenter not in self._servers:
             raise NoPathToDatacenterError
         address = self.address_in(call.args.datacenter)
-        silent = self._silent.get(address)
+        silent = self._unresponsive.get(address)
         if silent is not None and silent.error is not None:
-            if silent.judged.done():
+            if silent.first_ping.done():
                 raise silent.error
-            return then(silent.judged, lambda _: self.ask(call))
+            return then(silent.first_ping, lambda _: self.ask(call))
         call.address = address
         timeout_s = self.times.timeout_s(call.args, 0.0)
-        answer = self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
-        answer.add_done_callback(partial(self._judge, address))
-        return answer
+        response = self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
+        response.add_done_callback(partial(self._on_call_done, address))
+        return response
 
     def others_answer(self, call: ForwardedCall) -> bool:
-        """Tell whether there is another server to ask than the one that failed."""
+        """Return whether a failed call can be retried on another responsive server."""
         servers = self._servers.get(call.args.datacenter)
         return (
             servers is not None
             and call.tries <= len(servers)
-            and any(map(self._answers, servers.addresses))
+            and any(map(self._is_responsive, servers.addresses))
         )
 
-    def _answers(self, address: str) -> bool:
-        return address not in self._silent
+    def _is_responsive(self, address: str) -> bool:
+        return address not in self._unresponsive
 
-    def _trouble(self, address: str) -> int:
-        """Return 0 for who answers, 1 for who is silent, 2 for who is lost."""
-        silent = self._silent.get(address)
+    def _rank(self, address: str) -> int:
+        """Rank a server: 0 if responsive, 1 if silent, 2 if its connection failed."""
+        silent = self._unresponsive.get(address)
         return 0 if silent is None else 1 if silent.error is None else 2
 
     def suspect(self, address: str) -> None:
-        """A server is silent, but may be heard again on the connection there is.
+        """Mark a server as silent while keeping its connection open.
 
-        Others are asked instead, if there are any that answer.
+        Its calls move to other responsive servers, if there are any.
         """
-        if address in self._silent:
+        if address in self._unresponsive:
             return
         for servers in self._servers.values():
             if address in servers.addresses:
-                self._silent[address] = _Silent(None, self._revive(address))
-                if any(map(self._answers, servers.addresses)):
+                self._unresponsive[address] = _UnresponsiveServer(
+                    None, self._ping_until_responsive(address)
+                )
+                if any(map(self._is_responsive, servers.addresses)):
                     self._routed.turn_from(address)
                 return
 
-    def _judge(self, address: str, answer: Future[Reply]) -> None:
-        """Pass a server over when a call failed with its connection."""
-        if answer.cancelled() or not _is_broken(answer.exception()):
+    def _on_call_done(self, address: str, response: Future[Reply]) -> None:
+        """Mark a server as unreachable if a call failed with a connection error."""
+        if response.cancelled() or not _is_broken(response.exception()):
             return
-        silent = self._silent.get(address)
+        silent = self._unresponsive.get(address)
         if silent is None and self._knows(address):
-            silent = self._silent[address] = _Silent(None, self._revive(address))
+            silent = self._unresponsive[address] = _UnresponsiveServer(
+                None, self._ping_until_responsive(address)
+            )
         if silent is not None:
-            silent.lose(address, cast(ConsulError, answer.exception()))
+            silent.lose(address, cast(ConsulError, response.exception()))
 
     def _knows(self, address: str) -> bool:
         return any(address in one.addresses for one in self._servers.values())
 
-    async def _revive(self, address: str) -> None:
-        """Ping a server until it answers."""
+    async def _ping_until_responsive(self, address: str) -> None:
+        """Ping a server, with backoff, until it responds."""
         pause, dying = AGAIN_MIN_S, True
         loop = asyncio.get_running_loop()
         while True:
-            silent = self._silent[address]
+            silent = self._unresponsive[address]
             silent.again.clear()
-            asked_at = loop.time()
+            sent_at = loop.time()
             try:
                 await self._pool.call(
                     address, PING_METHOD, EmptyRequest(), timeout_s=PING_S
                 )
             except ConsulError as error:
-                if dying and loop.time() - asked_at < DYING_S:
+                if dying and loop.time() - sent_at < DYING_S:
                     dying = False
                     await asyncio.sleep(DYING_S)
                     continue
                 if _is_broken(error):
                     silent.lose(address, error)
-                    succeed(silent.judged, None)
+                    succeed(silent.first_ping, None)
                     try:
                         async with asyncio.timeout(pause):
                             await silent.again.wait()
@@ -224,51 +233,51 @@ class WanCaller:
                         pause = min(pause * 2, AGAIN_MAX_S)
                     continue
             if silent.error is not None:
-                log.info("wan: server answers again: server=%s", address)
-            del self._silent[address]
-            succeed(silent.judged, None)
+                log.info("wan: server is responding again: server=%s", address)
+            del self._unresponsive[address]
+            succeed(silent.first_ping, None)
             return
 
 
-class _Silent:
-    """A server that does not answer, and the task that pings it."""
+class _UnresponsiveServer:
+    """The state of an unresponsive server, including the task that pings it."""
 
     def __init__(
         self, error: ConsulError | None, reviving: Coroutine[Any, Any, None]
     ) -> None:
         loop = asyncio.get_running_loop()
         self.error = error
-        """What the last question failed with; none while the connection is there."""
-        self.judged: Future[None] = loop.create_future()
-        """Done with the first ping, or when it takes long."""
-        loop.call_later(JUDGED_S, succeed, self.judged, None)
+        """The last connection error, or ``None`` while the connection is open."""
+        self.first_ping: Future[None] = loop.create_future()
+        """Resolves after the first ping, or after ``JUDGED_S`` at the latest."""
+        loop.call_later(JUDGED_S, succeed, self.first_ping, None)
         self.again = asyncio.Event()
-        """Set to ping at once: gossip saw the server."""
+        """Set to trigger an immediate ping when gossip reports the server alive."""
         self.task: Task[None] = loop.create_task(reviving)
 
     def lose(self, address: str, error: ConsulError) -> None:
-        """Its connection is gone."""
+        """Record that the connection to the server has failed."""
         if self.error is None:
-            text = 'wan: server does not answer: server=%s error="%s"'
+            text = 'wan: server is not responding: server=%s error="%s"'
             log.warning(text, address, error)
         self.error = error
 
 
 def _is_broken(error: BaseException | None) -> bool:
-    """Tell whether a call failed with its connection, not by an answer."""
+    """Return whether ``error`` is a connection failure, not a server's response."""
     return getattr(error, "sent", None) is not None
 
 
-class _Remote:
-    """``forwarding.Target``: whoever answers in the datacenter asked for."""
+class _RemoteTarget:
+    """A ``forwarding.Target`` that sends calls to the requested remote datacenter."""
 
     def __init__(self, wan: WanCaller) -> None:
         self._wan = wan
 
     def send(self, call: ForwardedCall) -> Future[Reply]:
-        """Ask."""
+        """Send the call to a server in its datacenter."""
         return self._wan.ask(call)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Turn to another."""
+        """Return whether the call can be retried on another server."""
         return self._wan.others_answer(call)

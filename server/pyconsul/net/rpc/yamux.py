@@ -1,8 +1,8 @@
-"""The shell of a yamux session: one asyncio protocol, no protocol decisions.
+"""The asyncio protocol that drives a sans-IO yamux session.
 
-All frames of one turn of the event loop leave in one write. While the
-transport's buffer is full, output stays in the session; a peer that takes
-nothing for ``stall_s`` is dropped.
+All frames from one event loop iteration are sent in one write. While the transport's
+buffer is full, output stays in the session. A peer that reads nothing for ``STALL_S``
+is disconnected.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from pyconsul.yamux import Event, Session, SessionFailed, YamuxSettings
 
 STALL_S = 10.0
 BULK = 64 << 10
-"""After reading so much others get their turn: uvloop reads up to 32 times in one."""
+"""Yield to other connections after a read of this size; uvloop reads up to 32 times in
+one iteration.
+"""
 
 
 class YamuxLink(asyncio.Protocol, ABC):
-    """Moves bytes between a transport and a session; subclasses take events."""
+    """Moves bytes between a transport and a yamux session; subclasses handle events."""
 
     def __init__(
         self,
@@ -32,28 +34,28 @@ class YamuxLink(asyncio.Protocol, ABC):
         self.session = Session(client=client, now=loop.time(), settings=settings)
         self.transport: asyncio.Transport | None = None
         self.gone = False
-        """Whether the connection is lost, or being dropped."""
+        """Whether the connection is closed or closing."""
         self._scheduled = False
         self._paused = False
         self._stalled_size = 0
         self._stalled_since = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the transport."""
+        """Store the transport of the new connection."""
         self.transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the transport and tell the layer above once."""
+        """Clear the transport and call ``on_gone`` if it was not called yet."""
         self.transport = None
         if not self.gone:
             self.gone = True
             self.on_gone("EOF")
 
     def data_received(self, data: bytes) -> None:
-        """Run the session over the bytes; answers leave in one write."""
+        """Feed received bytes to the session and send its output in one write."""
         if self.gone:
             return
-        self._scheduled = True  # the write below takes everything
+        self._scheduled = True  # The flush below sends all output.
         try:
             self.handle(self.session.receive(data, self.loop.time()))
         finally:
@@ -67,7 +69,7 @@ class YamuxLink(asyncio.Protocol, ABC):
             self.transport.resume_reading()
 
     def handle(self, events: list[Event]) -> None:
-        """Give events to the layer above, and end a failed session."""
+        """Pass session events to the subclass; drop the connection on a failure."""
         for event in events:
             if event.__class__ is SessionFailed:
                 self.drop(cast(SessionFailed, event).reason)
@@ -76,7 +78,7 @@ class YamuxLink(asyncio.Protocol, ABC):
         self.after_events()
 
     def tick(self, now: float) -> None:
-        """Keepalive and time-outs; the owner calls it about each second."""
+        """Send keepalives and check timeouts; the owner calls this periodically."""
         if self.gone:
             return
         self.handle(self.session.tick(now))
@@ -90,7 +92,7 @@ class YamuxLink(asyncio.Protocol, ABC):
             self.drop("connection write timeout")
 
     def schedule_flush(self) -> None:
-        """Write the session's output at the end of this turn of the loop."""
+        """Schedule a write of the session's output after this event loop iteration."""
         if not self._scheduled:
             self._scheduled = True
             self.loop.call_soon(self.flush)
@@ -105,17 +107,17 @@ class YamuxLink(asyncio.Protocol, ABC):
             self.transport.write(output)
 
     def pause_writing(self) -> None:
-        """Keep output in the session until the transport has room."""
+        """Keep output in the session until the transport's buffer drains."""
         self._paused = True
         self._stalled_since = self.loop.time()
 
     def resume_writing(self) -> None:
-        """Write what waited."""
+        """Write the output that accumulated while writing was paused."""
         self._paused = False
         self.flush()
 
     def drop(self, reason: str) -> None:
-        """End the connection; ``reason`` is told to the layer above."""
+        """Close the connection and pass ``reason`` to ``on_gone``."""
         if self.gone:
             return
         self.gone = True
@@ -129,11 +131,11 @@ class YamuxLink(asyncio.Protocol, ABC):
 
     @abstractmethod
     def on_event(self, event: Event) -> None:
-        """Take an event of the session."""
+        """Handle an event from the yamux session."""
 
     def after_events(self) -> None:
-        """Do what the frames read, or the time passed, may have made possible."""
+        """Run follow-up work after a batch of events; subclasses can override this."""
 
     @abstractmethod
     def on_gone(self, reason: str) -> None:
-        """Learn, once, that the connection is over."""
+        """Handle the end of the connection; called exactly once."""

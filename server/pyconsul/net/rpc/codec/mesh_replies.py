@@ -1,4 +1,4 @@
-"""Replies of the mesh's methods, to the wire and from it."""
+"""The wire formats of the replies to the service mesh RPC methods."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ from pyconsul.types.passthrough import PASSED
 from pyconsul.types.records import CheckServiceNode, Node, NodeService
 from pyconsul.types.topology import IndexedServiceTopology
 
-# -- config entries of any kind: one raw
+# -- config entries of mixed kinds, encoded in one msgpack raw value
 
 
 def _entries_to_plain(reply: Reply, args: Any) -> bytes:
@@ -64,8 +64,8 @@ def _entries_to_plain(reply: Reply, args: Any) -> bytes:
     parts = [pack_parts(len(rows))]
     for row in rows:
         entry = row.record
-        held = pack_parts(wire_entry(entry), single_floats=single_floats(entry))
-        parts += (pack_parts(entry.kind), held)
+        body = pack_parts(wire_entry(entry), single_floats=single_floats(entry))
+        parts += (pack_parts(entry.kind), body)
     return b"".join(parts) + pack_parts(meta(reply))
 
 
@@ -73,7 +73,7 @@ def _entries_from_plain(plain: Any, args: Any) -> Reply:
     parts = raw_parts(plain, "reply")
     count = as_uint(parts[0], "reply") if parts else 0
     if len(parts) != 2 * count + 2:
-        raise MsgpackError("msgpack decode error: reply: entries do not add up")
+        raise MsgpackError("msgpack decode error: reply: entry count does not match")
     rows = [
         Row(config_entry_from_plain(as_text(kind, "Kind"), entry))
         for kind, entry in zip(parts[1:-1:2], parts[2:-1:2], strict=True)
@@ -84,7 +84,7 @@ def _entries_from_plain(plain: Any, args: Any) -> Reply:
 def _chain_to_plain(reply: Reply, args: Any) -> Plain:
     found: DiscoveryChain = reply.value
     members = to_plain(found)
-    if found.entries is None:  # as a server of Consul's answers
+    if found.entries is None:  # Consul's servers omit the field.
         del members["Entries"]
     return with_meta(reply, **members)
 
@@ -96,9 +96,9 @@ def _config_to_plain(reply: Reply, args: Any) -> bytes:
 def _config_from_plain(plain: Any, args: Any) -> Reply:
     parts = raw_parts(plain, "reply")
     if len(parts) != 1:
-        raise MsgpackError("msgpack decode error: reply: not one value")
-    held = as_map(parts[0], "reply")
-    return replied(from_plain(held, ServiceConfig), held, args)
+        raise MsgpackError("msgpack decode error: reply: expected one value")
+    body = as_map(parts[0], "reply")
+    return replied(from_plain(body, ServiceConfig), body, args)
 
 
 # -- gateways
@@ -134,10 +134,10 @@ def _states_to_plain(reply: Reply, args: Any) -> Plain:
 
 
 def _state_from_plain(plain: Any, args: Any) -> Reply:
-    held = as_map(plain, "reply")
-    state = held.get("State")
+    body = as_map(plain, "reply")
+    state = body.get("State")
     found = None if state is None else from_plain(state, FederationState)
-    return replied(found, held, args)
+    return replied(found, body, args)
 
 
 def _gateways_to_plain(value: dict[str, list[CheckServiceNode]]) -> Plain | None:
@@ -174,7 +174,7 @@ def _allowed_from_plain(plain: Any) -> bool:
     return as_bool(as_map(plain, "reply").get("Allowed"), "Allowed")
 
 
-# -- names of services
+# -- service names
 
 
 def _names_to_plain(value: list[str]) -> list[Plain] | None:
@@ -189,7 +189,7 @@ def _names_from_plain(plain: Any) -> list[str]:
     )
 
 
-# -- a new agent's settings: a message of protobuf, whose times have two numbers
+# -- auto-config: a protobuf message whose timestamps are seconds and nanoseconds
 
 _TIMES = frozenset(
     ("NotBefore", "NotAfter", "RotatedOutAt", "ValidAfter", "ValidBefore")
@@ -197,7 +197,9 @@ _TIMES = frozenset(
 
 
 def _with_times(plain: Any, change: Callable[[Any], Any]) -> Any:
-    """Return plain values with each time of a certificate in another form."""
+    """Return a copy of ``plain`` with ``change`` applied to each certificate
+    timestamp.
+    """
     if isinstance(plain, dict):
         return {
             name: change(value) if name in _TIMES else _with_times(value, change)
@@ -208,7 +210,7 @@ def _with_times(plain: Any, change: Callable[[Any], Any]) -> Any:
     return plain
 
 
-def _told_to_plain(value: AutoConfigResponse) -> Any:
+def _auto_config_to_plain(value: AutoConfigResponse) -> Any:
     def numbers(raw: bytes) -> dict[str, int]:
         seconds, rest = divmod(read_time(raw), SECOND)
         return {"Seconds": seconds, "Nanos": rest}
@@ -220,20 +222,20 @@ def _told_to_plain(value: AutoConfigResponse) -> Any:
     }
 
 
-def _told_from_plain(plain: Any) -> AutoConfigResponse:
+def _auto_config_from_plain(plain: Any) -> AutoConfigResponse:
     def raw(value: Any) -> bytes:
         found = as_map(value, "time") if value else {}
         seconds = as_uint(found.get("Seconds", 0), "Seconds")
         return write_time(seconds * SECOND + as_uint(found.get("Nanos", 0), "Nanos"))
 
-    told = {
+    converted = {
         name: one if name == "Config" else _with_times(one, raw)
         for name, one in as_map(plain, "reply").items()
     }
-    return from_plain(told, AutoConfigResponse)
+    return from_plain(converted, AutoConfigResponse)
 
 
-# -- methods of features that are off
+# -- reply formats by method
 
 
 _names = indexed("Services", _names_to_plain, _names_from_plain)
@@ -242,7 +244,9 @@ _intentions = meta_record(Intentions)
 
 ANSWERS: dict[str, ReplyFormat] = {
     **dict.fromkeys(PASSED, _passed),
-    "AutoConfig.InitialConfiguration": bare(_told_to_plain, _told_from_plain),
+    "AutoConfig.InitialConfiguration": bare(
+        _auto_config_to_plain, _auto_config_from_plain
+    ),
     "AutoEncrypt.Sign": record(SignedResponse),
     "Catalog.ServiceList": _names,
     "ConfigEntry.ListAll": ReplyFormat(_entries_to_plain, _entries_from_plain),
@@ -276,4 +280,4 @@ ANSWERS: dict[str, ReplyFormat] = {
     "Internal.IntentionUpstreams": _names,
     "Internal.ServiceTopology": meta_record(IndexedServiceTopology),
 }
-"""How the reply of each of these methods crosses the wire."""
+"""The reply format of each service mesh method."""

@@ -1,9 +1,9 @@
-"""The methods of the RPC port: the call table on the wire.
+"""The table of RPC methods and their wire encodings.
 
-``METHODS[name]`` turns arguments and replies of ``docs/design/calls.md``'s table into
-the plain values that ``gomsgpack`` packs, and back. Servers decode arguments
-and encode replies; clients and forwarding servers do the reverse. Decoders
-take any plain value and raise ``BadRequestError`` naming the field.
+``METHODS[name]`` converts the arguments and replies listed in ``docs/design/calls.md``
+to and from the plain values that ``gomsgpack`` packs. Servers decode arguments and
+encode replies; clients and forwarding servers do the reverse. Decoders accept any plain
+value and raise ``BadRequestError`` with the name of an invalid field.
 """
 
 from __future__ import annotations
@@ -21,12 +21,11 @@ from pyconsul.types.passthrough import ACL_WRITES
 
 @dataclass(frozen=True, slots=True)
 class RpcMethod:
-    """One method: how its arguments and its reply cross the wire.
+    """The codecs for one RPC method's arguments and reply.
 
-    ``kind`` is the type of the arguments. ``reads``: calling again does no
-    harm, so a call may be repeated when nobody knows whether it was served.
-    ``reply_to_plain`` raises ``NotFoundError`` where the wire has an error for
-    an absent value; ``absent_reply`` is its reverse.
+    ``kind`` is the argument type. ``reads`` means that the method is safe to retry when
+    its outcome is unknown. ``reply_to_plain`` raises ``NotFoundError`` if the protocol
+    reports a missing value as an error; ``absent_reply`` reverses that.
     """
 
     name: str
@@ -40,7 +39,9 @@ class RpcMethod:
     many: str = ""
 
     def absent_reply(self, error: str) -> Reply | None:
-        """Return the reply an error text stands for; ``None``: it is an error."""
+        """Return the empty reply for a "not found" error, or ``None`` for other
+        errors.
+        """
         if self.absent is None or QUERY_NOT_FOUND not in error:
             return None
         return Reply(self.absent(), 1)
@@ -92,7 +93,7 @@ _CHANGES = (
     )
     | ACL_WRITES
 )
-"""Methods that must not be repeated blindly. ``Session.Renew`` may be."""
+"""Methods that are unsafe to retry. ``Session.Renew`` is safe and so is not listed."""
 
 
 def _methods() -> dict[str, RpcMethod]:
@@ -113,10 +114,10 @@ def _methods() -> dict[str, RpcMethod]:
 
 
 METHODS: dict[str, RpcMethod] = _methods()
-"""The methods there are, by wire name."""
+"""All RPC methods, by wire name."""
 
 
 def is_read(method: str) -> bool:
-    """Tell whether a method may be called again without harm."""
+    """Return whether an RPC method is safe to retry."""
     found = METHODS.get(method)
     return found is not None and found.reads

@@ -1,7 +1,7 @@
-"""Replies of RPC calls, to the wire and from it.
+"""Encode and decode RPC replies.
 
-What the wire does not carry follows from the arguments: how consistent the
-answer is, and (``?passing``) which instances were asked for.
+Two facts are not on the wire and are derived from the request: the reply's consistency
+mode, and whether only passing instances (``?passing``) were requested.
 """
 
 from __future__ import annotations
@@ -86,16 +86,18 @@ from pyconsul.types.records import HealthCheck, Node, Session
 # -- key-value
 
 
-_TELLING = frozenset(("cas", "lock", "unlock", "delete-cas"))
-"""Operations whose answer says something; of others it is false on the wire."""
+_CONDITIONAL_OPS = frozenset(("cas", "lock", "unlock", "delete-cas"))
+"""KV operations whose result is meaningful. Other operations return false on the
+wire.
+"""
 
 
 def _applied_to_plain(reply: Reply, args: Any) -> bool:
-    return args.op in _TELLING and reply.value is not False
+    return args.op in _CONDITIONAL_OPS and reply.value is not False
 
 
 def _applied_from_plain(plain: Any, args: Any) -> Reply:
-    return Reply(as_bool(plain, "reply") or args.op not in _TELLING)
+    return Reply(as_bool(plain, "reply") or args.op not in _CONDITIONAL_OPS)
 
 
 def _one_entry(value: Row | None) -> list[Plain] | None:
@@ -126,16 +128,16 @@ def _passes(checks: list[HealthCheck]) -> bool:
     return all(check.status == "passing" for check in checks)
 
 
-def _place(plain: Plain) -> object:
+def _health_key(plain: Plain) -> object:
     return plain["Node"]["Node"], plain["Service"]["ID"]
 
 
-def _instance_place(plain: Plain) -> object:
+def _instance_key(plain: Plain) -> object:
     return plain["Node"], plain["ServiceID"]
 
 
-_read_healthy = RowMemo(healthy_from_plain, _place).rows
-_read_instances = RowMemo(instance_from_plain, _instance_place).rows
+_read_healthy = RowMemo(healthy_from_plain, _health_key).rows
+_read_instances = RowMemo(instance_from_plain, _instance_key).rows
 _healthy = indexed("Nodes", lambda v: plain_rows(v, healthy_to_plain), _read_healthy)
 
 
@@ -229,7 +231,7 @@ def _query_to_plain(reply: Reply, args: Any) -> Plain:
 def _txn_to_plain(value: TxnResponse) -> Plain:
     plain = to_plain(value)
     if not value.errors and not value.results:
-        plain["Results"] = []  # nil means that nothing was done (observed)
+        plain["Results"] = []  # In Consul, nil means that nothing was done (observed).
     return plain
 
 
@@ -242,7 +244,7 @@ def _txn_read_from_plain(plain: Any, args: Any) -> Reply:
     return replied(from_plain(held, TxnResponse), held, args)
 
 
-# -- config entries: one raw
+# -- config entries, encoded in one msgpack raw value
 
 
 def _entry_to_plain(reply: Reply, args: Any) -> bytes:
@@ -273,7 +275,7 @@ def _entries_to_plain(reply: Reply, args: Any) -> bytes:
 def _entries_from_plain(plain: Any, args: Any) -> Reply:
     parts = raw_parts(plain, "reply")
     if len(parts) != 3:
-        raise MsgpackError("msgpack decode error: reply: not three values")
+        raise MsgpackError("msgpack decode error: reply: expected three values")
     kind, held = as_text(parts[1], "Kind"), as_map(parts[2], "reply")
     found = items(
         held.get("Entries"), "Entries", lambda one: config_entry_from_plain(kind, one)
@@ -294,7 +296,7 @@ def _fired_from_plain(plain: Any, args: Any) -> Reply:
 
 def _keyring_to_plain(reply: Reply, args: Any) -> Plain:
     plain = with_meta(reply, Responses=plain_list(reply.value, to_plain))
-    # No query: what it says of consistency is what was set, mostly nothing.
+    # This is not a query, so the index is sent unchanged, even if it is 0.
     plain["Index"] = reply.index
     return plain
 
@@ -339,7 +341,7 @@ def _state_to_plain(state: AutopilotState) -> Plain:
 
 
 def _server_to_plain(state: ServerState) -> Plain:
-    """Return a server as the package ``raft-autopilot`` documents it."""
+    """Encode a server's state in the format documented by ``raft-autopilot``."""
     health = state.health
     return {
         "Health": {
@@ -381,7 +383,7 @@ def _read_server(plain: Any) -> ServerState:
     )
     status = as_text(server.get("NodeStatus"), "NodeStatus")
     state = as_text(held.get("State"), "State")
-    told = {
+    merged = {
         **server,
         **stats,
         "Healthy": health.get("Healthy"),
@@ -391,7 +393,7 @@ def _read_server(plain: Any) -> ServerState:
         "Voter": state in ("leader", "voter"),
     }
     return ServerState(
-        health=from_plain(told, ServerHealth),
+        health=from_plain(merged, ServerHealth),
         meta=from_plain(server, Node).meta,
         read_replica=server.get("NodeType") == "read-replica",
     )
@@ -401,7 +403,7 @@ def _read_server(plain: Any) -> ServerState:
 
 
 def _bare_list(kind: type[Any]) -> ReplyFormat:
-    """Return the form of a list of one record without ``QueryMeta``."""
+    """Return the format of a list of ``kind`` records without ``QueryMeta``."""
     return bare(lambda value: plain_list(value, to_plain), records("reply", kind))
 
 
@@ -473,7 +475,7 @@ ANSWERS: dict[str, ReplyFormat] = {
         "Keys", lambda value: value or None, lambda value: texts(value, "Keys")
     ),
     "Operator.AutopilotGetConfiguration": record(AutopilotConfig),
-    # Consul's servers answer with false where nothing was compared (observed).
+    # Consul's servers return false if the request was not a CAS (observed).
     "Operator.AutopilotSetConfiguration": ReplyFormat(
         BOOLEAN.write,
         lambda plain, args: Reply(as_bool(plain, "reply") or not args.cas),
@@ -516,4 +518,4 @@ ANSWERS: dict[str, ReplyFormat] = {
     ),
     "Txn.Read": ReplyFormat(_txn_read_to_plain, _txn_read_from_plain),
 }
-"""How the reply of each method crosses the wire."""
+"""The reply format of each RPC method."""

@@ -1,7 +1,7 @@
-"""Forms that replies of RPC calls have.
+"""Building blocks for the wire formats of RPC replies.
 
-Most reads answer with one member and flattened ``QueryMeta``; writes mostly
-with a bare value or an empty map.
+Most reads return one field plus the flattened ``QueryMeta`` fields. Most writes return
+a bare value or an empty map.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ ToPlain = Callable[[Reply, Any], Any]
 FromPlain = Callable[[Any, Any], Reply]
 
 QUERY_NOT_FOUND = "Query not found"
-"""The error text that stands for a prepared query that is not there."""
+"""The error message that the protocol uses for a missing prepared query."""
 _MS = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyFormat:
-    """How the reply of a method crosses the wire.
+    """The encoder and decoder for one RPC method's reply.
 
-    ``absent`` makes the value that the error ``QUERY_NOT_FOUND`` stands for. ``many``
-    is the member with the items of a reply that is a list.
+    ``absent`` creates the value that the error ``QUERY_NOT_FOUND`` represents. If the
+    reply is a list, ``many`` is the name of the field that holds its items.
     """
 
     write: ToPlain
@@ -46,11 +46,11 @@ class ReplyFormat:
     many: str = ""
 
 
-# -- the answers of reads: one member, and how consistent it is
+# -- replies to reads: one field plus QueryMeta
 
 
 def meta(reply: Reply) -> Plain:
-    """Return ``QueryMeta``; an index is never 0."""
+    """Return a reply's ``QueryMeta`` fields; an index of 0 is sent as 1."""
     return {
         "Backend": 0,
         "ConsistencyLevel": "",
@@ -62,12 +62,14 @@ def meta(reply: Reply) -> Plain:
 
 
 def with_meta(reply: Reply, **members: Any) -> Plain:
-    """Return ``QueryMeta`` with further members, sorted."""
+    """Return a reply's ``QueryMeta`` fields merged with ``members``, sorted by name."""
     return dict(sorted({**meta(reply), **members}.items()))
 
 
 def replied(value: Any, plain: Plain, args: Any) -> Reply:
-    """Return a reply with what ``QueryMeta`` and the arguments say of it."""
+    """Build a ``Reply`` from a value, its ``QueryMeta`` and the request's
+    consistency.
+    """
     get = plain.get
     reply = Reply(value, as_uint(get("Index"), "Index"))
     if get("KnownLeader") is not True:
@@ -85,7 +87,7 @@ def replied(value: Any, plain: Plain, args: Any) -> Reply:
 def indexed(
     member: str, write: Callable[[Any], Any], read: Callable[[Any], Any]
 ) -> ReplyFormat:
-    """Return the form of an ``Indexed...``: a member, flattened ``QueryMeta``."""
+    """Return the format of a reply with one field and the flattened ``QueryMeta``."""
     early, late = member < "Index", member > "NotModified"
     middle = not early and not late
 
@@ -107,14 +109,16 @@ def indexed(
         return plain
 
     def from_wire(plain: Any, args: Any) -> Reply:
-        held = as_map(plain, "reply")
-        return replied(read(held.get(member)), held, args)
+        body = as_map(plain, "reply")
+        return replied(read(body.get(member)), body, args)
 
     return ReplyFormat(to_wire, from_wire, many=member)
 
 
 def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the form of rows of one record."""
+    """Return the format of a reply whose ``member`` lists ``Row`` objects of
+    ``kind``.
+    """
     return indexed(
         member,
         lambda value: plain_rows(value, to_plain),
@@ -123,29 +127,29 @@ def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
 
 
 def record_list(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the form of a list of one record."""
+    """Return the format of a reply whose ``member`` lists records of type ``kind``."""
     return indexed(
         member, lambda value: plain_list(value, to_plain), records(member, kind)
     )
 
 
 def meta_record(kind: type[Any]) -> ReplyFormat:
-    """Return the form of a record whose fields stand beside ``QueryMeta``'s."""
+    """Return the format of a record whose fields are flattened with ``QueryMeta``."""
 
     def from_wire(plain: Any, args: Any) -> Reply:
-        held = as_map(plain, "reply")
-        return replied(from_plain(held, kind), held, args)
+        body = as_map(plain, "reply")
+        return replied(from_plain(body, kind), body, args)
 
     return ReplyFormat(
         lambda reply, args: with_meta(reply, **to_plain(reply.value)), from_wire
     )
 
 
-# -- bare answers
+# -- replies without QueryMeta
 
 
 def bare(write: Callable[[Any], Any], read: Callable[[Any], Any]) -> ReplyFormat:
-    """Return the form of a value without ``QueryMeta``."""
+    """Return the format of a reply that is a single value without ``QueryMeta``."""
     return ReplyFormat(
         lambda reply, args: write(reply.value), lambda plain, args: Reply(read(plain))
     )
@@ -157,7 +161,7 @@ def _read_done(plain: Any) -> bool:
 
 
 def as_it_is(value: Any) -> Any:
-    """Return the value."""
+    """Return the value unchanged (the identity codec)."""
     return value
 
 
@@ -168,5 +172,5 @@ TEXTS = bare(lambda value: value or None, lambda plain: texts(plain, "reply"))
 
 
 def record(kind: type[Any]) -> ReplyFormat:
-    """Return the form of a record alone."""
+    """Return the format of a reply that is one record without ``QueryMeta``."""
     return bare(to_plain, lambda plain: from_plain(as_map(plain, "reply"), kind))

@@ -1,7 +1,7 @@
-"""Arguments of RPC calls, to the wire and from it.
+"""Encode and decode the arguments of RPC requests.
 
-Reads leave out the options that are not set, which any reader takes for zero;
-writes are written whole, as Go does.
+Read requests omit unset options, which every decoder treats as zero values. Write
+requests include all fields, as Go does.
 """
 
 from __future__ import annotations
@@ -108,19 +108,19 @@ Write = Callable[[Any], Any]
 
 @dataclass(frozen=True, slots=True)
 class Arguments:
-    """How the arguments of a method cross the wire, and what they are here."""
+    """The type, encoder and decoder of one RPC method's arguments."""
 
     kind: type[Any]
     write: Write
     read: Callable[[Any], Any]
 
 
-# What is ours alone.
+# Fields that exist only in pyconsul and are never sent.
 _NOT_FIELDS = frozenset(("passing_only",))
 
 
 def _set_fields(kind: type[msgspec.Struct]) -> Write:
-    """Return the writer of the fields that are not zero."""
+    """Return an encoder for ``kind`` that omits fields with default values."""
     fields = [
         (field.encode_name, field.name, field.default)
         for field in msgspec.structs.fields(kind)
@@ -158,7 +158,7 @@ def _whole(kind: type[msgspec.Struct]) -> Arguments:
     return Arguments(kind, to_plain, _reader(kind))
 
 
-# -- key-value (hot)
+# -- key-value (hot path)
 
 
 def _kvs_to_plain(args: KVSRequest) -> Plain:
@@ -177,7 +177,7 @@ def _kvs_from_plain(plain: Any) -> KVSRequest:
     if datacenter.__class__ is op.__class__ is token.__class__ is str:
         entry = entry_from_plain(get("DirEnt") or {})
         return KVSRequest(datacenter=datacenter, op=op, token=token, dir_ent=entry)
-    return from_plain(held, KVSRequest)  # says what is wrong, or bears nil
+    return from_plain(held, KVSRequest)  # Slow path: accepts nil, or raises.
 
 
 # -- services
@@ -188,7 +188,7 @@ def _service_from_plain(plain: Any) -> ServiceSpecificRequest:
     args = from_plain(held, ServiceSpecificRequest)
     tag = as_text(held.get("ServiceTag"), "ServiceTag")
     if tag and not args.service_tags:
-        return replace(args, service_tags=[tag])  # from before 1.3
+        return replace(args, service_tags=[tag])  # Sent by Consul before 1.3.
     return args
 
 
@@ -196,7 +196,7 @@ _KIND = re.compile(r"[a-z-]*")
 
 
 def _service_dump_from_plain(plain: Any) -> DCSpecificRequest:
-    """Read ``ServiceDumpRequest``; a wanted kind becomes a filter."""
+    """Decode a ``ServiceDumpRequest``, converting its service kind to a filter."""
     held = as_map(plain, "ServiceDumpRequest")
     args = from_plain(held, DCSpecificRequest)
     if not held.get("UseServiceKind"):
@@ -218,7 +218,7 @@ _session_fields = _set_fields(SessionSpecificRequest)
 
 def _session_to_plain(args: SessionSpecificRequest) -> Plain:
     plain = _session_fields(args)
-    # Which of the two is read depends on the version.
+    # Consul reads either ``Session`` or ``SessionID``, depending on its version.
     plain["Session"] = args.session_id
     return plain
 
@@ -276,7 +276,7 @@ def _empty_from_plain(plain: Any) -> EmptyRequest:
     return EmptyRequest()
 
 
-# -- methods of features that are off
+# -- passthrough methods of unimplemented features
 
 
 def _passed_to_plain(args: PassthroughRequest) -> Plain:
@@ -432,4 +432,4 @@ ARGUMENTS: dict[str, Arguments] = {
     "Txn.Apply": Arguments(TxnRequest, to_plain, _txn_from_plain),
     "Txn.Read": Arguments(TxnReadRequest, to_plain, _txn_read_from_plain),
 }
-"""How the arguments of each method cross the wire."""
+"""The argument codec of each RPC method."""

@@ -1,7 +1,7 @@
-"""Values of the RPC wire that more than one method carries.
+"""Codecs for values that several RPC methods share.
 
-``*_to_plain`` makes what ``gomsgpack.pack`` writes, ``*_from_plain`` reads what
-``gomsgpack.unpack`` returned and raises ``MsgpackError`` for anything else.
+``*_to_plain`` produces the input of ``gomsgpack.pack``. ``*_from_plain`` decodes the
+output of ``gomsgpack.unpack`` and raises ``MsgpackError`` for invalid input.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ S = TypeVar("S", bound=msgspec.Struct)
 Read = Callable[[Any], Any]
 
 RAW_LIMIT = 64 << 20
-"""Bytes of the largest value inside a raw."""
+"""Maximum size in bytes of a value nested inside a msgpack raw value."""
 
 
 def wrong(what: str, value: Any, wanted: str) -> MsgpackError:
-    """Return the error of a value that is not of its field's type."""
+    """Return the decode error for a field whose value has the wrong type."""
     return MsgpackError(f"msgpack decode error: {what}: {_name(value)} for {wanted}")
 
 
@@ -53,7 +53,7 @@ def _name(value: Any) -> str:
 
 
 def as_map(value: Any, what: str) -> Plain:
-    """Return a map; nil is an empty one."""
+    """Validate that ``value`` is a map; nil becomes an empty map."""
     if value is None:
         return {}
     if value.__class__ is not dict:
@@ -62,7 +62,7 @@ def as_map(value: Any, what: str) -> Plain:
 
 
 def as_list(value: Any, what: str) -> list[Any]:
-    """Return a list; nil is an empty one."""
+    """Validate that ``value`` is a list; nil becomes an empty list."""
     if value is None:
         return []
     if value.__class__ is not list:
@@ -71,7 +71,7 @@ def as_list(value: Any, what: str) -> list[Any]:
 
 
 def as_text(value: Any, what: str) -> str:
-    """Return text; nil is empty."""
+    """Validate that ``value`` is a string; nil becomes ""."""
     if value is None:
         return ""
     if value.__class__ is not str:
@@ -80,7 +80,7 @@ def as_text(value: Any, what: str) -> str:
 
 
 def as_bool(value: Any, what: str) -> bool:
-    """Return a boolean; nil is false."""
+    """Validate that ``value`` is a boolean; nil becomes ``False``."""
     if value is None:
         return False
     if value.__class__ is not bool:
@@ -89,7 +89,7 @@ def as_bool(value: Any, what: str) -> bool:
 
 
 def as_uint(value: Any, what: str) -> int:
-    """Return a number that is not negative; nil is zero."""
+    """Validate that ``value`` is a non-negative integer; nil becomes 0."""
     if value is None:
         return 0
     if value.__class__ is not int or value < 0:
@@ -98,12 +98,12 @@ def as_uint(value: Any, what: str) -> int:
 
 
 def texts(value: Any, what: str) -> list[str]:
-    """Return a list of text."""
+    """Validate that ``value`` is a list of strings; nil becomes an empty list."""
     return [as_text(item, what) for item in as_list(value, what)]
 
 
 def tags_by_name(value: Any) -> dict[str, list[str]]:
-    """Return names with their lists of text."""
+    """Decode a map from service names to their tags."""
     held = as_map(value, "Services")
     return {
         as_text(name, "Services"): texts(tags, "Services")
@@ -112,27 +112,27 @@ def tags_by_name(value: Any) -> dict[str, list[str]]:
 
 
 def items(value: Any, what: str, read: Callable[[Any], T]) -> list[T]:
-    """Return a list of structures; nil pointers in it are dropped."""
+    """Decode each item of a list with ``read``, skipping nil items."""
     return [read(item) for item in as_list(value, what) if item is not None]
 
 
 def records(what: str, kind: type[S]) -> Callable[[Any], list[S]]:
-    """Return the reader of a list of one structure."""
+    """Return a decoder for a list of records of type ``kind``."""
     return lambda value: items(value, what, lambda one: from_plain(one, kind))
 
 
 def rows(what: str, read: Read) -> Callable[[Any], list[Row]]:
-    """Return the reader of a list of rows."""
+    """Return a decoder for a list that wraps each decoded item in a ``Row``."""
     return lambda value: [
         Row(read(item)) for item in as_list(value, what) if item is not None
     ]
 
 
 class RowMemo:
-    """Rows read before: instances come again and again, mostly unchanged.
+    """A cache of decoded service instances, which mostly recur unchanged in replies.
 
-    A row is found by its node and service, and is the same one (with its JSON)
-    if its map is equal to the one it was read from. ``limit`` rows are kept.
+    Rows are keyed by node and service. A cached row, including its JSON, is reused if
+    the new map equals the map it was decoded from. At most ``limit`` rows are kept.
     """
 
     __slots__ = ("_limit", "_read", "_rows", "_where")
@@ -146,12 +146,12 @@ class RowMemo:
         self._rows: dict[object, tuple[Plain, Row]] = {}
 
     def row(self, plain: Any) -> Row:
-        """Return the row of a map; raises ``MsgpackError``."""
+        """Decode a map to a row, using the cache; can raise ``MsgpackError``."""
         held = as_map(plain, "Nodes")
         try:
             where = self._where(held)
             known = self._rows.get(where)
-        except (KeyError, TypeError):  # not what a server writes
+        except (KeyError, TypeError):  # Malformed; let the decoder report it.
             return Row(self._read(held))
         if known is not None and known[0] == held:
             return known[1]
@@ -162,18 +162,18 @@ class RowMemo:
         return row
 
     def rows(self, value: Any) -> list[Row]:
-        """Return the rows of a list."""
+        """Decode a list of maps to rows, using the cache."""
         row = self.row
         return [row(one) for one in as_list(value, "Nodes") if one is not None]
 
 
 def plain_list(values: list[Any], write: Callable[[Any], Any]) -> list[Any] | None:
-    """Return a list as Go writes it: nil when it is empty."""
+    """Encode each item with ``write``; an empty list becomes nil, as in Go."""
     return [write(value) for value in values] or None
 
 
 def plain_rows(values: list[Row], write: Callable[[Any], Any]) -> list[Any] | None:
-    """Return rows as Go writes them; each row's map is made once in its life."""
+    """Encode rows, reusing each row's cached map; an empty list becomes nil."""
     return [row.plain(write) for row in values] or None
 
 
@@ -181,7 +181,7 @@ def plain_rows(values: list[Row], write: Callable[[Any], Any]) -> list[Any] | No
 
 
 def instance_to_plain(instance: ServiceInstance) -> Plain:
-    """Return ``ServiceNode``, which is flat and has the service's indexes."""
+    """Encode an instance as a flat ``ServiceNode`` with the service's indexes."""
     node, service = instance.node, instance.service
     held = to_plain(service)
     return {
@@ -204,7 +204,7 @@ def instance_to_plain(instance: ServiceInstance) -> Plain:
         "ServiceSocketPath": service.socket_path,
         "ServiceTaggedAddresses": held["TaggedAddresses"],
         "ServiceTags": service.tags,
-        # A value there, a pointer here.
+        # The weights are optional here but required on the wire.
         "ServiceWeights": held["Weights"] or to_plain(Weights()),
         "TaggedAddresses": node.tagged_addresses,
     }
@@ -239,7 +239,7 @@ _NODE_NAMES = {
 
 
 def instance_from_plain(plain: Any) -> ServiceInstance:
-    """Read ``ServiceNode``; it does not hold the node's indexes."""
+    """Decode a ``ServiceNode``, which does not include the node's indexes."""
     get = as_map(plain, "ServiceNodes").get
     return ServiceInstance(
         node=from_plain({n: get(w) for n, w in _NODE_NAMES.items()}, Node),
@@ -248,7 +248,7 @@ def instance_from_plain(plain: Any) -> ServiceInstance:
 
 
 def healthy_to_plain(found: CheckServiceNode) -> Plain:
-    """Return ``CheckServiceNode``."""
+    """Encode a ``CheckServiceNode``: a service instance with its node and checks."""
     return {
         "Checks": plain_list(found.checks, to_plain),
         "Node": to_plain(found.node),
@@ -257,7 +257,7 @@ def healthy_to_plain(found: CheckServiceNode) -> Plain:
 
 
 def healthy_from_plain(plain: Any) -> CheckServiceNode:
-    """Read ``CheckServiceNode``."""
+    """Decode a ``CheckServiceNode``: a service instance with its node and checks."""
     get = as_map(plain, "Nodes").get
     return CheckServiceNode(
         node=from_plain(as_map(get("Node"), "Node"), Node),
@@ -270,7 +270,7 @@ checks_from_plain = records("Checks", HealthCheck)
 
 
 def services_by_id(value: NodeServices | None) -> Plain | None:
-    """Return ``NodeServices``: a map by id; nil for an unknown node."""
+    """Encode ``NodeServices`` with services keyed by ID, or nil for an unknown node."""
     if value is None:
         return None
     return {
@@ -280,7 +280,7 @@ def services_by_id(value: NodeServices | None) -> Plain | None:
 
 
 def services_listed(value: NodeServices | None) -> Plain:
-    """Return ``NodeServiceList``; both members nil for an unknown node."""
+    """Encode a ``NodeServiceList``; both fields are nil for an unknown node."""
     if value is None:
         return {"Node": None, "Services": None}
     return {
@@ -290,7 +290,7 @@ def services_listed(value: NodeServices | None) -> Plain:
 
 
 def node_services_from_plain(plain: Any) -> NodeServices | None:
-    """Read ``NodeServices`` or ``NodeServiceList``; services come by id."""
+    """Decode ``NodeServices`` or ``NodeServiceList``, sorting the services by ID."""
     get = as_map(plain, "NodeServices").get
     node, held = get("Node"), get("Services")
     if node is None:
@@ -306,7 +306,7 @@ def node_services_from_plain(plain: Any) -> NodeServices | None:
 
 
 def gateway_service_to_plain(found: GatewayService) -> Plain:
-    """Return ``GatewayService``; names of services are structures there."""
+    """Encode a ``GatewayService``, whose service names are structs on the wire."""
     plain = to_plain(found)
     plain["Gateway"] = {"Name": found.gateway}
     plain["Service"] = {"Name": found.service}
@@ -314,7 +314,7 @@ def gateway_service_to_plain(found: GatewayService) -> Plain:
 
 
 def gateway_service_from_plain(plain: Any) -> GatewayService:
-    """Read ``GatewayService``."""
+    """Decode a ``GatewayService``, whose service names are structs on the wire."""
     held = dict(as_map(plain, "GatewayService"))
     for name in ("Gateway", "Service"):
         held[name] = as_map(held.get(name), name).get("Name")
@@ -325,7 +325,7 @@ def gateway_service_from_plain(plain: Any) -> GatewayService:
 
 
 def time_from_plain(value: Any) -> int:
-    """Read a time as nanoseconds since 1970; the zone does not count."""
+    """Decode a Go time to nanoseconds since the Unix epoch, ignoring its time zone."""
     if value is None:
         return 0
     if not isinstance(value, str | bytes):
@@ -336,32 +336,35 @@ def time_from_plain(value: Any) -> int:
         raise MsgpackError(f"msgpack decode error: {error}") from None
 
 
-# -- values that are one raw
+# -- values nested in a msgpack raw value
 
 
 def raw_parts(value: Any, what: str) -> list[Any]:
-    """Return the msgpack values one after another inside a raw."""
+    """Decode the concatenated msgpack values inside a raw value."""
     if not isinstance(value, str | bytes):
         raise wrong(what, value, "raw")
     return list(unpack_stream([raw_bytes(value)], RAW_LIMIT))
 
 
 def pack_parts(*parts: Any, single_floats: bool = False) -> bytes:
-    """Return values one after another, to stand in one raw."""
+    """Encode values as concatenated msgpack, to be sent as one raw value."""
     return b"".join([pack(part, single_floats=single_floats) for part in parts])
 
 
 def config_entry_from_plain(kind: str, value: Any) -> ConfigEntry:
-    """Read an entry, which may be a raw of its own; no kind: its own ``Kind``."""
+    """Decode a config entry, which can be nested in a raw value.
+
+    If ``kind`` is empty, the entry's ``Kind`` field is used.
+    """
     if isinstance(value, str | bytes):
         value = unpack(raw_bytes(value))
     plain = as_map(value, "Entry")
     if not kind:
-        # Only mesh entries do not say what they are.
+        # Only mesh entries have no Kind field.
         kind = as_text(plain.get("Kind"), "Kind") or "mesh"
     return entry_of(kind, plain)
 
 
 def single_floats(entry: ConfigEntry) -> bool:
-    """Tell whether an entry's floats are single: the weights of splits."""
+    """Return whether a config entry uses 32-bit floats, as splitter weights do."""
     return entry.kind == "service-splitter"

@@ -1,1 +1,1 @@
-"""Changes of services pushed to client agents of Consul, by gRPC."""
+"""The gRPC streaming backend that pushes service changes to Consul's client agents."""

@@ -1,9 +1,8 @@
-"""gRPC on one connection: methods that answer a message with a stream of them, and
-talks, in which both sides send messages as they like.
+"""A gRPC server for one connection: server-streaming and bidirectional methods.
 
-HTTP/2 is the library h2's; this is how gRPC uses it: messages with five bytes before
-each, the outcome in the trailers. What a client does not read waits here, within a
-limit.
+The h2 library implements HTTP/2. This module adds gRPC's framing: a five-byte prefix on
+each message, and the status in the trailers. Messages that a client has not read are
+buffered here, up to a limit.
 """
 
 from __future__ import annotations
@@ -36,18 +35,20 @@ from pyconsul_client.limits import Limit
 _log = logging.getLogger(__name__)
 
 STREAMS_MAX = 10_000
-"""Of one connection: a client agent has one a service that it watches."""
+"""Maximum streams per connection; a client agent opens one per watched service."""
 REQUEST_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 4 << 20
-"""Of one message of a talk, as other servers of gRPC have it."""
+"""Maximum message size on a bidirectional stream, as in other gRPC servers."""
 UNREAD_BYTES_MAX = Limit(16 << 20, "subscription_bytes")
-"""What a client agent has not read of a subscription; it ends, and is begun again."""
+"""Unread bytes buffered for a client agent's subscription; the subscription is closed
+and the client resubscribes.
+"""
 _READ_BYTES = 64 * 1024
-_ANSWERS = [(":status", "200"), ("content-type", "application/grpc")]
+_RESPONSE_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
 
 
 class StatusError(Exception):
-    """Ends a call with a status and a text."""
+    """Raised by a handler to end a call with a gRPC status and message."""
 
     def __init__(self, status: Status, text: str) -> None:
         super().__init__(text)
@@ -58,19 +59,19 @@ Method = Callable[[bytes], AsyncGenerator[bytes, None]]
 
 
 class BidiHandler(Protocol):
-    """The server's side of a talk; it answers by the ``Call`` it was made with."""
+    """Handles a bidirectional stream and responds through the ``Call`` it was given."""
 
     def receive(self, message: bytes) -> None:
-        """Take a message; ``StatusError`` ends the call."""
+        """Handle a client message; raise ``StatusError`` to end the call."""
         ...
 
     def close(self) -> None:
-        """The call is over, whoever has ended it."""
+        """Release resources after either side has ended the call."""
         ...
 
 
 class Call:
-    """A talk under way, as its server's side sees it."""
+    """The server's handle on an open bidirectional stream."""
 
     __slots__ = ("_connection", "_stream_id", "metadata")
 
@@ -85,16 +86,16 @@ class Call:
         self.metadata = metadata
 
     def send(self, message: bytes) -> None:
-        """Send a message, or keep it until the client reads."""
+        """Send a message, buffering it if the client is not ready to read."""
         self._connection.say(self._stream_id, message)
 
     def end(self, status: Status, text: str = "") -> None:
-        """End the call."""
+        """End the call with a gRPC status and an optional message."""
         self._connection.end(self._stream_id, status, text)
 
 
 class _Stream:
-    __slots__ = ("path", "request", "talk", "task", "trailers", "unsent")
+    __slots__ = ("handler", "path", "request", "task", "trailers", "unsent")
 
     def __init__(self, path: str) -> None:
         self.path = path
@@ -102,11 +103,14 @@ class _Stream:
         self.unsent = bytearray()
         self.trailers: list[tuple[str, str]] | None = None
         self.task: asyncio.Task[None] | None = None
-        self.talk: BidiHandler | None = None
+        self.handler: BidiHandler | None = None
 
 
 class GrpcConnection:
-    """Serves ``methods`` and ``talks`` by their paths until the client goes."""
+    """Serves gRPC on one connection until the client disconnects.
+
+    ``methods`` (server-streaming) and ``talks`` (bidirectional) are keyed by path.
+    """
 
     def __init__(
         self,
@@ -116,14 +120,14 @@ class GrpcConnection:
         talks: Mapping[str, Callable[[Call], BidiHandler]] | None = None,
     ) -> None:
         self._methods = methods
-        self._talks = talks or {}
+        self._bidi_methods = talks or {}
         self._reader = reader
         self._writer = writer
         self._streams: dict[int, _Stream] = {}
         self._http = H2Connection(H2Configuration(client_side=False))
 
     async def serve(self) -> None:
-        """Read until the end of the connection; raises ``OSError``."""
+        """Serve requests until the connection closes; can raise ``OSError``."""
         self._http.initiate_connection()
         self._http.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX})
         self._flush()
@@ -132,7 +136,7 @@ class GrpcConnection:
                 for event in self._http.receive_data(data):
                     if isinstance(event, ConnectionTerminated):
                         return
-                    self._take(event)
+                    self._handle_event(event)
                 self._flush()
                 await self._writer.drain()
         except ProtocolError as error:
@@ -140,22 +144,22 @@ class GrpcConnection:
             self._flush()
         finally:
             for stream_id, stream in list(self._streams.items()):
-                if stream.talk is not None:
+                if stream.handler is not None:
                     self._forget(stream_id)
             tasks = [one.task for one in self._streams.values() if one.task is not None]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _take(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         if isinstance(event, RequestReceived):
             headers = dict(event.headers or ())
             path = headers.get(b":path", b"").decode("latin-1")
             stream = self._streams[event.stream_id] = _Stream(path)
-            if path in self._talks:
-                self._http.send_headers(event.stream_id, _ANSWERS)
+            if path in self._bidi_methods:
+                self._http.send_headers(event.stream_id, _RESPONSE_HEADERS)
                 call = Call(self, event.stream_id, headers)
-                stream.talk = self._talks[path](call)
+                stream.handler = self._bidi_methods[path](call)
         elif isinstance(event, DataReceived):
             size = event.flow_controlled_length
             self._http.acknowledge_received_data(size, event.stream_id)
@@ -163,17 +167,17 @@ class GrpcConnection:
             if stream is None:
                 return
             stream.request += event.data
-            if stream.talk is not None:
-                self._listen(event.stream_id, stream, stream.talk)
-            limit = REQUEST_BYTES_MAX if stream.talk is None else MESSAGE_BYTES_MAX
+            if stream.handler is not None:
+                self._deliver(event.stream_id, stream, stream.handler)
+            limit = REQUEST_BYTES_MAX if stream.handler is None else MESSAGE_BYTES_MAX
             if len(stream.request) > limit:
                 self._reset(event.stream_id)
         elif isinstance(event, StreamEnded):
             stream = self._streams.get(event.stream_id)
-            if stream is not None and stream.talk is not None:
+            if stream is not None and stream.handler is not None:
                 self.end(event.stream_id, Status.OK)
             elif stream is not None:
-                work = self._answer(event.stream_id, stream)
+                work = self._run_method(event.stream_id, stream)
                 stream.task = asyncio.get_running_loop().create_task(work)
         elif isinstance(event, StreamReset):
             self._forget(event.stream_id)
@@ -181,11 +185,11 @@ class GrpcConnection:
             for stream_id in [event.stream_id] if event.stream_id else [*self._streams]:
                 self._send(stream_id)
 
-    def _listen(self, stream_id: int, stream: _Stream, talk: BidiHandler) -> None:
-        """Hand on the messages of a talk that are complete."""
+    def _deliver(self, stream_id: int, stream: _Stream, handler: BidiHandler) -> None:
+        """Pass each complete buffered message to the stream's handler."""
         try:
             for message in messages(stream.request):
-                talk.receive(message)
+                handler.receive(message)
         except StatusError as error:
             self.end(stream_id, error.status, str(error))
         except ValueError as error:
@@ -195,7 +199,7 @@ class GrpcConnection:
             self.end(stream_id, Status.UNKNOWN, "internal error")
 
     def say(self, stream_id: int, message: bytes) -> None:
-        """Send a message of a talk; one that is over is nobody's any more."""
+        """Send a message on a bidirectional stream; drop it if the call has ended."""
         stream = self._streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
@@ -209,7 +213,7 @@ class GrpcConnection:
         self._flush()
 
     def end(self, stream_id: int, status: Status, text: str = "") -> None:
-        """End a call with its outcome."""
+        """End a call by sending its gRPC status in the trailers."""
         stream = self._streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
@@ -217,14 +221,14 @@ class GrpcConnection:
         if text:
             trailers.append(("grpc-message", quote(text, safe=" :,;'()[]/")))
         stream.trailers = trailers
-        if stream.talk is not None:
-            stream.talk.close()
+        if stream.handler is not None:
+            stream.handler.close()
         self._send(stream_id)
         self._flush()
 
-    async def _answer(self, stream_id: int, stream: _Stream) -> None:
+    async def _run_method(self, stream_id: int, stream: _Stream) -> None:
         status, text = Status.OK, ""
-        self._http.send_headers(stream_id, _ANSWERS)
+        self._http.send_headers(stream_id, _RESPONSE_HEADERS)
         self._flush()
         try:
             method = self._methods.get(stream.path)
@@ -235,9 +239,9 @@ class GrpcConnection:
                 request = only_message(stream.request)
             except ValueError as error:
                 raise StatusError(Status.INVALID_ARGUMENT, str(error)) from None
-            answers = method(request)
-            async with contextlib.aclosing(answers):
-                async for message in answers:
+            responses = method(request)
+            async with contextlib.aclosing(responses):
+                async for message in responses:
                     stream.unsent += framed(message)
                     if UNREAD_BYTES_MAX.is_below(len(stream.unsent)):
                         text = "the client reads too slowly"
@@ -254,7 +258,7 @@ class GrpcConnection:
         self.end(stream_id, status, text)
 
     def _send(self, stream_id: int) -> None:
-        """Send as much as the client takes now."""
+        """Send as much buffered data as the flow control window allows."""
         stream = self._streams.get(stream_id)
         if stream is None:
             return
@@ -273,7 +277,7 @@ class GrpcConnection:
             if stream.trailers is not None:
                 http.send_headers(stream_id, stream.trailers, end_stream=True)
                 del self._streams[stream_id]
-        except ProtocolError:  # the client has just reset it
+        except ProtocolError:  # The client has just reset the stream.
             self._forget(stream_id)
 
     def _reset(self, stream_id: int) -> None:
@@ -286,8 +290,8 @@ class GrpcConnection:
             return
         if stream.task is not None:
             stream.task.cancel()
-        if stream.talk is not None and stream.trailers is None:
-            stream.talk.close()
+        if stream.handler is not None and stream.trailers is None:
+            stream.handler.close()
 
     def _flush(self) -> None:
         data = self._http.data_to_send()

@@ -1,7 +1,7 @@
-"""Messages of ``subscribe.StateChangeSubscription``.
+"""The protobuf messages of the ``subscribe.StateChangeSubscription`` gRPC service.
 
-Upstreams and the free configuration of proxies are left out: who subscribes wants
-to know where instances are and how they do.
+Proxy upstreams and opaque proxy configuration are omitted, because subscribers need
+only the addresses and health of instances.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SERVICE_HEALTH, SERVICE_HEALTH_CONNECT = 1, 2
 
 
 class Subscription(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client wants to be told of."""
+    """A client's request to subscribe to the events of one topic and key."""
 
     topic: int = 0
     key: str = ""
@@ -42,7 +42,7 @@ class Subscription(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_subscription(data: bytes) -> Subscription:
-    """Return a ``SubscribeRequest``; raises ``DecodeError``."""
+    """Decode a ``SubscribeRequest``; raise ``DecodeError`` if it is invalid."""
     fields = decode(data)
     names = {1: "topic", 2: "key", 3: "token", 4: "index", 5: "datacenter"}
     known: dict[str, int | str] = {}
@@ -52,7 +52,7 @@ def read_subscription(data: bytes) -> Subscription:
             try:
                 known[name] = value.decode()
             except UnicodeDecodeError as error:
-                raise DecodeError(f"{name} is no UTF-8") from error
+                raise DecodeError(f"{name} is not valid UTF-8") from error
         elif value is not None:
             known[name] = value
     try:
@@ -62,12 +62,12 @@ def read_subscription(data: bytes) -> Subscription:
 
 
 def instance_event(index: int, instance: CheckServiceNode) -> bytes:
-    """Return an event: an instance is there, or has changed."""
+    """Encode the event for a registered or changed service instance."""
     return number(1, index) + message(10, message(2, _instance(instance)))
 
 
 def gone_event(index: int, instance: CheckServiceNode) -> bytes:
-    """Return an event: an instance is there no more."""
+    """Encode the event for a deregistered service instance."""
     service = instance.service
     node = message(1, _node(Node(node=instance.node.node, id=instance.node.id)))
     left = NodeService(id=service.id, service=service.service, kind=service.kind)
@@ -76,18 +76,18 @@ def gone_event(index: int, instance: CheckServiceNode) -> bytes:
 
 
 def end_of_snapshot(index: int) -> bytes:
-    """Return an event: all that was there by now has been told."""
-    # Clients wait for ever for one with index 0.
+    """Encode the event that marks the end of the initial snapshot."""
+    # Clients wait indefinitely if this event has index 0.
     return number(1, max(index, 1)) + number(2, 1)
 
 
 def new_snapshot() -> bytes:
-    """Return an event: forget what you know, all of it comes again."""
+    """Encode the event that tells a client to discard its state for a new snapshot."""
     return number(3, 1)
 
 
 def batch(index: int, events: Sequence[bytes]) -> bytes:
-    """Return several events that are to be seen together."""
+    """Encode a batch of events that the client applies atomically."""
     return number(1, index) + message(4, b"".join(message(1, one) for one in events))
 
 

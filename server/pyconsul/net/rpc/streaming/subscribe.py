@@ -1,8 +1,8 @@
-"""The one method of the stream: an instance's changes, from blocking queries.
+"""The ``Subscribe`` gRPC method: service health events built on blocking queries.
 
-A client is told of what is there, then of every difference between two answers of
-``Health.ServiceNodes``. So it waits, and is woken, like every other blocking
-query, and equal subscriptions share one evaluation.
+A client first receives the current instances, then the differences between successive
+``Health.ServiceNodes`` results. A subscription therefore waits like any other blocking
+query, and identical subscriptions share one evaluation.
 """
 
 from __future__ import annotations
@@ -37,32 +37,32 @@ Rows = dict[tuple[str, str], Row]
 
 
 async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, None]:
-    """Yield events until the client goes; raises ``StatusError``."""
+    """Yield encoded events until the client disconnects; can raise ``StatusError``."""
     try:
-        wanted = read_subscription(request)
+        subscription = read_subscription(request)
     except DecodeError as error:
         raise StatusError(Status.INVALID_ARGUMENT, str(error)) from error
-    if wanted.topic not in (SERVICE_HEALTH, SERVICE_HEALTH_CONNECT):
-        text = f"topic {wanted.topic} is not served"
+    if subscription.topic not in (SERVICE_HEALTH, SERVICE_HEALTH_CONNECT):
+        text = f"topic {subscription.topic} is not served"
         raise StatusError(Status.UNKNOWN, text)
-    question = ServiceSpecificRequest(
-        service_name=wanted.key,
-        connect=wanted.topic == SERVICE_HEALTH_CONNECT,
-        token=wanted.token,
-        datacenter=wanted.datacenter,
+    query = ServiceSpecificRequest(
+        service_name=subscription.key,
+        connect=subscription.topic == SERVICE_HEALTH_CONNECT,
+        token=subscription.token,
+        datacenter=subscription.datacenter,
         allow_stale=True,
         max_query_time=WAIT,
     )
-    rows, index = await _asked(caller, question)
-    if wanted.index != index:
-        if wanted.index:
+    rows, index = await _fetch(caller, query)
+    if subscription.index != index:
+        if subscription.index:
             yield new_snapshot()
         for row in rows.values():
             yield instance_event(index, row.record)
         yield end_of_snapshot(index)
     while True:
-        question = replace(question, min_query_index=max(index, 1))
-        newer, at = await _asked(caller, question)
+        query = replace(query, min_query_index=max(index, 1))
+        newer, at = await _fetch(caller, query)
         if at < index:
             raise StatusError(Status.ABORTED, "the state was replaced")
         events = _differences(rows, newer, at)
@@ -73,9 +73,9 @@ async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, Non
             yield events[0]
 
 
-async def _asked(caller: Caller, question: ServiceSpecificRequest) -> tuple[Rows, int]:
+async def _fetch(caller: Caller, query: ServiceSpecificRequest) -> tuple[Rows, int]:
     try:
-        reply: Reply | Future[Reply] = caller.call("Health.ServiceNodes", question)
+        reply: Reply | Future[Reply] = caller.call("Health.ServiceNodes", query)
         if isinstance(reply, Future):
             reply = await reply
     except PermissionDeniedError as error:
@@ -90,7 +90,10 @@ def _key(instance: Any) -> tuple[str, str]:
 
 
 def _differences(old: Rows, new: Rows, index: int) -> list[bytes]:
-    """Return events in O(instances); rows are kept until their record changes."""
+    """Return the events that turn ``old`` into ``new``, in O(instances) time.
+
+    An unchanged row is usually the same object, which avoids comparing its fields.
+    """
     events = [
         gone_event(index, row.record) for key, row in old.items() if key not in new
     ]
