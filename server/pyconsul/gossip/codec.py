@@ -1,9 +1,9 @@
-"""Bytes of memberlist's messages.
+"""Encode and decode memberlist's wire messages.
 
-Go's old msgpack: text and bytes are both "raw", maps have sorted keys. The
-messages of every second (ping, ack, alive) are built by concatenation, which
-is several times faster than a general encoder. Decoders take a message's body,
-without its type byte, and raise ``DecodeError``.
+The format is Go's old msgpack: strings and bytes are both "raw", and maps have sorted
+keys. Frequent messages (ping, ack, alive) are built by concatenation, which is several
+times faster than a general encoder. Decoders take a message body without its type byte
+and raise ``DecodeError``.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ _NODES_MAX = 1 << 20
 _HEADER_BYTES_MAX = 1024
 
 
-# Parts.
+# Primitives.
 
 
 def pack_uint(value: int) -> bytes:
-    """Encode a number >= 0 in its smallest form."""
+    """Return the shortest msgpack encoding of a non-negative integer."""
     if value < 0x80:
         return bytes((value,))
     if value < 0x100:
@@ -61,7 +61,7 @@ def pack_uint(value: int) -> bytes:
 
 
 def pack_raw(value: bytes) -> bytes:
-    """Encode bytes or text as a raw."""
+    """Encode bytes as a raw value in the old msgpack format."""
     size = len(value)
     if size < 32:
         return bytes((0xA0 | size,)) + value
@@ -71,32 +71,32 @@ def pack_raw(value: bytes) -> bytes:
 
 
 def pack_bytes(value: bytes) -> bytes:
-    """Encode a byte slice; an empty one is nil."""
+    """Encode bytes as a msgpack raw value, or as nil if they are empty."""
     return pack_raw(value) if value else b"\xc0"
 
 
 @lru_cache(maxsize=8192)
 def pack_text(value: str) -> bytes:
-    """Encode a name."""
+    """Encode a string, such as a node name, as a msgpack raw value."""
     return pack_raw(value.encode("utf-8", "surrogateescape"))
 
 
 @lru_cache(maxsize=8192)
 def pack_host(host: str) -> bytes:
-    """Encode an IP address as a raw of 4 or 16 bytes; ``""`` is nil."""
+    """Encode an IP address as 4 or 16 raw bytes, or as nil if it is ``""``."""
     if not host:
         return b"\xc0"
     return pack_raw(ipaddress.ip_address(host.partition("%")[0]).packed)
 
 
 def host_of(packed: bytes) -> str:
-    """Return the text of an IP address; ``""`` for none."""
+    """Format a packed IP address as a string; empty input returns ``""``."""
     if not packed:
         return ""
     try:
         address = ipaddress.ip_address(packed)
     except ValueError:
-        raise DecodeError(f"an IP address of {len(packed)} bytes") from None
+        raise DecodeError(f"invalid IP address of {len(packed)} bytes") from None
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
         return str(address.ipv4_mapped)
     return str(address)
@@ -124,7 +124,7 @@ def _open_raw(data: bytes) -> bytes:
         return b""
     skip = _HEADERS.get(first)
     if skip is None:
-        raise DecodeError(f"msgpack type {first:#x} for bytes")
+        raise DecodeError(f"expected bytes, got msgpack type {first:#x}")
     return data[skip:]
 
 
@@ -138,7 +138,7 @@ def _decoded(decode: Callable[[_Buffer], T], body: _Buffer) -> T:
         raise DecodeError(f"msgpack decode error: {error}") from error
 
 
-# What messages look like on the wire.
+# Wire layouts of the messages.
 
 
 class _Ping(msgspec.Struct, rename="pascal", gc=False):
@@ -297,7 +297,7 @@ def decode_nack(body: _Buffer) -> Nack:
     return Nack(_decoded(_decode_ack, body).seq_no)
 
 
-# States.
+# Node state messages.
 
 
 def _accusation(kind: int, incarnation: int, node: str, accuser: str) -> bytes:
@@ -356,9 +356,9 @@ def encode_alive(alive: Alive) -> bytes:
 
 @lru_cache(maxsize=4096)
 def decode_alive(body: bytes) -> Alive:
-    """Decode an alive message; versions come out as six bytes.
+    """Decode an alive message, padding its protocol versions to six bytes.
 
-    Remembers results: an epidemic brings the same bytes many times.
+    Results are cached, because gossip delivers the same bytes many times.
     """
     wire = _decoded(_decode_alive, body)
     return Alive(
@@ -420,12 +420,12 @@ _decode_header = msgspec.msgpack.Decoder(StreamHeader).decode
 
 
 def decode_header(body: _Buffer) -> StreamHeader:
-    """Decode the header map alone."""
+    """Decode the header map of a push/pull or user stream message."""
     return _decoded(_decode_header, body)
 
 
 def split_header(body: bytes) -> tuple[StreamHeader, int]:
-    """Return the header a body begins with, and where it ends."""
+    """Decode the header at the start of ``body``; return it and its length."""
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False)
     unpacker.feed(body[:_HEADER_BYTES_MAX])
     try:
@@ -437,12 +437,12 @@ def split_header(body: bytes) -> tuple[StreamHeader, int]:
 
 
 def decode_push_pull(body: bytes) -> PushPull:
-    """Decode a push/pull's body."""
+    """Decode the body of a push/pull message into its nodes and user state."""
     header, start = split_header(body)
     end = len(body) - header.user_state_len
     if end < start:
         raise DecodeError("push/pull is shorter than its header says")
-    # The nodes as one array: what stands between the header and the state.
+    # The nodes lie between the header and the user state; decode them as an array.
     array = b"\xdd" + header.nodes.to_bytes(4, "big") + body[start:end]
     nodes = [
         RemoteNode(
@@ -486,7 +486,7 @@ def decode_error(body: _Buffer) -> str:
 
 
 def encode_compress(packed: bytes) -> bytes:
-    """Wrap LZW bytes."""
+    """Wrap LZW-compressed bytes in a compress message."""
     return b"\x09\x82\xa4Algo\x00\xa3Buf" + pack_raw(packed)
 
 

@@ -1,9 +1,9 @@
-"""Memberlist without I/O: who is alive, and telling everyone.
+"""The sans-IO memberlist core: tracks which nodes are alive and gossips changes.
 
-The shell hands in packets, streams and the time, sends what ``take_outputs``
-gives after each call, and calls ``tick`` at ``next_deadline``. The parts:
-``rules`` decides about nodes, ``probe`` detects failures, ``merge`` exchanges
-whole states, ``outbox`` sends.
+The I/O layer passes in packets, streams and the time, executes ``take_outputs`` after
+each call, and calls ``tick`` at ``next_deadline``. The ``rules`` module applies node
+state changes, ``probe`` detects failures, ``merge`` exchanges full state, and
+``outbox`` sends messages.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _ERROR = MessageType.ERROR.value
 
 @dataclass(slots=True)
 class _Exchange:
-    """A push/pull that we began."""
+    """A push/pull exchange started by this node."""
 
     address: Address
     node_name: str
@@ -76,11 +76,11 @@ class _Exchange:
 
 
 class Memberlist:
-    """One node of a gossip pool.
+    """The memberlist protocol state of one node in a gossip pool.
 
-    ``host`` and ``port`` are what others are told (the advertised address).
-    The constructor calls ``delegate.node_meta`` and ``delegate.on_join`` for
-    the local node. Raises ``GossipError`` for meta or a label too long.
+    ``host`` and ``port`` are the advertised address. The constructor calls
+    ``delegate.node_meta`` and ``delegate.on_join`` for the local node. It raises
+    ``GossipError`` if the metadata or the label is too long.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class Memberlist:
         self._rng = rng
         self._exchanges: dict[int, _Exchange] = {}  # by stream id
         self.packets_dropped = 0
-        """Packets and messages that did not decode, decrypt, or fit the label."""
+        """The number of packets and messages dropped for bad encoding, key or label."""
 
         table = self._table = NodeTable(rng)
         self.nodes = table.nodes
@@ -143,7 +143,7 @@ class Memberlist:
     # Time.
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Run the probe, gossip and push/pull timers that are due at ``now``."""
         self._timers.run(now)
 
     def next_deadline(self) -> float:
@@ -151,7 +151,7 @@ class Memberlist:
         return self._timers.next_deadline()
 
     def take_outputs(self) -> list[Output]:
-        """Return and forget what is to be done, in order."""
+        """Remove and return the pending outputs, in the order to execute them."""
         outputs = self._outbox.outputs
         if not outputs:
             return []
@@ -169,7 +169,7 @@ class Memberlist:
         if not messages:
             return
         for node in candidates.turns(self._rng, settings.gossip_nodes):
-            # Each gets its own: what it says counts as sent once.
+            # Take a new set for each node, so that each send is counted.
             messages = messages or self._outbox.broadcasts()
             if not messages:
                 return
@@ -195,7 +195,7 @@ class Memberlist:
     # Packets.
 
     def receive_packet(self, data: bytes, source: Address, now: float) -> None:
-        """Take a UDP packet; what cannot be understood is dropped."""
+        """Process a UDP packet; drop and count any messages that cannot be decoded."""
         try:
             messages = open_packet(data, self._keyring, self._settings)
         except DecodeError:
@@ -204,7 +204,7 @@ class Memberlist:
         for message in messages:
             try:
                 self._handle(message, source, now)
-            except DecodeError:  # one bad part does not spoil the others
+            except DecodeError:  # The other parts are still processed.
                 self.packets_dropped += 1
 
     def _handle(self, message: bytes, source: Address, now: float) -> None:
@@ -228,7 +228,7 @@ class Memberlist:
         elif kind == _NACK:
             self._prober.on_nack(decode_nack(body))
         else:
-            raise DecodeError(f"message type {kind} in a packet")
+            raise DecodeError(f"unexpected message type {kind} in a packet")
 
     def send_user(self, address: Address, payload: bytes) -> None:
         """Send a user message in a packet (unreliable, not piggybacked)."""
@@ -237,7 +237,7 @@ class Memberlist:
     # Streams.
 
     def stream_reader(self, *, reply: bool = False) -> StreamReader:
-        """Return a reader for a stream: incoming, or ``reply`` to ours."""
+        """Return a parser for an inbound stream or, with ``reply``, for a response."""
         settings = self._settings
         return StreamReader(
             self._keyring,
@@ -248,7 +248,7 @@ class Memberlist:
         )
 
     def receive_stream(self, message: bytes, now: float) -> bytes | None:
-        """Take an incoming stream's message; return the bytes to answer."""
+        """Process an inbound stream message; return the reply bytes, if any."""
         try:
             return self._serve(message, now)
         except DecodeError as error:
@@ -258,7 +258,7 @@ class Memberlist:
         kind, body = message[0], message[1:]
         if kind == _PUSH_PULL:
             remote = decode_push_pull(body)
-            # Before the merge: the other side merges what we knew until now.
+            # Build the reply first, so it holds the state from before the merge.
             answer = self._outbox.answer(self._merger.local_message(remote.join))
             try:
                 self._merger.merge(remote, now)
@@ -273,10 +273,10 @@ class Memberlist:
         if kind == _USER:
             self._delegate.on_message(decode_user_stream(body))
             return None
-        raise DecodeError(f"message type {kind} in a stream")
+        raise DecodeError(f"unexpected message type {kind} in a stream")
 
     def stream_done(self, stream_id: int, reply: bytes | None, now: float) -> None:
-        """End an ``OpenStream``; ``reply`` is the reader's message or ``None``."""
+        """Complete an ``OpenStream`` with its parsed reply, or ``None`` on failure."""
         exchange = self._exchanges.pop(stream_id, None)
         if exchange is None:
             self._prober.on_stream(stream_id, _ack_in(reply))
@@ -297,7 +297,7 @@ class Memberlist:
 
     def _finish_exchange(self, reply: bytes | None, now: float) -> None:
         if not reply:
-            raise GossipError("no answer")
+            raise GossipError("no response")
         kind, body = reply[0], reply[1:]
         if kind == _ERROR:
             raise GossipError(f"remote error: {decode_error(body)}")
@@ -305,19 +305,19 @@ class Memberlist:
             raise GossipError(f"received invalid msgType ({kind})")
         self._merger.merge(decode_push_pull(body), now)
 
-    # What the layer above asks for.
+    # Operations for the layer above.
 
     def join(self, address: Address, now: float, *, node_name: str = "") -> int:
-        """Push/pull with an address; ``Joined(id, error)`` tells the end.
+        """Start a push/pull with an address; return the ID of its ``Joined`` output.
 
-        ``node_name`` only makes the error clearer.
+        ``node_name`` is used only in the error message.
         """
         return self._exchange(address, node_name, True, now)
 
     def update_meta(self, now: float) -> None:
-        """Broadcast the delegate's new ``node_meta``, unless we are leaving.
+        """Broadcast the delegate's new ``node_meta``, unless this node is leaving.
 
-        Raises ``GossipError`` when it is too long.
+        Raises ``GossipError`` if the metadata is too long.
         """
         if self._rules.leaving:
             return
@@ -336,7 +336,7 @@ class Memberlist:
         self.local.meta = meta
 
     def leave(self, now: float) -> None:
-        """Tell that we leave; ``LeaveSent`` follows. Keep running until then."""
+        """Broadcast that this node is leaving; keep running until ``LeaveSent``."""
         self._rules.leave(now)
 
     def alive_nodes(self) -> list[Node]:
@@ -346,12 +346,12 @@ class Memberlist:
 
     @property
     def health_score(self) -> int:
-        """0 is healthy; at most ``awareness_max_multiplier - 1``."""
+        """The Lifeguard score, from 0 (healthy) to ``awareness_max_multiplier - 1``."""
         return self._awareness.score
 
     @property
     def queue_length(self) -> int:
-        """Memberlist's own broadcasts that wait to be sent."""
+        """The number of queued memberlist broadcasts, excluding the delegate's."""
         return len(self._outbox.queue)
 
 

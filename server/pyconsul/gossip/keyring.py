@@ -1,7 +1,7 @@
-"""The gossip keyring: AES-GCM with ordered keys.
+"""The gossip encryption keyring, which uses AES-GCM.
 
-Layout: version (1 byte), nonce (12), ciphertext, tag (16). Version 1 has no
-padding and is what we send; version 0 pads with PKCS7 to 16 bytes.
+A message is a version (1 byte), nonce (12), ciphertext and tag (16). pyconsul sends
+version 1, which has no padding. Version 0 uses PKCS7 padding to 16 bytes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ KEY_SIZES = (16, 24, 32)
 NONCE_BYTES = 12
 TAG_BYTES = 16
 OVERHEAD_BYTES = 1 + NONCE_BYTES + TAG_BYTES
-"""What encryption adds to a message (version 1)."""
+"""The number of bytes that version 1 encryption adds to a message."""
 
 
 class KeyringError(GossipError):
@@ -27,11 +27,10 @@ class KeyringError(GossipError):
 
 
 class Keyring:
-    """Keys in order; the first (primary) encrypts, all decrypt.
+    """An ordered set of gossip keys: the first (primary) encrypts and all decrypt.
 
-    An empty keyring means that encryption is off. Nonces come from the
-    operating system even in simulations: one used twice would give the key
-    away, and their value changes nothing a node does.
+    An empty keyring disables encryption. Nonces come from the operating system even in
+    simulations, because reusing a nonce is unsafe and nonces do not affect behaviour.
     """
 
     def __init__(
@@ -59,14 +58,14 @@ class Keyring:
         return next(iter(self._ciphers), None)
 
     def add(self, key: bytes) -> None:
-        """Install a key (the first becomes primary); a known one is a no-op.
+        """Install a key if it is new; the first key becomes the primary key.
 
-        Raises ``KeyringError`` for a wrong size.
+        Raises ``KeyringError`` if the key has an invalid size.
         """
         if len(key) not in KEY_SIZES:
             raise KeyringError("key size must be 16, 24 or 32 bytes")
         if key not in self._ciphers:
-            # An agent without a key starts sooner for not importing it.
+            # Imported here so that agents without encryption start faster.
             from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
             self._ciphers[key] = AESGCM(key)
@@ -79,19 +78,21 @@ class Keyring:
         self._ciphers = {key: cipher} | self._ciphers
 
     def remove(self, key: bytes) -> None:
-        """Remove a key; an unknown one is a no-op. Raises ``KeyringError``."""
+        """Remove a key if it is installed; raise ``KeyringError`` for the primary
+        key.
+        """
         if key == self.primary:
             raise KeyringError("Removing the primary key is not allowed")
         self._ciphers.pop(key, None)
 
     def encrypt(self, plain: bytes, associated: bytes = b"") -> bytes:
-        """Encrypt with the primary key, as version 1."""
+        """Encrypt a message with the primary key, in the version 1 format."""
         nonce = self._random_bytes(NONCE_BYTES)
         cipher = next(iter(self._ciphers.values()))
         return b"\x01" + nonce + cipher.encrypt(nonce, plain, associated)
 
     def decrypt(self, data: bytes, associated: bytes = b"") -> bytes:
-        """Decrypt with whichever key fits. Raises ``DecodeError``."""
+        """Decrypt a message by trying each key; raise ``DecodeError`` if none works."""
         from cryptography.exceptions import InvalidTag
 
         if not data:

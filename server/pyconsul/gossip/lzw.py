@@ -1,7 +1,7 @@
-"""LZW as memberlist compresses with it.
+"""The LZW variant that memberlist uses for compression.
 
-Least significant bit first, 8-bit literals, codes of 9 to 12 bits; code 256
-clears the table, 257 ends the stream.
+It packs the least significant bit first, with 8-bit literals and codes of 9 to 12 bits.
+Code 256 clears the table and code 257 ends the stream.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _LITERALS = [bytes((value,)) for value in range(256)] + [b"", b""]
 
 
 def compress(data: bytes) -> bytes:
-    """Compress; about 7 MB/s."""
+    """Compress ``data`` with LZW, at about 7 MB/s."""
     out = bytearray()
     bits = CLEAR  # the pending bits, the oldest lowest
     count = WIDTH_MIN
@@ -69,13 +69,13 @@ def compress(data: bytes) -> bytes:
 
 
 def decompress(data: bytes, limit: int) -> bytes:
-    """Decompress; raises ``DecodeError`` for bad input or over ``limit`` bytes."""
+    """Decompress LZW data; raise ``DecodeError`` if invalid or over ``limit`` bytes."""
     out: list[bytes] = []
     size = 0
     table = _LITERALS.copy()
     width, high, overflow = WIDTH_MIN, END, 1 << WIDTH_MIN
     mask = overflow - 1
-    last = b""  # empty: the next code makes no entry
+    last = b""  # If empty, the next code adds no table entry.
     bits = count = 0
     for byte in data:
         bits |= byte << count
@@ -109,7 +109,7 @@ def decompress(data: bytes, limit: int) -> bytes:
         high += 1
         if high >= overflow:
             if width == WIDTH_MAX:
-                last = b""  # full: it learns no more until cleared
+                last = b""  # The table is full until the next clear code.
                 high -= 1
             else:
                 width += 1

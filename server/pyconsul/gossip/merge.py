@@ -1,4 +1,4 @@
-"""Push/pull: exchange and merge of everything both sides know."""
+"""Push/pull: the exchange and merge of two nodes' complete membership state."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from pyconsul.gossip.rules import StateRules
 from pyconsul.gossip.table import NodeTable
 
 NODES_UNSCALED = 32
-"""Up to this many nodes push/pull at the plain interval."""
+"""The push/pull interval is scaled up only in pools with more nodes than this."""
 
 
 def push_pull_interval_s(interval_s: float, node_count: int) -> float:
-    """Return the interval in a pool of ``node_count``."""
+    """Return the push/pull interval scaled for a pool of ``node_count`` nodes."""
     if node_count <= NODES_UNSCALED:
         return interval_s
     steps = math.ceil(math.log2(node_count) - math.log2(NODES_UNSCALED))
@@ -33,9 +33,9 @@ def push_pull_interval_s(interval_s: float, node_count: int) -> float:
 
 
 def check_versions(local: Iterable[Node], remote: Iterable[RemoteNode]) -> None:
-    """Raise ``MergeRefusedError`` unless all alive nodes understand each other.
+    """Raise ``MergeRefusedError`` if the alive nodes' protocol versions conflict.
 
-    Nodes without versions (from very old peers) are not checked.
+    Nodes without version information (from very old peers) are not checked.
     """
     known = {node.name: node.versions for node in local if node.state is _ALIVE}
     known |= {node.name: node.versions for node in remote if node.state is _ALIVE}
@@ -57,7 +57,7 @@ _ALIVE = NodeState.ALIVE
 
 
 class Merger:
-    """Writes the local state and merges others' into it."""
+    """Encodes the local membership state and merges remote state into it."""
 
     def __init__(
         self, local: Node, delegate: Delegate, table: NodeTable, rules: StateRules
@@ -68,7 +68,7 @@ class Merger:
         self._rules = rules
 
     def local_message(self, join: bool) -> bytes:
-        """Return the push/pull message of this side."""
+        """Encode this node's state as a push/pull message."""
         nodes = [
             RemoteNode(
                 node.name,
@@ -96,7 +96,7 @@ class Merger:
     def _merge_node(self, node: RemoteNode, now: float) -> None:
         rules = self._rules
         if node.state is NodeState.ALIVE:
-            # Nearly always; the check spares building the message.
+            # The common case; checking first avoids building the message.
             if rules.is_old_news(node.name, node.incarnation, node.host, node.port):
                 return
             alive = Alive(
@@ -111,7 +111,7 @@ class Merger:
         elif node.state is NodeState.LEFT:
             rules.dead(Dead(node.incarnation, node.name, node.name), now)
         else:
-            # Believe nobody dead on hearsay: the node gets time to refute.
+            # Only suspect a node that a peer reports as dead, so that it can refute.
             suspect = Suspect(node.incarnation, node.name, self._local.name)
             rules.suspect(suspect, now)
 

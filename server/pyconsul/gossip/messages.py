@@ -1,6 +1,6 @@
-"""Records of memberlist: settings, nodes, wire messages, outputs, the delegate.
+"""Memberlist's data types: settings, nodes, wire messages, outputs and the delegate.
 
-Addresses are ``(ip, port)``; times are float seconds of the shell's clock.
+Addresses are ``(ip, port)`` tuples. Times are seconds on the I/O layer's clock.
 """
 
 from __future__ import annotations
@@ -17,22 +17,23 @@ from pyconsul_client.limits import Limit
 Address: TypeAlias = tuple[str, int]
 
 VERSIONS_DEFAULT = b"\x01\x05\x02\x02\x05\x04"
-"""pmin, pmax, pcur, dmin, dmax, dcur of a Consul agent."""
+"""A Consul agent's minimum, maximum and current protocol and delegate versions."""
 
 META_BYTES_MAX = 512
 MESSAGE_BYTES_MAX = Limit(20 << 20, "gossip_message_bytes")
-"""One message of gossip by TCP, decoded; the exchange ends with an error."""
+"""Decoded size of one gossip message over TCP; the exchange fails with an error."""
 STREAMS_MAX = Limit(128, "gossip_streams")
-"""Exchanges by TCP that other members began; a further one is closed, and they try
-again."""
+"""Concurrent inbound gossip exchanges over TCP; additional connections are closed and
+the peer retries.
+"""
 
 
 class GossipError(ConsulError):
-    """A gossip operation could not be done."""
+    """A gossip operation failed."""
 
 
 class MergeRefusedError(GossipError):
-    """The layer above (or the protocol versions) refuses nodes."""
+    """Remote nodes were rejected by the delegate or for their protocol versions."""
 
 
 class DecodeError(GossipError):
@@ -40,7 +41,7 @@ class DecodeError(GossipError):
 
 
 class MessageType(IntEnum):
-    """First byte of a message."""
+    """The type of a memberlist message, sent as its first byte."""
 
     PING = 0
     INDIRECT_PING = 1
@@ -60,7 +61,7 @@ class MessageType(IntEnum):
 
 
 class NodeState(IntEnum):
-    """State of a node; the numbers are those of push/pull."""
+    """A node's liveness state; the values are those used in push/pull messages."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -69,44 +70,56 @@ class NodeState(IntEnum):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Tunables; durations in seconds. Presets: ``LAN``, ``WAN``, ``LOCAL``."""
+    """Memberlist settings, with durations in seconds.
+
+    The presets are ``LAN``, ``WAN`` and ``LOCAL``.
+    """
 
     tcp_timeout: float = 10.0
-    """Whole exchange over a stream."""
+    """The timeout for a complete stream exchange."""
     indirect_checks: int = 3
-    """Nodes asked to probe for us when a direct ping fails."""
+    """The number of nodes asked to probe indirectly when a direct ping fails."""
     retransmit_mult: int = 4
-    """A broadcast is sent ``retransmit_mult * ceil(log10(n + 1))`` times;
-    events and queries more where that leaves nodes out: ``queue.sure_limit``."""
+    """A broadcast is sent ``retransmit_mult * ceil(log10(n + 1))`` times.
+
+    Events and queries can be sent more often; see ``queue.sure_limit``.
+    """
     suspicion_mult: int = 4
-    """Shortest suspicion: ``suspicion_mult * log10(n) * probe_interval``."""
+    """The minimum suspicion timeout is ``suspicion_mult * log10(n) *
+    probe_interval``.
+    """
     suspicion_max_timeout_mult: int = 6
-    """Longest suspicion, in shortest ones; used while nobody confirms."""
+    """The suspicion timeout without confirmations, as a multiple of the minimum."""
     push_pull_interval: float = 30.0
-    """Between full exchanges with a random node; grows with log2 n above 32."""
+    """Time between push/pulls with a random node; grows with log2(n) above 32 nodes."""
     probe_interval: float = 1.0
     probe_timeout: float = 0.5
-    """Wait for a direct ack before asking others."""
+    """How long to wait for a direct ack before probing indirectly."""
     awareness_max_multiplier: int = 8
-    """The probe interval is stretched at most this many times."""
+    """The largest factor by which poor local health lengthens the probe interval."""
     gossip_nodes: int = 3
     gossip_interval: float = 0.2
     gossip_to_the_dead_time: float = 30.0
-    """How long the dead still get gossip (so that they can refute)."""
+    """How long dead nodes still receive gossip, so that they can refute their death."""
     dead_node_reclaim_time: float = 0.0
-    """After it a dead node's name may come back with another address; 0: never."""
+    """Time after which a dead node's name can be reused at a new address; 0 is
+    never.
+    """
     udp_buffer_size: int = 1400
-    """Largest packet built."""
+    """The maximum size in bytes of a packet that is filled with broadcasts."""
     label: str = ""
     compression: bool = False
-    """Compress what is sent, where that is shorter. Costs much more time than
-    it saves on local networks; compressed packets are read in any case."""
+    """Whether to compress outgoing messages when that makes them smaller.
+
+    On local networks, this costs much more time than it saves. Compressed incoming
+    packets are always accepted.
+    """
     tcp_pings: bool = True
-    """Ping over TCP too when a direct UDP ping fails."""
+    """Whether to also ping over TCP when a direct UDP ping fails."""
     verify_incoming: bool = True
-    """With a keyring: drop what is not encrypted."""
+    """Whether to drop unencrypted messages if a keyring is configured."""
     verify_outgoing: bool = True
-    """With a keyring: encrypt what is sent."""
+    """Whether to encrypt outgoing messages if a keyring is configured."""
 
 
 LAN = Settings()
@@ -134,46 +147,48 @@ LOCAL = Settings(
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Node:
-    """A node as memberlist knows it; the core changes it in place."""
+    """Memberlist's record of a node; the core updates it in place."""
 
     name: str
     host: str
     port: int
     meta: bytes = b""
     versions: bytes = VERSIONS_DEFAULT
-    """pmin, pmax, pcur, dmin, dmax, dcur; six bytes."""
+    """Six bytes: the minimum, maximum and current protocol and delegate versions."""
     incarnation: int = 0
     state: NodeState = NodeState.ALIVE
     changed_at: float = 0.0
 
     @property
     def address(self) -> Address:
-        """Where its packets and streams go."""
+        """The node's (host, port) for packets and streams."""
         return (self.host, self.port)
 
     @property
     def protocol_max(self) -> int:
-        """Highest memberlist protocol it speaks; 3: TCP ping, 4: nack, 5: CRC."""
+        """The node's highest protocol version (3 adds TCP ping, 4 nack, 5 CRC)."""
         return self.versions[1]
 
 
 class Delegate(Protocol):
-    """The layer above memberlist.
+    """The callbacks through which memberlist talks to the layer above it (Serf).
 
-    The constructor of ``Memberlist`` already calls ``node_meta`` and
-    ``on_join`` (for the local node).
+    The ``Memberlist`` constructor already calls ``node_meta`` and ``on_join`` for the
+    local node.
     """
 
     def node_meta(self) -> bytes:
-        """Return the local node's meta, at most ``META_BYTES_MAX`` bytes."""
+        """Return the local node's metadata, at most ``META_BYTES_MAX`` bytes."""
         ...
 
     def on_message(self, payload: bytes) -> None:
-        """Take a user message (without the type byte)."""
+        """Handle a user message; ``payload`` excludes the type byte."""
         ...
 
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
-        """Return payloads to piggyback; sum of lengths + overheads <= limit."""
+        """Return payloads to piggyback in ``limit`` bytes, at ``overhead`` bytes
+        each.
+        """
         ...
 
     def local_state(self, join: bool) -> bytes:
@@ -181,23 +196,23 @@ class Delegate(Protocol):
         ...
 
     def merge_state(self, state: bytes, join: bool) -> None:
-        """Take the other side's user state."""
+        """Merge the user state that a peer sent in a push/pull."""
         ...
 
     def on_join(self, node: Node) -> None:
-        """A node is alive that was not (or not known) before."""
+        """Handle a node that is new or has become alive again."""
         ...
 
     def on_leave(self, node: Node) -> None:
-        """A node is dead or has left; ``node.state`` tells which."""
+        """Handle a node that died or left, as shown by ``node.state``."""
         ...
 
     def on_update(self, node: Node) -> None:
-        """A node's meta changed."""
+        """Handle a change of a node's metadata."""
         ...
 
     def on_conflict(self, known: Node, other: Node) -> None:
-        """Another address claims the name of a node that is known."""
+        """Handle a node at another address that claims a known node's name."""
         ...
 
     def check_alive(self, node: Node) -> None:
@@ -205,15 +220,15 @@ class Delegate(Protocol):
         ...
 
     def check_merge(self, nodes: list[Node]) -> None:
-        """Raise ``MergeRefusedError`` to refuse a join's push/pull."""
+        """Raise ``MergeRefusedError`` to reject the nodes of a joining peer."""
         ...
 
     def ack_payload(self) -> bytes:
-        """Return what to put in acks."""
+        """Return the payload to include in ping acks."""
         ...
 
     def on_ping(self, node: Node, rtt_s: float, payload: bytes) -> None:
-        """A direct ping was answered."""
+        """Handle the ack of a direct ping, with its RTT and payload."""
         ...
 
 
@@ -221,18 +236,18 @@ class Delegate(Protocol):
 
 
 class SendPacket(msgspec.Struct, frozen=True, gc=False):
-    """Send one UDP packet."""
+    """Tells the I/O layer to send one UDP packet."""
 
     address: Address
     data: bytes
 
 
 class OpenStream(msgspec.Struct, frozen=True, gc=False):
-    """Dial, write ``data``; then ``stream_done(id, message, now)``.
+    """Tells the I/O layer to connect, write ``data`` and then call ``stream_done``.
 
-    ``message`` is what ``Memberlist.stream_reader(reply=True)`` gives;
-    ``None`` when nothing came until ``deadline``. Without ``wants_reply``
-    close after writing and report ``b""``.
+    The reply is the message parsed by ``Memberlist.stream_reader(reply=True)``, or
+    ``None`` if none arrived by ``deadline``. Without ``wants_reply``, the I/O layer
+    closes the stream after writing and reports ``b""``.
     """
 
     id: int
@@ -243,20 +258,20 @@ class OpenStream(msgspec.Struct, frozen=True, gc=False):
 
 
 class Joined(msgspec.Struct, frozen=True, gc=False):
-    """The join ``id`` is over; ``error`` is empty when it worked."""
+    """Reports that join ``id`` has finished; ``error`` is empty on success."""
 
     id: int
     error: str
 
 
 class MergeRefused(msgspec.Struct, frozen=True, gc=False):
-    """Somebody wanted to join through us, who must not."""
+    """Reports that a peer's attempt to join through this node was rejected."""
 
     reason: str
 
 
 class LeaveSent(msgspec.Struct, frozen=True, gc=False):
-    """The leave was told often enough; the node may shut down."""
+    """Reports that the leave message was broadcast, so the node can shut down."""
 
 
 Output: TypeAlias = SendPacket | OpenStream | Joined | MergeRefused | LeaveSent
@@ -266,7 +281,7 @@ Output: TypeAlias = SendPacket | OpenStream | Joined | MergeRefused | LeaveSent
 
 
 class Ping(msgspec.Struct, frozen=True, gc=False):
-    """Type 0; an empty ``source_host`` means the packet's source."""
+    """A direct probe. Without ``source_host``, the ack goes to the packet's source."""
 
     seq: int
     node: str = ""
@@ -276,7 +291,7 @@ class Ping(msgspec.Struct, frozen=True, gc=False):
 
 
 class IndirectPing(msgspec.Struct, frozen=True, gc=False):
-    """Type 1: "ping the target for me"."""
+    """A request to ping the target node on the sender's behalf."""
 
     seq: int
     target_host: str
@@ -289,20 +304,20 @@ class IndirectPing(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ack(msgspec.Struct, frozen=True, gc=False):
-    """Type 2."""
+    """The acknowledgement of the ping with sequence number ``seq``."""
 
     seq: int
     payload: bytes = b""
 
 
 class Nack(msgspec.Struct, frozen=True, gc=False):
-    """Type 11."""
+    """Reports that the target of an indirect ping did not respond."""
 
     seq: int
 
 
 class Suspect(msgspec.Struct, frozen=True, gc=False):
-    """Type 3: ``accuser`` believes ``node`` failed."""
+    """Announces that ``accuser`` suspects that ``node`` has failed."""
 
     incarnation: int
     node: str
@@ -310,7 +325,7 @@ class Suspect(msgspec.Struct, frozen=True, gc=False):
 
 
 class Alive(msgspec.Struct, frozen=True, gc=False):
-    """Type 4."""
+    """Announces that ``node`` is alive, with its address and metadata."""
 
     incarnation: int
     node: str
@@ -321,7 +336,7 @@ class Alive(msgspec.Struct, frozen=True, gc=False):
 
 
 class Dead(msgspec.Struct, frozen=True, gc=False):
-    """Type 5; ``accuser == node`` means that it left."""
+    """Announces that ``node`` is dead or, if ``accuser == node``, that it has left."""
 
     incarnation: int
     node: str
@@ -329,7 +344,7 @@ class Dead(msgspec.Struct, frozen=True, gc=False):
 
 
 class RemoteNode(msgspec.Struct, frozen=True, gc=False):
-    """One node of a push/pull."""
+    """One node's entry in a push/pull message."""
 
     name: str
     host: str
@@ -341,7 +356,7 @@ class RemoteNode(msgspec.Struct, frozen=True, gc=False):
 
 
 class PushPull(msgspec.Struct, frozen=True):
-    """Type 6: all nodes and the user state of one side."""
+    """A peer's complete state: all the nodes that it knows, and its user state."""
 
     join: bool
     nodes: list[RemoteNode]

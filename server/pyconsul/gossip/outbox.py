@@ -1,4 +1,4 @@
-"""What leaves a node: sealed packets, with broadcasts in their free space."""
+"""Build a node's outgoing packets and streams, piggybacking broadcasts on packets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from pyconsul.gossip.table import NodeTable
 
 _USER = bytes((MessageType.USER,))
 CRC_PROTOCOL = 5
-"""A node whose highest protocol is this or more reads checksums."""
+"""The lowest memberlist protocol version that supports packet checksums."""
 
 
 class Outbox:
@@ -51,20 +51,20 @@ class Outbox:
         self._limit_plain -= CRC_BYTES + len(label_header(settings.label))
 
     def packet(self, address: Address, message: bytes, *, crc: bool = False) -> None:
-        """Send a message or compound as it is."""
+        """Send a message or compound message in one packet, without piggybacking."""
         data = seal_packet(message, self._keyring, self._settings, crc=crc)
         self.outputs.append(SendPacket(address, data))
 
     def compound(
         self, address: Address, messages: list[bytes], *, crc: bool = False
     ) -> None:
-        """Send messages in as few packets as their number allows."""
+        """Send messages as compound packets of up to 255 messages each."""
         for start in range(0, len(messages), COMPOUND_PARTS_MAX):
             part = messages[start : start + COMPOUND_PARTS_MAX]
             self.packet(address, make_compound(part), crc=crc)
 
     def direct(self, address: Address, message: bytes) -> None:
-        """Send a message, and broadcasts in the packet's free space."""
+        """Send a message and fill the rest of its packet with broadcasts."""
         extra = self.broadcasts(len(message) + COMPOUND_PART_BYTES)
         if extra:
             self.compound(address, [message, *extra])
@@ -72,7 +72,9 @@ class Outbox:
             self.packet(address, message)
 
     def broadcasts(self, used: int = 0) -> list[bytes]:
-        """Return broadcasts for one packet, ours first, then the delegate's."""
+        """Return the broadcasts for one packet: memberlist's first, then the
+        delegate's.
+        """
         limit = self._limit_plain - used
         if self._keyring and self._settings.verify_outgoing:
             limit -= OVERHEAD_BYTES
@@ -90,7 +92,7 @@ class Outbox:
     def stream(
         self, address: Address, message: bytes, deadline: float, *, wants_reply: bool
     ) -> int:
-        """Dial and write a message; return the stream's id."""
+        """Request an outbound stream that sends ``message``; return the stream's ID."""
         self._streams += 1
         data = seal_stream(message, self._keyring, self._settings, dialing=True)
         self.outputs.append(
@@ -99,5 +101,5 @@ class Outbox:
         return self._streams
 
     def answer(self, message: bytes) -> bytes:
-        """Return the bytes to write on a stream that was accepted."""
+        """Encode ``message`` as the reply on an inbound stream."""
         return seal_stream(message, self._keyring, self._settings, dialing=False)

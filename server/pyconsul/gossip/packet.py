@@ -1,7 +1,7 @@
-"""Layers of a UDP packet.
+"""Wrap and unwrap the layers of a memberlist UDP packet.
 
-From outside: label, encryption, CRC, compress, compound, message; all but the
-message are optional, and compress and compound may hold each other.
+From the outside in, the layers are label, encryption, CRC, compress, compound and
+message. Only the message is required. Compress and compound can contain each other.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _WRAPPERS = frozenset({_COMPOUND, _COMPRESS, _CRC})
 
 
 def label_header(label: str) -> bytes:
-    """Return what begins a labelled packet or stream; nothing without label."""
+    """Return the label header for a packet or stream, or ``b""`` without a label."""
     if not label:
         return b""
     data = label.encode()
@@ -39,9 +39,9 @@ def label_header(label: str) -> bytes:
 
 
 def open_packet(data: bytes, keyring: Keyring, settings: Settings) -> list[bytes]:
-    """Return the messages of a packet, type byte first.
+    """Unwrap a packet into its messages, each starting with its type byte.
 
-    The complete leading parts of a truncated compound are returned. Raises
+    For a truncated compound message, the complete leading parts are returned. Raises
     ``DecodeError``.
     """
     if not data:
@@ -112,7 +112,7 @@ def split_compound(data: bytes) -> list[bytes]:
 
 
 def make_compound(messages: Sequence[bytes]) -> bytes:
-    """Join up to 255 messages of up to 65535 bytes; one stays as it is."""
+    """Combine up to 255 messages of up to 65535 bytes; a single one is not wrapped."""
     if len(messages) == 1:
         return messages[0]
     lengths = b"".join([len(message).to_bytes(2, "big") for message in messages])
@@ -128,7 +128,7 @@ def compressed(message: bytes) -> bytes:
 def seal_packet(
     message: bytes, keyring: Keyring, settings: Settings, *, crc: bool = False
 ) -> bytes:
-    """Put the outer layers around a message or compound."""
+    """Apply compression, CRC, encryption and the label to a message, as configured."""
     if settings.compression:
         message = compressed(message)
     if crc:

@@ -1,7 +1,8 @@
-"""The failure detector.
+"""The failure detector, which also responds to other nodes' pings.
 
-A ping; without an ack in time indirect pings and one over TCP; without any
-answer until the interval's end, suspicion. Also answers others' pings.
+A probe starts with a direct ping. If no ack arrives in time, it sends indirect pings
+and a TCP ping. If there is still no ack when the probe interval ends, the node becomes
+suspect.
 """
 
 from __future__ import annotations
@@ -38,16 +39,21 @@ from pyconsul_client.limits import Limit
 TCP_PING_PROTOCOL = 3
 NACK_PROTOCOL = 4
 RELAYS_MAX = Limit(4096, "gossip_relays")
-"""Members that are probed for others at a time; further requests are not answered."""
+"""Concurrent indirect probes on behalf of other members; additional requests are
+ignored.
+"""
 SEQ_MAX = 0xFFFFFFFF
 NACK_PART = 0.8
-"""When a relay gives up, in probe timeouts (the Lifeguard paper's figure). A
-whole one would bring the nack just after the end of the requester's probe."""
+"""The fraction of the probe timeout after which a relay sends a nack.
+
+The figure is from the Lifeguard paper. After a full timeout, the nack would arrive just
+after the requester's probe has ended.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Probe:
-    """A probe under way."""
+    """The state of a probe in progress."""
 
     node: Node
     seq: int
@@ -55,15 +61,15 @@ class Probe:
     sent_at: float
     deadline: float
     timer: Timer | None = None
-    direct: bool = True  # nobody else was asked yet
+    direct: bool = True  # No indirect pings were sent yet.
     nacks_expected: int = 0
     nacks: int = 0
-    tcp_answered: bool = False
+    tcp_acked: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class _Relay:
-    """A ping made for someone else."""
+    """A ping sent on behalf of another node."""
 
     requester: Address
     seq: int
@@ -77,7 +83,9 @@ class _Pending:
 
 
 class Prober:
-    """Probes one node after the other, and serves the probes of others."""
+    """Probes the other nodes in turn, and responds to their direct and indirect
+    pings.
+    """
 
     def __init__(
         self,
@@ -105,7 +113,7 @@ class Prober:
         self._tcp_pings: dict[int, Probe] = {}  # by stream id
 
     def start(self, now: float) -> None:
-        """Begin after a random part of the interval: nodes must not march."""
+        """Schedule the first probe after a random delay, to desynchronize the nodes."""
         delay_s = self._rng.random() * self._settings.probe_interval
         self._timers.at(now + delay_s, self._next)
 
@@ -123,14 +131,15 @@ class Prober:
         if node.state is NodeState.ALIVE:
             self._outbox.direct(node.address, ping)
         else:
-            # It hears at once that it is suspected, and can refute.
+            # Tell the node that it is suspected, so that it can refute immediately.
             suspect = Suspect(node.incarnation, node.name, self._local.name)
             crc = node.protocol_max >= CRC_PROTOCOL
             messages = [ping, encode_suspect(suspect)]
             self._outbox.compound(node.address, messages, crc=crc)
         wait_s = self._settings.probe_timeout
         probe.timer = self._timers.at(
-            min(now + wait_s, deadline), lambda then: self._ask_others(probe, then)
+            min(now + wait_s, deadline),
+            lambda then: self._probe_indirectly(probe, then),
         )
 
     def _next_seq(self) -> int:
@@ -141,7 +150,7 @@ class Prober:
         local = self._local
         return encode_ping(Ping(seq, name, local.host, local.port, local.name))
 
-    def _ask_others(self, probe: Probe, now: float) -> None:
+    def _probe_indirectly(self, probe: Probe, now: float) -> None:
         probe.direct = False
         node, local = probe.node, self._local
         count = self._settings.indirect_checks
@@ -171,7 +180,7 @@ class Prober:
 
     def _finish(self, probe: Probe, now: float) -> None:
         del self._pending.probes[probe.seq]
-        if probe.tcp_answered:
+        if probe.tcp_acked:
             self._awareness.apply(-1)
             return
         if probe.nacks_expected:
@@ -182,10 +191,12 @@ class Prober:
         suspect = Suspect(probe.incarnation, name, self._local.name)
         self._rules.suspect(suspect, now)
 
-    # Answers to our pings.
+    # Responses to this node's pings.
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Take an ack; the first for a ping counts, if it is in time."""
+        """Complete the probe or relay that an ack belongs to; ignore late
+        duplicates.
+        """
         probe = self._pending.probes.pop(ack.seq, None)
         if probe is not None:
             if probe.timer is not None:
@@ -202,37 +213,37 @@ class Prober:
             self._outbox.direct(relay.requester, encode_ack(Ack(relay.seq)))
 
     def on_nack(self, nack: Nack) -> None:
-        """Take a nack: a peer works, but did not reach the node either."""
+        """Count a nack, which shows that a relay is working but got no ack either."""
         probe = self._pending.probes.get(nack.seq)
         if probe is not None:
             probe.nacks += 1
 
     def on_stream(self, stream_id: int, ack: Ack | None) -> bool:
-        """End a TCP ping; whether the stream was one."""
+        """Record a TCP ping's result; return whether the stream was a TCP ping."""
         probe = self._tcp_pings.pop(stream_id, None)
         if probe is None:
             return False
-        probe.tcp_answered = ack is not None and ack.seq == probe.seq
+        probe.tcp_acked = ack is not None and ack.seq == probe.seq
         return True
 
-    # Pings of others.
+    # Pings from other nodes.
 
     def on_ping(self, ping: Ping, source: Address) -> None:
-        """Answer a ping, unless it is meant for a node of another name."""
+        """Send an ack for a ping, unless the ping names a different node."""
         if ping.node and ping.node != self._local.name:
             return
-        address = _answer_to(ping.source_host, ping.source_port, source)
+        address = _reply_address(ping.source_host, ping.source_port, source)
         payload = self._delegate.ack_payload()
         self._outbox.direct(address, encode_ack(Ack(ping.seq, payload)))
 
     def on_indirect_ping(
         self, request: IndirectPing, source: Address, now: float
     ) -> None:
-        """Ping the target for someone else; its ack or a nack goes back."""
+        """Ping the target for the requester, and relay the ack or send a nack."""
         relays = self._pending.relays
         if RELAYS_MAX.is_full(len(relays)) or not request.target_host:
             return
-        requester = _answer_to(request.source_host, request.source_port, source)
+        requester = _reply_address(request.source_host, request.source_port, source)
         relay = _Relay(requester, request.seq)
         seq = self._next_seq()
         relays[seq] = relay
@@ -244,16 +255,16 @@ class Prober:
         def expire(_: float) -> None:
             del relays[seq]
 
-        def give_up(_: float) -> None:
+        def send_nack(_: float) -> None:
             self._outbox.direct(requester, encode_nack(Nack(request.seq)))
-            # An ack that comes yet is still worth passing on.
+            # A late ack is still worth relaying.
             relay.timer = self._timers.at(now + timeout_s, expire)
 
         if request.nack:
-            relay.timer = self._timers.at(now + NACK_PART * timeout_s, give_up)
+            relay.timer = self._timers.at(now + NACK_PART * timeout_s, send_nack)
         else:
             relay.timer = self._timers.at(now + timeout_s, expire)
 
 
-def _answer_to(host: str, port: int, source: Address) -> Address:
+def _reply_address(host: str, port: int, source: Address) -> Address:
     return (host, port) if host and port else source

@@ -1,7 +1,7 @@
-"""The broadcast queue.
+"""Memberlist's broadcast queue.
 
-What has been sent least goes first, of these the longest, of these the newest;
-a message leaves the queue when it was sent often enough for all to hear it.
+Messages are ordered by fewest transmissions, then longest, then newest. A message is
+removed once it reaches the retransmit limit.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from dataclasses import dataclass
 
 
 def retransmit_limit(retransmit_mult: int, node_count: int) -> int:
-    """Return how often a broadcast is sent in a pool of ``node_count``."""
+    """Return how many times to send a broadcast in a pool of ``node_count`` nodes."""
     return retransmit_mult * math.ceil(math.log10(node_count + 1))
 
 
 def sure_limit(retransmit_mult: int, node_count: int) -> int:
-    """Return how often to send what nothing repairs soon: events, queries, intents.
+    """Return how many times to send a Serf event, query or intent.
 
-    At least the ``retransmit_limit``, and more where that leaves nodes out: of
-    events sent four times by each of nine nodes, one in 24 misses a node until
-    the next push/pull (eight times by each of 99: one in 45). A node is missed
-    by all with probability e^-sent, so ln n + 9 sendings miss one of n in about
-    one event in 10,000; few nodes are all reached in two turns. Probes find out
-    what membership messages failed to tell: more of these would only delay.
+    The result is at least ``retransmit_limit``, which is too low for messages that
+    nothing repairs soon: if each of 9 nodes sends an event four times, 1 event in 24
+    misses a node until the next push/pull (1 in 45 for 99 nodes sending eight times). A
+    node is missed with probability e^-sent, so ln(n) + 9 transmissions lower this to
+    about 1 in 10,000. In a small pool, two passes over the other nodes reach them all.
+    Membership messages do not need this, because probes repair their losses.
     """
     others = max(node_count - 1, 0)
     enough = min(2 * others, math.log(others + 1) + 9)
@@ -46,16 +46,16 @@ _Entry = tuple[int, int, _Broadcast]
 
 
 class BroadcastQueue:
-    """Messages to piggyback on packets.
+    """A queue of messages to piggyback on packets.
 
-    ``name`` makes a broadcast replace the one queued under the same name; with
-    ``None`` it is unique. ``done`` is called when it was sent often enough, or
-    was replaced or pruned.
+    A broadcast with a ``name`` replaces any queued broadcast with the same name. Its
+    ``done`` callback runs when it reaches the retransmit limit, or is replaced or
+    pruned.
     """
 
     def __init__(self, retransmit_mult: int) -> None:
         self.retransmit_mult = retransmit_mult
-        self._tiers: list[list[_Entry]] = [[]]  # by how often it was sent
+        self._tiers: list[list[_Entry]] = [[]]  # Indexed by transmit count.
         self._by_name: dict[str, _Broadcast] = {}
         self._number = 0
         self._count = 0
@@ -82,9 +82,9 @@ class BroadcastQueue:
         self._count += 1
 
     def take(self, overhead: int, limit: int, node_count: int) -> list[bytes]:
-        """Return messages whose lengths plus overheads fit into ``limit``.
+        """Return messages that fit into ``limit`` bytes, at ``overhead`` bytes each.
 
-        Each counts as sent once more.
+        The transmit count of each returned message is incremented.
         """
         taken: list[bytes] = []
         if not self._count:
@@ -96,24 +96,24 @@ class BroadcastQueue:
             while at < len(tier) and free > 0:
                 entry = tier[at]
                 if len(entry[2].data) > free:
-                    # The longest that fits: shorter ones stand further back.
+                    # Skip to the longest message that fits.
                     at = bisect_left(tier, (-free,), at)
                     continue
                 del tier[at]
                 taken.append(entry[2].data)
                 free -= overhead - entry[0]
                 again.append(entry[2])
-        often_enough = retransmit_limit(self.retransmit_mult, node_count)
+        transmits_max = retransmit_limit(self.retransmit_mult, node_count)
         for broadcast in again:
             broadcast.sent += 1
-            if broadcast.sent >= often_enough:
+            if broadcast.sent >= transmits_max:
                 self._finish(broadcast)
             else:
                 self._insert(broadcast)
         return taken
 
     def prune(self, retain: int) -> None:
-        """Drop what was sent most until ``retain`` messages are left."""
+        """Drop the most-transmitted messages until only ``retain`` remain."""
         for tier in reversed(self._tiers):
             while tier and self._count > retain:
                 self._finish(tier.pop()[2])

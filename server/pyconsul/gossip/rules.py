@@ -1,7 +1,7 @@
-"""The state rules: alive, suspect, dead, refute.
+"""The node state transitions for alive, suspect and dead messages, and refutation.
 
-Every accepted message is queued for broadcast again; a message that tells
-nothing new is dropped, which is what ends an epidemic.
+Every accepted message is queued for rebroadcast. A message with no new information is
+dropped, which eventually stops it from spreading.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class _Countdown:
 
 
 class StateRules:
-    """Applies messages about nodes to the table."""
+    """Applies alive, suspect and dead messages to the node table."""
 
     def __init__(
         self,
@@ -57,10 +57,12 @@ class StateRules:
         self._awareness = awareness
         self._countdowns: dict[str, _Countdown] = {}
         self.leaving = False
-        """``leave`` was called; the local node is not alive any more."""
+        """Whether ``leave`` was called, so that the local node no longer refutes."""
 
     def announce(self, now: float) -> None:
-        """Make the local node known (again), with its current meta."""
+        """Broadcast the local node as alive, with a new incarnation and its
+        metadata.
+        """
         local = self._local
         local.incarnation += 1
         self._table.set_state(local, NodeState.ALIVE, now)
@@ -75,7 +77,7 @@ class StateRules:
     # Alive.
 
     def alive(self, alive: Alive, now: float) -> None:
-        """Take an alive message."""
+        """Apply an alive message: add or update the node, or report a name conflict."""
         if alive.node == self._local.name:
             self._alive_self(alive)
             return
@@ -101,7 +103,7 @@ class StateRules:
         self._accept(node, alive, now)
 
     def is_old_news(self, name: str, incarnation: int, host: str, port: int) -> bool:
-        """Whether an alive message about another node would change nothing."""
+        """Return whether an alive message about another node would change nothing."""
         node = self._table.nodes.get(name)
         return (
             node is not None
@@ -119,7 +121,7 @@ class StateRules:
         return node.state is NodeState.DEAD and reclaim_s > 0 and dead_s > reclaim_s
 
     def _accept(self, node: Node, alive: Alive, now: float) -> None:
-        self._acquit(node.name)
+        self._cancel_suspicion(node.name)
         self._broadcast(node.name, encode_alive(alive))
         was_gone = node.state > NodeState.SUSPECT
         changed = node.meta != alive.meta
@@ -154,7 +156,7 @@ class StateRules:
     # Suspect.
 
     def suspect(self, suspect: Suspect, now: float) -> None:
-        """Take a suspect message, another's or our own."""
+        """Apply a suspect message: start or confirm a suspicion, or refute it."""
         node = self._table.nodes.get(suspect.node)
         if node is None or suspect.incarnation < node.incarnation:
             return
@@ -183,12 +185,14 @@ class StateRules:
         self._countdowns[node.name] = _Countdown(suspicion, timer)
 
     def _timer_for(self, node: Node, suspicion: Suspicion) -> Timer:
-        return self._timers.at(suspicion.deadline, lambda now: self._convict(node, now))
+        return self._timers.at(
+            suspicion.deadline, lambda now: self._declare_dead(node, now)
+        )
 
-    def _convict(self, node: Node, now: float) -> None:
+    def _declare_dead(self, node: Node, now: float) -> None:
         self.dead(Dead(node.incarnation, node.name, self._local.name), now)
 
-    def _acquit(self, name: str) -> None:
+    def _cancel_suspicion(self, name: str) -> None:
         countdown = self._countdowns.pop(name, None)
         if countdown is not None:
             countdown.timer.cancel()
@@ -196,7 +200,7 @@ class StateRules:
     # Dead and left.
 
     def dead(self, dead: Dead, now: float) -> None:
-        """Take a dead message; ``accuser == node`` means that it left."""
+        """Apply a dead message; ``accuser == node`` means that the node left."""
         node = self._table.nodes.get(dead.node)
         if node is None or dead.incarnation < node.incarnation:
             return
@@ -206,11 +210,11 @@ class StateRules:
             if not self.leaving:
                 self._refute(dead.incarnation)
             return
-        self._acquit(node.name)
+        self._cancel_suspicion(node.name)
         self._broadcast(node.name, encode_dead(dead))
-        self._bury(node, dead, now)
+        self._mark_dead(node, dead, now)
 
-    def _bury(self, node: Node, dead: Dead, now: float) -> None:
+    def _mark_dead(self, node: Node, dead: Dead, now: float) -> None:
         left = dead.accuser == dead.node
         node.incarnation = dead.incarnation
         state = NodeState.LEFT if left else NodeState.DEAD
@@ -223,13 +227,13 @@ class StateRules:
         self._delegate.on_leave(node)
 
     def _stop_gossip_to(self, node: Node, now: float) -> None:
-        # The deadline as it was computed: a difference may round down.
+        # Recompute the deadline the same way, because a difference could round down.
         until = node.changed_at + self._settings.gossip_to_the_dead_time
         if node.state is NodeState.DEAD and now >= until:
             self._table.gossip.discard(node)
 
     def leave(self, now: float) -> None:
-        """Tell everyone that the local node leaves; ``LeaveSent`` when told."""
+        """Broadcast that the local node is leaving, then output ``LeaveSent``."""
         if self.leaving:
             return
         self.leaving = True
@@ -242,7 +246,7 @@ class StateRules:
             )
         else:
             outputs.append(LeaveSent())
-        self._bury(local, dead, now)
+        self._mark_dead(local, dead, now)
 
     def _others(self) -> list[Node]:
         nodes = self._table.nodes.values()

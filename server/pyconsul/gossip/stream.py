@@ -1,8 +1,8 @@
-"""Streams of memberlist: one message each way.
+"""Memberlist's TCP streams, which carry one message in each direction.
 
-The side that dials writes the label header; the side that answers writes none
-but authenticates the label all the same. What is not encrypted has no length:
-its end shows in its msgpack.
+The dialer writes the label header. The responder does not, but still uses the label as
+authenticated data. An unencrypted message has no length prefix, so its end is found by
+parsing its msgpack.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _ONE_VALUE = frozenset(
 
 
 class StreamError(DecodeError):
-    """A stream is refused; ``answer`` is what to write back, may be empty."""
+    """A stream was rejected; ``answer`` holds the bytes to send back, if any."""
 
     def __init__(self, text: str, answer: bytes = b"") -> None:
         super().__init__(text)
@@ -47,7 +47,9 @@ class StreamError(DecodeError):
 def seal_stream(
     message: bytes, keyring: Keyring, settings: Settings, *, dialing: bool
 ) -> bytes:
-    """Return the bytes to write for a message."""
+    """Apply compression, encryption and the label to a stream message, as
+    configured.
+    """
     if settings.compression:
         message = compressed(message)
     label = settings.label
@@ -59,7 +61,9 @@ def seal_stream(
 
 
 class StreamReader:
-    """Collects one message of a stream; ``reply`` on the side that dialed."""
+    """Incrementally parses one stream message; set ``reply`` on the side that
+    dialed.
+    """
 
     def __init__(
         self,
@@ -80,25 +84,25 @@ class StreamReader:
         self._scanned = 0
 
     def feed(self, data: bytes) -> bytes | None:
-        """Take bytes; return the opened message once it is complete.
+        """Buffer bytes and return the message once it is complete.
 
-        Opened: without label, decrypted, decompressed; the type byte comes
-        first. What follows the message is ignored. Raises ``StreamError``.
+        The result starts with the type byte and is unlabelled, decrypted and
+        decompressed. Trailing bytes are ignored. Raises ``StreamError``.
         """
         size = len(self._buffer) + len(data)
         if MESSAGE_BYTES_MAX.is_below(size - _FRAME_BYTES_MAX):
-            raise self._refusal(f"message is larger than {MESSAGE_BYTES_MAX} bytes")
+            raise self._rejection(f"message is larger than {MESSAGE_BYTES_MAX} bytes")
         self._buffer += data
         try:
             return self._advance()
         except StreamError:
             raise
         except DecodeError as error:
-            raise self._refusal(str(error)) from error
+            raise self._rejection(str(error)) from error
 
-    def _refusal(self, text: str) -> StreamError:
+    def _rejection(self, text: str) -> StreamError:
         if self._reply:
-            return StreamError(text)  # the exchange is over; nobody reads more
+            return StreamError(text)  # The peer reads nothing after its reply.
         answer = encode_error(text)
         return StreamError(
             text, seal_stream(answer, self._keyring, self._settings, dialing=False)
@@ -124,7 +128,7 @@ class StreamReader:
         return None if end is None else _decompressed(bytes(buffer[: end + 1]))
 
     def _read_label(self) -> bool:
-        """Check and drop the label header; whether it was complete."""
+        """Verify and remove the label header; return ``False`` if it is incomplete."""
         buffer = self._buffer
         label = "" if self._reply else self._settings.label
         if buffer[0] != _LABEL:
@@ -172,7 +176,7 @@ def _decompressed(message: bytes) -> bytes:
 
 
 class _Scanner:
-    """Finds where a message ends that comes without a length."""
+    """Finds the end of an unencrypted stream message, which has no length prefix."""
 
     def __init__(self, kind: int) -> None:
         self._unpacker = msgpack.Unpacker(
@@ -189,7 +193,7 @@ class _Scanner:
             raise DecodeError(f"unknown message type {kind} in a stream")
 
     def feed(self, data: bytes) -> int | None:
-        """Take bytes of the body; return the body's length once it is here."""
+        """Scan more of the body; return the body's length once it is complete."""
         self._fed += len(data)
         if self._wants_header:
             self._start += data

@@ -1,7 +1,7 @@
-"""Countdown until a suspect is declared dead.
+"""The timer after which a suspect node is declared dead.
 
-Each independent confirmation shortens it, from the longest wait with none
-down to the shortest once ``wanted`` have come.
+The timeout starts at its maximum. Each independent confirmation shortens it, until it
+reaches the minimum at ``wanted`` confirmations.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ def shortest_timeout_s(settings: Settings, node_count: int) -> float:
 
 
 class Suspicion:
-    """One suspect's countdown; ``deadline`` moves as others confirm."""
+    """The timer for one suspect node; confirmations move ``deadline`` earlier."""
 
     def __init__(
         self, accuser: str, *, settings: Settings, node_count: int, now: float
     ) -> None:
         self.wanted = settings.suspicion_mult - 2
         if node_count - 2 < self.wanted:
-            self.wanted = 0  # too few others to confirm anything
+            self.wanted = 0  # The pool is too small to expect confirmations.
         self.min_s = shortest_timeout_s(settings, node_count)
         self.max_s = settings.suspicion_max_timeout_mult * self.min_s
         self.started_at = now
@@ -33,7 +33,7 @@ class Suspicion:
         self.deadline = now + self.timeout_s()
 
     def timeout_s(self) -> float:
-        """Return the whole wait, given the confirmations so far."""
+        """Return the total suspicion timeout, given the confirmations so far."""
         if self.wanted < 1:
             return self.min_s
         confirmations = len(self._accusers) - 1
@@ -42,7 +42,7 @@ class Suspicion:
         return max(self.min_s, math.floor(left_s * 1000) / 1000)
 
     def confirm(self, accuser: str) -> bool:
-        """Take another accusation; whether it is news."""
+        """Record a confirmation; return whether it was new and was counted."""
         if len(self._accusers) > self.wanted or accuser in self._accusers:
             return False
         self._accusers.add(accuser)

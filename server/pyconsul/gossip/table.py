@@ -1,4 +1,4 @@
-"""All known nodes, and random picks from them in constant time."""
+"""The table of known nodes, with constant-time random selection."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from pyconsul.gossip.messages import Node, NodeState
 
 
 class RandomSet:
-    """Nodes by name, with random picks that do not look at all of them."""
+    """A set of nodes that supports random selection without a full scan."""
 
     def __init__(self) -> None:
         self._items: list[Node] = []
         self._at: dict[str, int] = {}
         self._dealt = 0
-        """How many at the front had their turn in this round."""
+        """The number of leading items that ``turns`` has returned in the current
+        round.
+        """
 
     def __len__(self) -> int:
         return len(self._items)
@@ -23,13 +25,13 @@ class RandomSet:
         return node.name in self._at
 
     def add(self, node: Node) -> None:
-        """Add a node; one that is in already stays."""
+        """Add a node, unless the set already has a node with its name."""
         if node.name not in self._at:
             self._at[node.name] = len(self._items)
             self._items.append(node)
 
     def discard(self, node: Node) -> None:
-        """Take a node out; the last one takes its place."""
+        """Remove a node from the set in constant time, if it is present."""
         at = self._at.pop(node.name, None)
         if at is None:
             return
@@ -41,7 +43,7 @@ class RandomSet:
     def pick(
         self, rng: random.Random, count: int, skip: Node | None = None
     ) -> list[Node]:
-        """Return up to ``count`` different nodes other than ``skip``."""
+        """Return up to ``count`` distinct random nodes other than ``skip``."""
         skipped = skip is not None and skip in self
         wanted = min(len(self._items), count + skipped)
         if not wanted:
@@ -52,10 +54,10 @@ class RandomSet:
         return picks[:count]
 
     def turns(self, rng: random.Random, count: int) -> list[Node]:
-        """Return up to ``count`` different nodes, none twice before all had a turn.
+        """Return up to ``count`` random nodes, repeating none until all were returned.
 
-        A message is sent but a few times: independent draws would leave out one
-        of a handful of nodes now and then.
+        A message is sent only a few times, so independent draws would occasionally miss
+        a node in a small pool.
         """
         items = self._items
         picks: list[Node] = []
@@ -65,7 +67,7 @@ class RandomSet:
             at = rng.randrange(self._dealt, len(items))
             node, other = items[at], items[self._dealt]
             if node in picks:
-                continue  # of the round that has just ended
+                continue  # Already picked at the end of the previous round.
             items[at], items[self._dealt] = other, node
             self._at[other.name], self._at[node.name] = at, self._dealt
             self._dealt += 1
@@ -74,26 +76,26 @@ class RandomSet:
 
 
 class NodeTable:
-    """Nodes by name, the probe ring, and who may be picked for what."""
+    """All known nodes by name, with the probe order and the sets of gossip targets."""
 
     def __init__(self, rng: random.Random) -> None:
         self.nodes: dict[str, Node] = {}
         self.alive = RandomSet()
-        """Others that are alive and not suspected."""
+        """The other nodes that are alive and not suspect."""
         self.gossip = RandomSet()
-        """Others that are alive, suspected, or dead for a short time."""
+        """The other nodes that receive gossip: alive, suspect or recently dead."""
         self._rng = rng
         self._ring: list[Node] = []
         self._next = 0
         self._local_name = ""
 
     def add_local(self, node: Node) -> None:
-        """Add the local node: it is never probed, picked or forgotten."""
+        """Add the local node, which is never probed, selected or removed."""
         self._local_name = node.name
         self.nodes[node.name] = node
 
     def add(self, node: Node) -> None:
-        """Add another node, at a random place of the ring."""
+        """Add a remote node at a random position in the probe order."""
         self.nodes[node.name] = node
         ring = self._ring
         ring.append(node)
@@ -101,7 +103,7 @@ class NodeTable:
         ring[other], ring[-1] = ring[-1], ring[other]
 
     def set_state(self, node: Node, state: NodeState, now: float) -> None:
-        """Change a node's state."""
+        """Change a node's state and update the ``alive`` and ``gossip`` sets."""
         if node.state is not state:
             node.state = state
             node.changed_at = now
@@ -117,10 +119,10 @@ class NodeTable:
             self.gossip.add(node)
 
     def next_target(self, now: float, dead_for_s: float) -> Node | None:
-        """Return the ring's next node that is alive or suspected.
+        """Return the next alive or suspect node to probe.
 
-        At the ring's end those dead or left for longer than ``dead_for_s`` are
-        forgotten and the rest is shuffled.
+        After each full pass, nodes that have been dead or left for longer than
+        ``dead_for_s`` are removed and the probe order is shuffled.
         """
         for _ in range(len(self._ring) + 1):
             if self._next >= len(self._ring):

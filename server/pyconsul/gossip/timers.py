@@ -1,4 +1,4 @@
-"""Timers of a core: a heap of what to call when; time enters as ``now``."""
+"""A timer heap for sans-IO code; the caller supplies the current time as ``now``."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ Action = Callable[[float], None]
 
 @dataclass(slots=True, eq=False)
 class Timer:
-    """What is to happen at ``deadline``; cancelled when ``action`` is None."""
+    """A callback scheduled for ``deadline``; ``action`` is ``None`` once cancelled."""
 
     deadline: float
     action: Action | None
 
     def cancel(self) -> None:
-        """Do not call it any more; its entry is dropped when it comes up."""
+        """Cancel the timer; its heap entry is removed lazily."""
         self.action = None
 
 
 class Timers:
-    """All timers of one core; equal deadlines run in order of creation."""
+    """A heap of timers; timers with equal deadlines run in creation order."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Timer]] = []
@@ -44,7 +44,7 @@ class Timers:
         return heap[0][0] if heap else math.inf
 
     def run(self, now: float) -> None:
-        """Call everything due; what these calls add waits for the next run."""
+        """Run all timers due at ``now``; timers that they add wait for the next run."""
         heap = self._heap
         last = self._number
         while heap and heap[0][0] <= now and heap[0][1] <= last:

@@ -1,1 +1,1 @@
-"""Serf, pure: members, events and queries on top of ``gossip``."""
+"""A sans-IO implementation of Serf: members, events and queries over ``gossip``."""

@@ -1,8 +1,8 @@
-"""Serf's own broadcast queue: messages never replace each other.
+"""Serf's broadcast queue, in which messages never replace each other.
 
-Order of sending: fewest transmits, then longest, then newest; a message that
-does not fit lets shorter ones pass. Taking costs the messages taken, not the
-length of the queue.
+Messages are ordered by fewest transmissions, then longest, then newest. A message that
+does not fit is skipped in favour of shorter messages. The cost of ``take`` depends on
+the number of messages taken, not on the queue length.
 """
 
 from __future__ import annotations
@@ -11,15 +11,14 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 
 Done = Callable[[], None]
-# Negative length, negative number: a tier sorts as it is sent.
+# The length and sequence number are negated so that a tier sorts in sending order.
 _Entry = tuple[int, int, bytes, Done | None]
 
 
 class BroadcastQueue:
-    """Messages waiting to be piggybacked, each a bounded number of times."""
+    """A queue of messages to piggyback on packets, each a limited number of times."""
 
     def __init__(self) -> None:
-        """Begin empty."""
         self._tiers: dict[int, list[_Entry]] = {}  # by transmits
         self._count = 0
         self._number = 0
@@ -28,14 +27,14 @@ class BroadcastQueue:
         return self._count
 
     def add(self, payload: bytes, done: Done | None = None) -> None:
-        """Queue a message; ``done`` is called once it has been sent out."""
+        """Queue a message; ``done`` is called after its last transmission."""
         self._number += 1
         entry = (-len(payload), -self._number, payload, done)
         insort(self._tiers.setdefault(0, []), entry)
         self._count += 1
 
     def take(self, overhead: int, limit: int, transmits_max: int) -> list[bytes]:
-        """Return what fits into ``limit`` bytes, each with its overhead."""
+        """Return messages that fit into ``limit`` bytes, at ``overhead`` bytes each."""
         if not self._count:
             return []
         taken: list[tuple[int, _Entry]] = []
@@ -63,7 +62,9 @@ class BroadcastQueue:
         return [entry[2] for _, entry in taken]
 
     def prune(self, depth: int) -> None:
-        """Drop what is most sent, then shortest and oldest, above ``depth``."""
+        """Shrink the queue to ``depth``, dropping the lowest-priority messages
+        first.
+        """
         finished: list[Done] = []
         while self._count > depth:
             transmits = max(self._tiers)

@@ -1,29 +1,29 @@
-"""The Lamport clock of members, events and queries."""
+"""The Lamport clock that orders Serf's membership intents, events and queries."""
 
 from __future__ import annotations
 
 from typing import Final
 
 LTIME_MAX: Final = 1 << 62
-"""Larger times are not believed: they would use up everybody's clock."""
+"""Times from this value on are ignored, so that a peer cannot exhaust the clocks."""
 
 
 class LamportClock:
-    """A logical time; ``time`` is what the next message of ours carries."""
+    """A Lamport clock; ``time`` is the timestamp for this node's next message."""
 
     __slots__ = ("time",)
 
     def __init__(self, time: int = 1) -> None:
-        """Start at 1: 0 means "never" on the wire."""
+        """Start at 1 by default, because 0 means "never" on the wire."""
         self.time = time
 
     def increment(self) -> int:
-        """Count one on, and return the time before that."""
+        """Advance the clock by one and return its previous value."""
         before = self.time
         self.time = before + 1
         return before
 
     def witness(self, time: int) -> None:
-        """Move past a time seen elsewhere."""
+        """Advance the clock past a timestamp received from another node."""
         if self.time <= time < LTIME_MAX:
             self.time = time + 1

@@ -1,7 +1,7 @@
-"""Bytes of Serf's messages: a type byte and a msgpack map.
+"""Encode and decode Serf's wire messages: a type byte and a msgpack map.
 
-Everything read comes from the network: decoders raise ``MsgpackError`` and
-nothing else. Integers are bounded, so that whatever was read can be sent on.
+All input is untrusted, and decoders raise only ``MsgpackError``. Integers are
+range-checked so that every decoded message can be encoded again.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ _FILTER_TAG = 1
 
 
 def encode(message: Message) -> bytes:
-    """Return the type byte and the body."""
+    """Encode a Serf message as its type byte followed by its body."""
     return bytes((_KINDS[type(message)],)) + gomsgpack.encode(message)
 
 
 def decode(payload: bytes) -> Message:
-    """Read what a user message carries, except relays. Raises ``MsgpackError``."""
+    """Decode a Serf message other than a relay; can raise ``MsgpackError``."""
     kind = _BODIES.get(payload[0]) if payload else None
     if kind is None:
         raise MsgpackError("unknown serf message type")
     message = _decode_body(payload, kind)
     if not 0 <= message.ltime < LTIME_MAX:
-        raise MsgpackError("serf message with an impossible time")
+        raise MsgpackError("serf message has an invalid Lamport time")
     if isinstance(message, Query):
         _check(message.id, 32)
         _check(message.port, 16)
@@ -67,20 +67,20 @@ def decode(payload: bytes) -> Message:
 
 
 def encode_typed(kind: Kind, body: msgspec.Struct | None) -> bytes:
-    """Return a type byte and any body (``None``: Go's nil)."""
+    """Encode ``body`` after the type byte ``kind``; ``None`` becomes nil."""
     encoded = gomsgpack.pack(None) if body is None else gomsgpack.encode(body)
     return bytes((kind,)) + encoded
 
 
 def decode_typed(payload: bytes, kind: Kind, body: type[T]) -> T:
-    """Read a payload that must be of one kind. Raises ``MsgpackError``."""
+    """Decode a payload of type ``kind``; raise ``MsgpackError`` for any other type."""
     if not payload or payload[0] != kind:
         raise MsgpackError(f"not a {kind.name.lower()} message")
     return _decode_body(payload, body)
 
 
 def encode_push_pull(state: PushPull) -> bytes:
-    """Return the user state of a push/pull; it names every member."""
+    """Encode Serf's state for a memberlist push/pull; it lists every member."""
     plain = {
         "EventLTime": state.event_ltime,
         "Events": [gomsgpack.to_plain(events) for events in state.events] or None,
@@ -93,18 +93,18 @@ def encode_push_pull(state: PushPull) -> bytes:
 
 
 def decode_push_pull(payload: bytes) -> PushPull:
-    """Read the user state of a push/pull. Raises ``MsgpackError``."""
+    """Decode Serf's state from a push/pull; can raise ``MsgpackError``."""
     state = decode_typed(payload, Kind.PUSH_PULL, PushPull)
     times = [state.ltime, state.event_ltime, state.query_ltime]
     times += [events.ltime for events in state.events]
     times += state.status_ltimes.values()
     if times and not (min(times) >= 0 and max(times) < LTIME_MAX):
-        raise MsgpackError("push/pull with an impossible time")
+        raise MsgpackError("push/pull has an invalid Lamport time")
     return state
 
 
 def encode_relay(address: tuple[str, int], name: str, message: bytes) -> bytes:
-    """Wrap a complete message for somebody to forward to ``address``."""
+    """Wrap a message so that another node forwards it to ``address``."""
     host, port = address
     header = {
         "DestAddr": {"IP": pack_ip(host), "Port": port, "Zone": ""},
@@ -114,7 +114,7 @@ def encode_relay(address: tuple[str, int], name: str, message: bytes) -> bytes:
 
 
 def decode_relay(payload: bytes) -> tuple[tuple[str, int], bytes]:
-    """Return where to forward, and what. Raises ``MsgpackError``."""
+    """Return a relay's destination and inner message; can raise ``MsgpackError``."""
     unpacker: Any = msgpack.Unpacker(
         raw=False,
         unicode_errors="surrogateescape",
@@ -124,7 +124,7 @@ def decode_relay(payload: bytes) -> tuple[tuple[str, int], bytes]:
     unpacker.feed(payload[1:])
     try:
         plain: Any = unpacker.unpack()
-    # TypeError: a list or map as the key of a map.
+    # TypeError is raised for an unhashable map key.
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
         raise MsgpackError(f"msgpack decode error: {error}") from error
     header = gomsgpack.from_plain(plain, RelayHeader)
@@ -133,22 +133,24 @@ def decode_relay(payload: bytes) -> tuple[tuple[str, int], bytes]:
 
 
 def encode_node_filter(names: list[str]) -> bytes:
-    """Only these nodes shall process the query."""
+    """Encode a query filter that matches only the named nodes."""
     return bytes((_FILTER_NODE,)) + gomsgpack.pack(names)
 
 
 def encode_tag_filter(tag: str, expression: str) -> bytes:
-    """Only nodes whose tag matches shall process the query."""
+    """Encode a query filter that matches nodes whose tag matches a regex."""
     body = gomsgpack.encode(TagFilter(tag=tag, expr=expression))
     return bytes((_FILTER_TAG,)) + body
 
 
 def decode_filter(data: bytes) -> list[str] | TagFilter:
-    """Return node names, or a tag filter. Raises ``MsgpackError``."""
+    """Decode a query filter to node names or a tag filter; can raise
+    ``MsgpackError``.
+    """
     if data[:1] == b"\0":
         names = gomsgpack.unpack(data[1:])
         if not isinstance(names, list):
-            raise MsgpackError("node filter is no list")
+            raise MsgpackError("node filter is not a list")
         return [str(name) for name in names]  # pyright: ignore[reportUnknownVariableType, reportUnknownArgumentType]
     if data[:1] == b"\1":
         return gomsgpack.decode(data[1:], TagFilter)
@@ -161,11 +163,11 @@ def pack_ip(host: str) -> bytes:
 
 
 def unpack_address(ip: bytes, port: int) -> tuple[str, int]:
-    """Return an address from the wire. Raises ``MsgpackError``."""
+    """Convert a packed IP and a port to (host, port); can raise ``MsgpackError``."""
     if not 0 < port < 1 << 16 or len(ip) not in (4, 16):
         raise MsgpackError("malformed address")
     address = ipaddress.ip_address(ip)
-    # Go often holds IPv4 in 16 bytes.
+    # Go often sends IPv4 addresses in their 16-byte mapped form.
     mapped = getattr(address, "ipv4_mapped", None)
     return str(address if mapped is None else mapped), port
 

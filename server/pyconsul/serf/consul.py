@@ -27,11 +27,11 @@ ACLS_DISABLED: Final = "0"
 ACLS_ENABLED: Final = "1"
 ACLS_LEGACY: Final = "2"
 ACLS_UNKNOWN: Final = "3"
-"""Not on the wire: what an absent or odd ``acls`` tag counts as."""
+"""The mode assumed for a missing or invalid ``acls`` tag; it is never sent."""
 _UNIQUE_IDS_SINCE: Final = (0, 8, 5)
-"""Older builds did not make unique node ids."""
+"""The first Consul version that generates unique node IDs."""
 _HOLDERS_MAX: Final = 1 << 16
-"""Ids come from the network: of more, who had them is forgotten."""
+"""The cache of node ID owners is cleared at this size, because IDs are untrusted."""
 _RPC_HOST: Final = "rpc_host"
 _SEGMENT: Final = "sl_"
 _BUILD = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
@@ -39,47 +39,50 @@ _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 
 
 class AgentTags(msgspec.Struct, frozen=True, kw_only=True):
-    """What an agent says about itself in its tags."""
+    """The information that every agent advertises in its Serf tags."""
 
     datacenter: str
     node_id: str
     version: str
-    """As ``1.10.11``; the ``build`` tag adds the revision."""
+    """The version, such as ``1.10.11``; the ``build`` tag appends the revision."""
     revision: str = ""
     segment: str = ""
     acls: str = ACLS_DISABLED
     reconnect_timeout: str = ""
-    """A Go duration: how long others keep us when we fail; clients only."""
+    """How long peers keep this client agent after it fails, as a Go duration."""
 
 
 class ServerTags(AgentTags, frozen=True, kw_only=True):
-    """What a server adds."""
+    """The information that a server advertises in its Serf tags."""
 
     port: int
-    """Of RPC."""
+    """The server's RPC port."""
     wan_join_port: int = 0
     bootstrap: bool = False
     expect: int = 0
     use_tls: bool = False
     read_replica: bool = False
     rpc_host: str = ""
-    """Where RPC is, if not at the address that the server has in the pool."""
+    """The RPC host, if it differs from the server's address in the gossip pool."""
     segments: Mapping[str, str] = {}
-    """``ip:port`` of its listeners for other segments, by name; ``:port`` if the
-    address is that of the member: all tags have 512 bytes together."""
+    """The ``ip:port`` of the server's listener for each other network segment.
+
+    The IP is omitted if it is the member's address, because tags are limited to 512
+    bytes in total.
+    """
 
 
 class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A server as its tags describe it."""
+    """A server's identity and capabilities, parsed from its Serf tags."""
 
     name: str
-    """As in the pool: ``NODE.DATACENTER`` on the WAN."""
+    """The member name, which is ``NODE.DATACENTER`` in the WAN pool."""
     short_name: str
     id: str
     datacenter: str
     segment: str
     host: str
-    """Of RPC, as ``port``."""
+    """The host on which the server serves RPC at ``port``."""
     port: int
     wan_join_port: int
     lan_join_port: int
@@ -97,7 +100,7 @@ class ServerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where it serves RPC."""
+        """The server's RPC address as (host, port)."""
         return (self.host, self.port)
 
 
@@ -148,7 +151,7 @@ def wan_name(node_name: str, datacenter: str) -> str:
 
 
 def server_info(member: Member) -> ServerInfo | None:
-    """Read a server's tags; ``None`` for a client, or when one does not parse."""
+    """Parse a server's tags; return ``None`` for a client or for invalid tags."""
     tags = member.tags
     if tags.get("role") != ROLE_SERVER:
         return None
@@ -199,7 +202,7 @@ def server_info(member: Member) -> ServerInfo | None:
 
 
 def segment_listener(member: Member, segment: str) -> tuple[str, int] | None:
-    """Return where a server of the default pool listens for another segment."""
+    """Return a server's gossip address for a network segment, or ``None``."""
     text = member.tags.get(_SEGMENT + segment)
     if not text:
         return None
@@ -234,11 +237,11 @@ def lan_merge_check(
     node_name: str,
     known: Callable[[str], Member | None] = lambda _: None,
 ) -> Callable[[Sequence[Member]], None]:
-    """Return the LAN pool's rule; it raises ``MergeRefusedError``.
+    """Return the LAN pool's merge check, which raises ``MergeRefusedError``.
 
-    ``known`` gives a member of the pool by name. An id belongs to one live
-    member: who comes with the id of another is refused by those who know it,
-    too, or the pool would have both, and nobody new could join it.
+    It rejects members of another datacenter or segment, and duplicate node IDs.
+    ``known`` looks up a pool member by name, so that a newcomer with a live member's ID
+    is also rejected. Otherwise the pool would hold both, and no new node could join it.
     """
     holders: dict[str, str] = {}
 
@@ -262,7 +265,7 @@ def lan_merge_check(
         for theirs, name in names.items():
             holder = known(holders.get(theirs, ""))
             if holder is not None and _holds(holder, theirs, but=name):
-                _refuse_id(name, theirs, holder.name)
+                _reject_duplicate_id(name, theirs, holder.name)
         if len(holders) > _HOLDERS_MAX:
             holders.clear()
         holders.update(names)
@@ -271,9 +274,9 @@ def lan_merge_check(
 
 
 def wan_merge_check(members: Sequence[Member]) -> None:
-    """Refuse what does not belong in the WAN pool; raises ``MergeRefusedError``.
+    """Raise ``MergeRefusedError`` if a member does not belong in the WAN pool.
 
-    Who joins the port of a LAN pool by mistake would bring all of it along.
+    Without this check, joining a LAN port by mistake would merge the whole LAN pool.
     """
     for member in members:
         server = server_info(member)
@@ -281,13 +284,15 @@ def wan_merge_check(members: Sequence[Member]) -> None:
             raise MergeRefusedError(f"Member '{member.name}' is not a server")
         if not member.name.endswith(f".{server.datacenter}"):
             raise MergeRefusedError(
-                f"Member '{member.name}' is part of a LAN pool: "
-                "WAN pools join by the port of serf_wan"
+                f"Member '{member.name}' is part of a LAN pool: use the serf_wan port "
+                "to join a WAN pool"
             )
 
 
 def area_merge_check(*datacenters: str) -> Callable[[Sequence[Member]], None]:
-    """Return the rule of a network area's pool: servers of its two datacenters."""
+    """Return a network area's merge check, which admits only its datacenters'
+    servers.
+    """
 
     def check(members: Sequence[Member]) -> None:
         wan_merge_check(members)
@@ -302,10 +307,10 @@ def area_merge_check(*datacenters: str) -> Callable[[Sequence[Member]], None]:
 
 
 def encode_user_event(event: UserEvent) -> tuple[str, bytes]:
-    """Return Serf name and payload of a user event.
+    """Return the Serf event name and payload for a Consul user event.
 
-    The payload is in msgpack's new dialect, unlike all else in gossip; empty
-    filters and payloads are left out, and the time is Serf's.
+    Unlike the rest of gossip, the payload uses the new msgpack format. Empty filters
+    and payloads are omitted, and so is the Lamport time, which Serf assigns.
     """
     fields: dict[str, Any] = {
         "ID": event.id,
@@ -323,11 +328,11 @@ def encode_user_event(event: UserEvent) -> tuple[str, bytes]:
 
 
 def decode_user_event(event: SerfEvent) -> UserEvent | None:
-    """Read a user event; ``None`` for other Serf events and unreadable ones."""
+    """Decode a Consul user event; return ``None`` for other or malformed events."""
     if not event.name.startswith(EVENT_PREFIX):
         return None
     try:
-        # Reads both dialects.
+        # This decoder accepts both msgpack formats.
         plain = gomsgpack.decode(event.payload, _EventPayload)
     except (gomsgpack.MsgpackError, RecursionError):
         return None
@@ -370,7 +375,7 @@ def _common(agent: AgentTags, role: str) -> dict[str, str]:
 def _check_id(
     member: Member, node_id: str, node_name: str, names: dict[str, str]
 ) -> None:
-    """Refuse an id that two names use; ``names`` are those seen, by id."""
+    """Reject a node ID used by two names; ``names`` maps the IDs seen to names."""
     theirs = member.tags.get("id", "")
     build = build_version(member.tags.get("build", ""))
     if not theirs or build is None or build < _UNIQUE_IDS_SINCE:
@@ -382,11 +387,11 @@ def _check_id(
         )
     other = names.setdefault(theirs, member.name)
     if other != member.name:
-        _refuse_id(member.name, theirs, other)
+        _reject_duplicate_id(member.name, theirs, other)
 
 
 def _holds(member: Member, node_id: str, *, but: str) -> bool:
-    """Say whether a live member other than ``but`` has the id."""
+    """Return whether ``member`` is alive, has ``node_id`` and is not named ``but``."""
     return (
         member.name != but
         and member.status is Status.ALIVE
@@ -394,7 +399,7 @@ def _holds(member: Member, node_id: str, *, but: str) -> bool:
     )
 
 
-def _refuse_id(name: str, node_id: str, other: str) -> NoReturn:
+def _reject_duplicate_id(name: str, node_id: str, other: str) -> NoReturn:
     raise MergeRefusedError(
         f"Member '{name}' has conflicting node ID '{node_id}' with member '{other}'"
     )

@@ -1,8 +1,8 @@
-"""Network coordinates: Vivaldi with height, adjustment and gravity.
+"""Network coordinates: the Vivaldi algorithm with height, adjustment and gravity.
 
-Dabek et al., "Vivaldi: A Decentralized Network Coordinate System"; the latency
-filter and the adjustment term follow Ledlie et al., gravity Phoenix-style drift
-control. Everything is in seconds.
+See Dabek et al., "Vivaldi: A Decentralized Network Coordinate System". The latency
+filter and the adjustment term follow Ledlie et al.; gravity limits drift. All values
+are in seconds.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ _ORIGIN: Final = origin()
 
 
 def encode_ack(coordinate: Coord) -> bytes:
-    """Return the ping payload that carries a coordinate."""
+    """Encode a coordinate as the payload of a ping ack."""
     return bytes((ACK_VERSION,)) + gomsgpack.encode(coordinate)
 
 
 def decode_ack(payload: bytes) -> Coord | None:
-    """Read a ping payload; ``None`` when it holds no usable coordinate."""
+    """Decode the coordinate in a ping ack; return ``None`` if it is missing or
+    invalid.
+    """
     if not payload or payload[0] != ACK_VERSION:
         return None
     try:
@@ -51,7 +53,7 @@ def decode_ack(payload: bytes) -> Coord | None:
 
 
 def is_valid(coordinate: Coord) -> bool:
-    """Tell whether it has our dimensions and only finite numbers."""
+    """Return whether a coordinate has the expected dimensions and finite values."""
     return (
         len(coordinate.vec) == DIMENSIONS
         and all(map(math.isfinite, coordinate.vec))
@@ -62,10 +64,10 @@ def is_valid(coordinate: Coord) -> bool:
 
 
 class CoordinateClient:
-    """One node's place, learnt from round trips to others."""
+    """Maintains this node's network coordinate from measured RTTs to other nodes."""
 
     def __init__(self, rng: random.Random) -> None:
-        """Start at the origin, knowing nothing."""
+        """Start with a coordinate at the origin and no RTT samples."""
         self.coordinate = origin()
         self.resets = 0
         self._rng = rng
@@ -73,13 +75,15 @@ class CoordinateClient:
         self._latencies: dict[str, tuple[float, ...]] = {}
 
     def update(self, node: str, other: Coord, rtt_s: float) -> bool:
-        """Learn from a round trip; ``False`` if the sample was not usable."""
+        """Update the coordinate from an RTT; return ``False`` if the sample is
+        invalid.
+        """
         if not is_valid(other) or not 0 <= rtt_s <= RTT_MAX_S:
             return False
         rtt = self._filtered(node, rtt_s)
         coordinate = self._vivaldi(self.coordinate, other, rtt)
         coordinate = self._adjusted(coordinate, other, rtt)
-        coordinate = self._pulled(coordinate)
+        coordinate = self._apply_gravity(coordinate)
         if is_valid(coordinate):
             self.coordinate = coordinate
         else:
@@ -87,12 +91,12 @@ class CoordinateClient:
         return True
 
     def reset(self) -> None:
-        """Start again at the origin, and count that."""
+        """Reset the coordinate to the origin and increment ``resets``."""
         self.resets += 1
         self.coordinate = origin()
 
     def forget(self, node: str) -> None:
-        """Drop what is kept about a node."""
+        """Discard the latency samples of a node."""
         self._latencies.pop(node, None)
 
     def _filtered(self, node: str, rtt_s: float) -> float:
@@ -103,11 +107,11 @@ class CoordinateClient:
     def _vivaldi(self, own: Coord, other: Coord, rtt_s: float) -> Coord:
         distance = round_trip(own, other)
         rtt = max(rtt_s, _ZERO)
-        wrongness = abs(distance - rtt) / rtt
+        relative_error = abs(distance - rtt) / rtt
         weight = own.error / max(own.error + other.error, _ZERO)
-        error = _CE * weight * wrongness + own.error * (1.0 - _CE * weight)
+        error = _CE * weight * relative_error + own.error * (1.0 - _CE * weight)
         force = _CC * weight * (rtt - distance)
-        return self._pushed(own, other, force, min(_ERROR_MAX, error))
+        return self._apply_force(own, other, force, min(_ERROR_MAX, error))
 
     def _adjusted(self, own: Coord, other: Coord, rtt_s: float) -> Coord:
         raw = math.dist(own.vec, other.vec) + own.height + other.height
@@ -118,13 +122,17 @@ class CoordinateClient:
             vec=own.vec, error=own.error, adjustment=adjustment, height=own.height
         )
 
-    def _pulled(self, own: Coord) -> Coord:
+    def _apply_gravity(self, own: Coord) -> Coord:
         distance = round_trip(_ORIGIN, own)
         force = -1.0 * (distance / _GRAVITY_RHO) ** 2
-        return self._pushed(own, _ORIGIN, force, own.error)
+        return self._apply_force(own, _ORIGIN, force, own.error)
 
-    def _pushed(self, own: Coord, other: Coord, force: float, error: float) -> Coord:
-        """Move along the line from ``other`` by ``force``."""
+    def _apply_force(
+        self, own: Coord, other: Coord, force: float, error: float
+    ) -> Coord:
+        """Return ``own`` moved away from ``other`` by ``force`` (closer if
+        negative).
+        """
         difference = [a - b for a, b in zip(own.vec, other.vec, strict=True)]
         magnitude = math.hypot(*difference)
         height = own.height

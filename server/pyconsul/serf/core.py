@@ -1,9 +1,9 @@
-"""Serf, pure: membership with intents, user events and queries.
+"""The sans-IO Serf core: membership with intents, user events and queries.
 
-A ``Serf`` owns a memberlist and is its delegate. Bytes, ends of streams and
-``now`` go in; outputs (``take_outputs``) come out in the order they must take
-effect. Nothing here does I/O; randomness comes from the ``rng`` given. The
-query side is in ``query_manager.py``, the leave in ``leave.py``.
+A ``Serf`` owns a memberlist and provides its delegate. Its inputs are packets, stream
+results and ``now``. ``take_outputs`` returns the outputs in the order in which they
+must take effect. Randomness comes from the given ``rng``. Queries are implemented in
+``query_manager.py`` and the graceful leave in ``leave.py``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Output = gossip.Output | MemberEvent | UserEvent | OwnOutput
 
 
 class SerfState(Enum):
-    """How far a node is from having left."""
+    """The local node's lifecycle state: alive, leaving or left."""
 
     ALIVE = "alive"
     LEAVING = "leaving"
@@ -47,7 +47,7 @@ class SerfState(Enum):
 
 
 class Serf:
-    """One node of a pool."""
+    """The Serf protocol state of one node in a gossip pool."""
 
     def __init__(
         self,
@@ -65,10 +65,11 @@ class Serf:
         merge: MergeCheck | None = None,
         versions: bytes = gossip.VERSIONS_DEFAULT,
     ) -> None:
-        """Start alone; with a ``snapshot`` (even an empty one), write its lines
-        and try to rejoin its members.
+        """Create a node that has not joined a pool yet.
 
-        Raises ``TooLargeError`` for the tags, ``ConfigError`` for the settings.
+        With a ``snapshot`` (even an empty one), the node outputs snapshot lines and
+        tries to rejoin the snapshot's members. Raises ``TooLargeError`` for oversized
+        tags and ``ConfigError`` for invalid settings.
         """
         if settings.user_event_bytes_max > USER_EVENT_BYTES_MAX:
             raise ConfigError(
@@ -85,12 +86,12 @@ class Serf:
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timer_number = 0
         self._joins: dict[int, bool] = {}  # by id: whether old events are ignored
-        self._own_joins: dict[int, Callable[[str], None]] = {}
+        self._internal_joins: dict[int, Callable[[str], None]] = {}
         self._table = MemberTable(
             name,
             settings,
             emit=self._on_member_event,
-            on_accused=self._tell_join,
+            on_accused=self._broadcast_join,
             on_prune=self._prune,
             on_forgotten=self._forget,
         )
@@ -104,7 +105,7 @@ class Serf:
             merge=merge,
             ignores_old=lambda: any(self._joins.values()),
         )
-        self._asking = self.delegate.asking
+        self._query_manager = self.delegate.asking
         if snapshot is not None:
             self._restore(snapshot)
         self.memberlist = Memberlist(
@@ -121,43 +122,43 @@ class Serf:
         self._every(settings.reap_interval_s, self._reap)
         self._every(settings.reconnect_interval_s, self._rejoining.reconnect)
         self._every(settings.queue_check_interval_s, self._check_queues)
-        self._finish()
+        self._collect_outputs()
 
-    # Inputs: those of the memberlist.
+    # Inputs, which are passed on to memberlist.
 
     def tick(self, now: float) -> None:
-        """Do what is due."""
+        """Run the memberlist and Serf timers that are due at ``now``."""
         self.now = now
         self.memberlist.tick(now)
         while self._timers and self._timers[0][0] <= now:
             heappop(self._timers)[2]()
-        self._finish()
+        self._collect_outputs()
 
     def receive_packet(self, data: bytes, source: gossip.Address, now: float) -> None:
-        """Take a UDP packet."""
+        """Process a received UDP packet."""
         self.now = now
         self.memberlist.receive_packet(data, source, now)
-        self._finish()
+        self._collect_outputs()
 
     def receive_stream(self, message: bytes, now: float) -> bytes | None:
-        """Take an incoming stream's message; return the reply, if any."""
+        """Process an inbound stream message; return the reply bytes, if any."""
         self.now = now
         reply = self.memberlist.receive_stream(message, now)
-        self._finish()
+        self._collect_outputs()
         return reply
 
     def stream_done(self, stream_id: int, reply: bytes | None, now: float) -> None:
-        """Take the reply to an ``OpenStream``; ``None``: it failed."""
+        """Complete an ``OpenStream`` with its reply, or ``None`` on failure."""
         self.now = now
         self.memberlist.stream_done(stream_id, reply, now)
-        self._finish()
+        self._collect_outputs()
 
     def next_deadline(self) -> float:
-        """Return when ``tick`` has something to do."""
+        """Return the time at which ``tick`` is next due."""
         return min(self.memberlist.next_deadline(), self._timers[0][0])
 
     def take_outputs(self) -> list[Output]:
-        """Return and forget the outputs so far, in order."""
+        """Remove and return the pending outputs, in the order to execute them."""
         outputs = self._outputs
         self._outputs = []
         return outputs
@@ -172,42 +173,44 @@ class Serf:
         node_name: str = "",
         ignore_old: bool = False,
     ) -> int:
-        """Push/pull with a node; ``Joined`` with the returned id tells the end."""
+        """Start joining the node at ``address``; return the ID of its ``Joined``
+        output.
+        """
         self.now = now
         join_id = self.memberlist.join(address, now, node_name=node_name)
         self._joins[join_id] = ignore_old
-        self._finish()
+        self._collect_outputs()
         return join_id
 
     def leave(self, now: float) -> None:
-        """Leave gracefully; ``LeaveDone`` tells the end. Again: no effect."""
+        """Start a graceful leave, which ends with ``LeaveDone``. This is idempotent."""
         self.now = now
         if not self._leaving.has_begun:
             self._rejoining.note_leave()
             self._leaving.begin()
-        self._finish()
+        self._collect_outputs()
 
     def force_leave(self, name: str, prune: bool, now: float) -> None:
-        """Make a failed member a left one; with ``prune``, forget it."""
+        """Mark a failed member as left; with ``prune``, remove it from the list."""
         self.now = now
         ltime = self._table.clock.increment()
         intent = LeaveIntent(ltime=ltime, node=name, prune=prune)
         self._table.leave_intent(intent, now)
         if self.has_alive_peers():
             self.delegate.intents.add(codec.encode(intent))
-        self._finish()
+        self._collect_outputs()
 
     def set_tags(self, tags: Mapping[str, str], now: float) -> None:
-        """Replace the tags and tell the pool; raises ``TooLargeError``."""
+        """Replace and broadcast the local node's tags; can raise ``TooLargeError``."""
         self.now = now
         self.delegate.meta = encode_tags(tags)
         self.memberlist.update_meta(now)
         if self._table.states[self.name].member.tags != dict(tags):
             self._table.updated(self.memberlist.local)
-        self._finish()
+        self._collect_outputs()
 
     def user_event(self, name: str, payload: bytes, coalesce: bool, now: float) -> None:
-        """Send an event to all, ourselves too; raises ``TooLargeError``."""
+        """Broadcast a user event, also to this node; can raise ``TooLargeError``."""
         self.now = now
         limit = self.settings.user_event_bytes_max
         size = len(name.encode("utf-8", "surrogateescape")) + len(payload)
@@ -226,55 +229,59 @@ class Serf:
         self.delegate.event_clock.increment()
         self.delegate.take_event(message)
         self.delegate.user_events.add(encoded)
-        self._finish()
+        self._collect_outputs()
 
     def query(self, params: QueryParams, now: float) -> int:
-        """Ask all; ``QueryAck``, ``QueryAnswer`` and ``QueryDone`` carry the id.
+        """Broadcast a query and return its ID.
 
-        Raises ``TooLargeError`` and, for the relay factor, ``BadRequestError``.
+        The ``QueryAck``, ``QueryAnswer`` and ``QueryDone`` outputs carry that ID.
+        Raises ``TooLargeError``, or ``BadRequestError`` for an invalid relay factor.
         """
         self.now = now
-        handle = self._asking.ask(params)
-        self._finish()
+        handle = self._query_manager.ask(params)
+        self._collect_outputs()
         return handle
 
     def respond(self, query: QueryEvent, payload: bytes, now: float) -> None:
-        """Answer a query, once; raises ``TooLargeError`` and ``ConsulError``."""
+        """Send the response to a query; can raise ``TooLargeError`` or
+        ``ConsulError``.
+        """
         self.now = now
-        self._asking.respond(query, payload)
-        self._finish()
+        self._query_manager.respond(query, payload)
+        self._collect_outputs()
 
     def key_operation(
         self, operation: str, key: str, now: float, *, relay_factor: int = 0
     ) -> int:
-        """Ask all to ``list``, ``install``, ``use`` or ``remove`` a base64 key.
+        """Run ``list``, ``install``, ``use`` or ``remove`` on every member's keyring.
 
-        ``KeysDone`` carries the id. Raises ``BadRequestError``.
+        ``key`` is base64-encoded. Return the ID of the ``KeysDone`` output. Raises
+        ``BadRequestError``.
         """
         self.now = now
-        handle = self._asking.ask_keys(operation, key, relay_factor)
-        self._finish()
+        handle = self._query_manager.ask_keys(operation, key, relay_factor)
+        self._collect_outputs()
         return handle
 
     # Views.
 
     @property
     def state(self) -> SerfState:
-        """Whether this node stays, leaves or has left."""
+        """The local node's lifecycle state: alive, leaving or left."""
         if not self._leaving.has_begun:
             return SerfState.ALIVE
         return SerfState.LEFT if self._leaving.is_over else SerfState.LEAVING
 
     def members(self) -> list[Member]:
-        """Return all members, also failed and left ones."""
+        """Return all members, including those that have failed or left."""
         return list(self._table)
 
     def member(self, name: str) -> Member | None:
-        """Return one member."""
+        """Return the member with this name, or ``None`` if it is unknown."""
         return self._table.get(name)
 
     def local_member(self) -> Member:
-        """Return this node."""
+        """Return the member record of the local node."""
         return self._table.states[self.name].member
 
     @property
@@ -287,7 +294,7 @@ class Serf:
         return self.delegate.coordinate_of(name)
 
     def round_trips_to(self, name: str) -> Sequence[float]:
-        """Return the latest round trips to a member, if ``settings`` keep them."""
+        """Return the recent RTTs to a member, if ``settings.round_trips`` is set."""
         return self.delegate.round_trips.of(name)
 
     @property
@@ -296,7 +303,7 @@ class Serf:
         return bool(self.keyring)
 
     def stats(self) -> dict[str, str]:
-        """Return what ``consul info`` shows of a pool."""
+        """Return the pool's statistics for ``consul info``."""
         numbers = {
             "coordinate_resets": self.delegate.coordinates.resets,
             "event_queue": len(self.delegate.user_events),
@@ -308,54 +315,54 @@ class Serf:
             "member_time": self._table.clock.time,
             "members": len(self._table),
             "query_queue": len(self.delegate.queries),
-            "query_time": self._asking.clock.time,
+            "query_time": self._query_manager.clock.time,
         }
         stats = {key: str(number) for key, number in numbers.items()}
         stats["encrypted"] = "true" if self.encrypted else "false"
         return dict(sorted(stats.items()))
 
-    # What the parts use (``host.Host``).
+    # The ``host.Host`` interface for Serf's components.
 
     def emit(self, output: OwnOutput | MemberEvent | UserEvent) -> None:
-        """Add an output."""
+        """Queue an output for the I/O layer."""
         self._outputs.append(output)
 
     def at(self, when: float, callback: Callable[[], None]) -> None:
-        """Call back in the first tick from ``when`` on."""
+        """Schedule ``callback`` for the first tick at or after ``when``."""
         self._timer_number += 1
         heappush(self._timers, (when, self._timer_number, callback))
 
     def send(self, address: gossip.Address, payload: bytes) -> None:
-        """Send a Serf message to one node; to ourselves without a packet."""
+        """Send a Serf message to one node; local messages are delivered directly."""
         if address == self.address:
             self.delegate.on_message(payload)
         else:
             self.memberlist.send_user(address, payload)
 
     def has_alive_peers(self) -> bool:
-        """Whether anybody else would hear us."""
+        """Return whether any other node is alive or suspect."""
         return any(node.name != self.name for node in self.memberlist.alive_nodes())
 
     def note_query(self, ltime: int) -> None:
-        """Remember a query's time in the snapshot."""
+        """Record a query's Lamport time in the snapshot."""
         self._rejoining.note_query(ltime)
 
     def queue_intent(
         self, payload: bytes, done: Callable[[], None] | None = None
     ) -> None:
-        """Broadcast an intent."""
+        """Queue a join or leave intent for broadcast; ``done`` runs once it is sent."""
         self.delegate.intents.add(payload, done)
 
     def join_quietly(
         self, name: str, address: gossip.Address, done: Callable[[str], None]
     ) -> None:
-        """Join without an output; ``done`` gets the error, or an empty text."""
+        """Join a node without a ``Joined`` output; ``done`` gets the error or ""."""
         join_id = self.memberlist.join(address, self.now, node_name=name)
-        self._own_joins[join_id] = done
+        self._internal_joins[join_id] = done
 
-    # Inside.
+    # Internals.
 
-    def _finish(self) -> None:
+    def _collect_outputs(self) -> None:
         for output in self.memberlist.take_outputs():
             if isinstance(output, gossip.Joined):
                 self._joined(output)
@@ -366,17 +373,17 @@ class Serf:
         self._rejoining.note_clock()
 
     def _joined(self, output: gossip.Joined) -> None:
-        done = self._own_joins.pop(output.id, None)
+        done = self._internal_joins.pop(output.id, None)
         if done is not None:
             done(output.error)
             return
         self._joins.pop(output.id, None)
         if not output.error:
-            self._tell_join()
+            self._broadcast_join()
         self._outputs.append(output)
 
-    def _tell_join(self) -> None:
-        """Broadcast that we are here, with a time newer than any of a leave."""
+    def _broadcast_join(self) -> None:
+        """Broadcast a join intent that is newer than any known leave intent."""
         intent = JoinIntent(ltime=self._table.clock.time, node=self.name)
         self._table.join_intent(intent, self.now)
         self.delegate.intents.add(codec.encode(intent))
@@ -417,7 +424,7 @@ class Serf:
     def _restore(self, snapshot: SnapshotState) -> None:
         self._table.clock.witness(snapshot.clock)
         self.delegate.event_clock.witness(snapshot.event_clock)
-        self._asking.clock.witness(snapshot.query_clock)
+        self._query_manager.clock.witness(snapshot.query_clock)
         self.delegate.events.minimum = snapshot.event_clock + 1
-        self._asking.buffer.minimum = snapshot.query_clock + 1
+        self._query_manager.buffer.minimum = snapshot.query_clock + 1
         self._rejoining.begin(snapshot)

@@ -1,7 +1,6 @@
-"""What memberlist asks and tells: a ``Serf``'s ``gossip.messages.Delegate``.
+"""Serf's implementation of the memberlist delegate, ``gossip.messages.Delegate``.
 
-Everything that comes from other nodes comes through here; what cannot be read
-is dropped.
+All input from other nodes reaches Serf through here. Malformed input is dropped.
 """
 
 from __future__ import annotations
@@ -34,18 +33,20 @@ from pyconsul.serf.round_trips import RoundTrips
 from pyconsul.types.gomsgpack import MsgpackError
 
 MergeCheck = Callable[[Sequence[Member]], None]
-"""Raises ``MergeRefusedError`` when one of the members must stay outside."""
+"""A check that raises ``MergeRefusedError`` if a member must not join the pool."""
 
 _RELAY = bytes((Kind.RELAY,))
 _STATUSES = {
     gossip.NodeState.DEAD: Status.FAILED,
     gossip.NodeState.LEFT: Status.LEFT,
 }
-"""Of nodes that are not alive; one that is suspected is."""
+"""The Serf status of dead and left nodes. Suspect nodes count as alive."""
 
 
 class PoolDelegate:
-    """The network's side of a ``Serf``, with the clocks, queues and buffers."""
+    """Handles memberlist's callbacks and owns Serf's broadcast queues and event
+    state.
+    """
 
     def __init__(
         self,
@@ -57,7 +58,7 @@ class PoolDelegate:
         merge: MergeCheck | None,
         ignores_old: Callable[[], bool],
     ) -> None:
-        """``ignores_old``: whether a join under way wants no old events."""
+        """``ignores_old`` returns whether a join in progress ignores old events."""
         self.meta = meta
         self.ignores_old = ignores_old
         self.event_clock = LamportClock()
@@ -73,11 +74,11 @@ class PoolDelegate:
         self._rejoining = rejoining
         self._merge = merge
         self._ack = b""
-        self._peer_acks: dict[str, bytes] = {}  # coordinates, as they came
+        self._peer_acks: dict[str, bytes] = {}  # Encoded coordinates by member.
 
     @property
     def queues(self) -> tuple[BroadcastQueue, BroadcastQueue, BroadcastQueue]:
-        """In the order in which they get space."""
+        """The broadcast queues, in order of priority."""
         return self.intents, self.queries, self.user_events
 
     def coordinate_of(self, name: str) -> coordinate.Coord | None:
@@ -87,21 +88,23 @@ class PoolDelegate:
         return coordinate.decode_ack(self._peer_acks.get(name, b""))
 
     def forget(self, name: str) -> None:
-        """Drop what is kept about a member."""
+        """Discard a member's coordinate and RTT samples."""
         self.coordinates.forget(name)
         self.round_trips.forget(name)
         self._peer_acks.pop(name, None)
 
     def node_meta(self) -> bytes:
-        """Return the encoded tags."""
+        """Return the local node's encoded tags."""
         return self.meta
 
     def on_message(self, payload: bytes) -> None:
-        """Take a Serf message; what cannot be read is dropped."""
+        """Process a Serf message and rebroadcast it if it is new; drop it if
+        malformed.
+        """
         try:
             if payload[:1] == _RELAY:
                 address, inner = codec.decode_relay(payload)
-                # Relays of relays would only serve to send us in circles.
+                # Drop nested relays, which could create forwarding loops.
                 if inner[:1] not in (b"", _RELAY):
                     self._host.send(address, inner)
                 return
@@ -137,7 +140,7 @@ class PoolDelegate:
         return taken
 
     def local_state(self, join: bool) -> bytes:
-        """Return clocks, status times and recent events."""
+        """Encode the clocks, member status times and recent events for a push/pull."""
         state = PushPull(
             ltime=self._table.clock.time,
             status_ltimes={
@@ -145,30 +148,30 @@ class PoolDelegate:
             },
             left_members=list(self._table.left),
             event_ltime=self.event_clock.time,
-            # Only the slots in use: readers go through the array, whatever its
-            # length, and an idle pool need not send 512 times nil.
+            # Send only the used slots. Receivers accept any array length, so an idle
+            # pool need not send 512 nils.
             events=self.events.recent(),
             query_ltime=self.asking.clock.time,
         )
         return codec.encode_push_pull(state)
 
     def merge_state(self, state: bytes, join: bool) -> None:
-        """Take the other side's clocks, status times and events."""
+        """Merge a peer's clocks, member status times and events from a push/pull."""
         try:
             remote = codec.decode_push_pull(state)
         except MsgpackError:
             return
-        # The clocks are one ahead of what was seen.
+        # A clock is one ahead of the last time that it witnessed.
         self._table.clock.witness(remote.ltime - 1)
         self.event_clock.witness(remote.event_ltime - 1)
         self.asking.clock.witness(remote.query_ltime - 1)
         left = dict.fromkeys(remote.left_members)  # in order, each once
         for name in left:
-            # One more than the join it ends, in case we missed the intent.
+            # Synthesize a leave intent just after the join, in case it was missed.
             ltime = remote.status_ltimes.get(name, 0) + 1
             intent = LeaveIntent(ltime=ltime, node=name)
             if self._table.leave_intent(intent, self._host.now):
-                self._tell_accused(intent)
+                self._request_refutation(intent)
         for name, ltime in remote.status_ltimes.items():
             if name not in left and self._table.is_news(name, ltime):
                 self._table.join_intent(
@@ -184,11 +187,11 @@ class PoolDelegate:
                     )
                 )
 
-    def _tell_accused(self, intent: LeaveIntent) -> None:
-        """Let a live member refute what an old tombstone says of it.
+    def _request_refutation(self, intent: LeaveIntent) -> None:
+        """Forward a stale leave intent to the live member so that it can refute it.
 
-        It may have come back since; without a word of its own it would stay
-        *leaving* here for ever.
+        The member may have rejoined since. Without a refutation, it would stay
+        *leaving* on this node indefinitely.
         """
         member = self._table.get(intent.node)
         if member is not None and member.status is Status.LEAVING:
@@ -197,19 +200,21 @@ class PoolDelegate:
             self.intents.add(payload)
 
     def on_join(self, node: gossip.Node) -> None:
-        """A node is alive that was not before."""
+        """Mark a new or recovered node as an alive member."""
         self._table.joined(node)
 
     def on_leave(self, node: gossip.Node) -> None:
-        """A node is dead or left."""
+        """Mark the member of a dead or departed node as failed or left."""
         self._table.gone(node, self._host.now)
 
     def on_update(self, node: gossip.Node) -> None:
-        """A node's tags changed."""
+        """Update a member after its node's tags have changed."""
         self._table.updated(node)
 
     def on_conflict(self, known: gossip.Node, other: gossip.Node) -> None:
-        """Another address claims a name; if it is ours, ask the pool."""
+        """Report a name conflict; if it concerns this node, query the pool to resolve
+        it.
+        """
         self._host.emit(
             NameConflict(name=known.name, known=known.address, other=other.address)
         )
@@ -222,18 +227,22 @@ class PoolDelegate:
             self._merge([member_of(node)])
 
     def check_merge(self, nodes: list[gossip.Node]) -> None:
-        """Raise ``MergeRefusedError`` to refuse a join."""
+        """Raise ``MergeRefusedError`` if the merge check rejects a joining peer's
+        nodes.
+        """
         if self._merge is not None:
-            self._merge([_claimed(node) for node in nodes])
+            self._merge([_remote_member(node) for node in nodes])
 
     def ack_payload(self) -> bytes:
-        """Return our coordinate."""
+        """Return this node's encoded coordinate, or ``b""`` if coordinates are
+        disabled.
+        """
         if not self._ack and self._host.settings.coordinates:
             self._ack = coordinate.encode_ack(self.coordinates.coordinate)
         return self._ack
 
     def on_ping(self, node: gossip.Node, rtt_s: float, payload: bytes) -> None:
-        """Learn from a direct ping."""
+        """Record the RTT of a direct ping and update the network coordinate."""
         settings = self._host.settings
         if settings.round_trips and node.name in self._table.states:
             self.round_trips.add(node.name, rtt_s)
@@ -247,7 +256,7 @@ class PoolDelegate:
             self._ack = b""
 
     def take_event(self, message: EventMessage) -> bool:
-        """Deliver an event unless it is known; tells whether it was not."""
+        """Deliver a user event if it is new; return whether it was delivered."""
         self.event_clock.witness(message.ltime)
         if not self.events.add(message, self.event_clock.time):
             return False
@@ -263,8 +272,8 @@ class PoolDelegate:
         return True
 
 
-def _claimed(node: gossip.Node) -> Member:
-    """Return a node of another's list, with the status it has there."""
+def _remote_member(node: gossip.Node) -> Member:
+    """Convert a node from a peer's push/pull to a member with the reported status."""
     member = member_of(node)
     status = _STATUSES.get(node.state)
     return member if status is None else replace(member, status=status)

@@ -1,4 +1,4 @@
-"""Which user events were seen: a ring of slots by time."""
+"""Deduplication of user events and queries, in ring buffers indexed by Lamport time."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ from pyconsul.serf.messages import EventBody, EventMessage, EventsAt
 
 
 class EventBuffer:
-    """Remembers the last ``slots`` times; older messages are refused.
+    """Deduplicates the user events of the last ``slots`` Lamport times.
 
-    Only used slots are held, so an idle pool keeps (and sends) nothing.
+    Older events are rejected. Only used slots are stored, so an idle pool stores and
+    sends nothing.
     """
 
     def __init__(self, slots: int) -> None:
-        """``slots``: how far back of the newest time a message may be."""
+        """Create a buffer for events up to ``slots`` Lamport times behind the clock."""
         self.minimum = 0
-        """Messages of an earlier time are refused."""
+        """Events with an earlier Lamport time are rejected."""
         self._slots = slots
         self._by_slot: dict[int, tuple[int, dict[tuple[str, bytes], None]]] = {}
 
     def add(self, message: EventMessage, now_ltime: int) -> bool:
-        """Note a message; ``False`` for a known or a too old one.
+        """Record an event; return ``False`` if it is a duplicate or too old.
 
         ``now_ltime`` is the event clock after it has witnessed the message.
         """
@@ -27,17 +28,17 @@ class EventBuffer:
         if ltime < self.minimum or ltime + self._slots < now_ltime:
             return False
         key = (message.name, message.payload)
-        held = self._by_slot.get(ltime % self._slots)
-        if held is None or held[0] != ltime:
+        slot = self._by_slot.get(ltime % self._slots)
+        if slot is None or slot[0] != ltime:
             self._by_slot[ltime % self._slots] = (ltime, {key: None})
             return True
-        if key in held[1]:
+        if key in slot[1]:
             return False
-        held[1][key] = None
+        slot[1][key] = None
         return True
 
     def recent(self) -> list[EventsAt]:
-        """Return what is remembered, for a push/pull."""
+        """Return the buffered events, grouped by Lamport time, for a push/pull."""
         return [
             EventsAt(
                 ltime=ltime,
@@ -45,29 +46,31 @@ class EventBuffer:
                     EventBody(name=name, payload=payload) for name, payload in keys
                 ],
             )
-            for ltime, keys in sorted(self._by_slot.values(), key=lambda held: held[0])
+            for ltime, keys in sorted(self._by_slot.values(), key=lambda slot: slot[0])
         ]
 
 
 class QueryBuffer:
-    """Remembers the ids of the queries of the last ``slots`` times."""
+    """Deduplicates the queries of the last ``slots`` Lamport times by their IDs."""
 
     def __init__(self, slots: int) -> None:
-        """``slots``: how far back of the newest time a query may be."""
+        """Create a buffer for queries up to ``slots`` Lamport times behind the
+        clock.
+        """
         self.minimum = 0
-        """Queries of an earlier time are refused."""
+        """Queries with an earlier Lamport time are rejected."""
         self._slots = slots
         self._by_slot: dict[int, tuple[int, set[int]]] = {}
 
     def add(self, ltime: int, query_id: int, now_ltime: int) -> bool:
-        """Note a query; ``False`` for a known or a too old one."""
+        """Record a query; return ``False`` if it is a duplicate or too old."""
         if ltime < self.minimum or ltime + self._slots < now_ltime:
             return False
-        held = self._by_slot.get(ltime % self._slots)
-        if held is None or held[0] != ltime:
+        slot = self._by_slot.get(ltime % self._slots)
+        if slot is None or slot[0] != ltime:
             self._by_slot[ltime % self._slots] = (ltime, {query_id})
             return True
-        if query_id in held[1]:
+        if query_id in slot[1]:
             return False
-        held[1].add(query_id)
+        slot[1].add(query_id)
         return True

@@ -1,4 +1,4 @@
-"""What the parts of a ``Serf`` need of the whole."""
+"""The interface that the ``Serf`` core provides to its components."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from pyconsul.serf.settings import Settings
 
 
 class Host(Protocol):
-    """A ``Serf`` as its parts see it."""
+    """The part of ``Serf`` that its delegate, query, leave and rejoin components
+    use.
+    """
 
     name: str
     address: tuple[str, int]
@@ -27,33 +29,33 @@ class Host(Protocol):
     keyring: Keyring
 
     def emit(self, output: OwnOutput | MemberEvent | UserEvent) -> None:
-        """Add an output."""
+        """Queue an output for the I/O layer."""
         ...
 
     def at(self, when: float, callback: Callable[[], None]) -> None:
-        """Call back in the first tick from ``when`` on."""
+        """Schedule ``callback`` for the first tick at or after ``when``."""
         ...
 
     def send(self, address: tuple[str, int], payload: bytes) -> None:
-        """Send a Serf message to one node; to ourselves without a packet."""
+        """Send a Serf message to one node; local messages are delivered directly."""
         ...
 
     def has_alive_peers(self) -> bool:
-        """Whether anybody else would hear us."""
+        """Return whether any other node is alive or suspect."""
         ...
 
     def note_query(self, ltime: int) -> None:
-        """Remember a query's time in the snapshot."""
+        """Record a query's Lamport time in the snapshot."""
         ...
 
     def queue_intent(
         self, payload: bytes, done: Callable[[], None] | None = None
     ) -> None:
-        """Broadcast an intent."""
+        """Queue a join or leave intent for broadcast; ``done`` runs once it is sent."""
         ...
 
     def join_quietly(
         self, name: str, address: tuple[str, int], done: Callable[[str], None]
     ) -> None:
-        """Join without an output; ``done`` gets the error, or an empty text."""
+        """Join a node without a ``Joined`` output; ``done`` gets the error or ""."""
         ...

@@ -1,4 +1,4 @@
-"""Key queries: what a node answers, and how answers are gathered."""
+"""Keyring queries: executing them on a node, and aggregating the nodes' responses."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ OPERATIONS: Final[dict[str, Operation]] = {
     name: operation for operation, name in QUERY_NAMES.items()
 }
 _KEYS_SHOWN_MAX: Final = 40
-"""No more keys, of 25 bytes at least, fit into an answer of 1024 bytes."""
+"""The most keys, of at least 25 bytes each, that fit into a 1024-byte response."""
 
 
 class KeyResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """What a key operation came to; keys are base64 text.
+    """The aggregated result of a keyring operation; keys are base64 strings.
 
-    ``messages`` is by node, ``keys`` and ``primary_keys`` count nodes by key;
-    ``error`` is empty or the line of 8.6 (``1/3 nodes reported failure``).
+    ``messages`` is keyed by node. ``keys`` and ``primary_keys`` map each key to a node
+    count. ``error`` is empty or a summary such as ``1/3 nodes reported failure``.
     """
 
     num_nodes: int = 0
@@ -47,7 +47,10 @@ class KeyResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def key_query(operation: str, key: str) -> tuple[str, bytes]:
-    """Return name and payload of the query. Raises ``BadRequestError``."""
+    """Return the query name and payload for a keyring operation.
+
+    Raises ``BadRequestError`` for an unknown operation or an invalid key.
+    """
     if operation not in get_args(Operation):
         raise BadRequestError(f"unknown key operation: {operation}")
     raw = b"" if operation == "list" else decode_key(key)
@@ -55,13 +58,13 @@ def key_query(operation: str, key: str) -> tuple[str, bytes]:
 
 
 def encode_request(key: bytes) -> bytes:
-    """Return a key query's payload; Go writes an absent key as empty, not nil."""
+    """Encode a key query's payload; as in Go, a missing key is empty instead of nil."""
     packed = codec.encode_typed(Kind.KEY_REQUEST, KeyRequest(key=key))
     return packed if key else packed[:-1] + b"\xa0"
 
 
 def decode_key(text: str) -> bytes:
-    """Read base64 as Go does, with its complaint. Raises ``BadRequestError``."""
+    """Decode a base64 key; raise ``BadRequestError`` with Go's message if invalid."""
     try:
         return decode(text)
     except ValueError as error:
@@ -69,7 +72,7 @@ def decode_key(text: str) -> bytes:
 
 
 def answer(operation: Operation, payload: bytes, keyring: Keyring) -> KeyAnswer:
-    """Carry out a key query on our ring."""
+    """Execute a key query on the local keyring and return the response."""
     if operation == "list":
         return _listing(keyring)
     if not keyring:
@@ -88,7 +91,10 @@ def answer(operation: Operation, payload: bytes, keyring: Keyring) -> KeyAnswer:
 
 
 def shortened(full: KeyAnswer) -> Iterator[KeyAnswer]:
-    """Yield the answer, then ever shorter lists, for the size limit."""
+    """Yield the full response, then versions with fewer and fewer keys.
+
+    The caller sends the first version that fits the response size limit.
+    """
     yield full
     count = len(full.keys)
     for shown in range(min(count - 1, _KEYS_SHOWN_MAX), -1, -1):
@@ -109,10 +115,10 @@ def _listing(keyring: Keyring) -> KeyAnswer:
 
 
 class KeyTally:
-    """Gathers the answers of the nodes."""
+    """Aggregates the nodes' responses to a keyring query."""
 
     def __init__(self, num_nodes: int) -> None:
-        """``num_nodes``: how many are asked."""
+        """Create a tally that expects responses from ``num_nodes`` nodes."""
         self._num_nodes = num_nodes
         self._num_responses = 0
         self._num_errors = 0
@@ -122,11 +128,11 @@ class KeyTally:
 
     @property
     def is_complete(self) -> bool:
-        """Whether everybody answered."""
+        """Whether all queried nodes have responded."""
         return self._num_responses >= self._num_nodes
 
     def add(self, node: str, payload: bytes) -> None:
-        """Count a node's answer."""
+        """Add one node's response to the tally."""
         self._num_responses += 1
         if not payload or payload[0] != Kind.KEY_RESPONSE:
             self._fail(node, f"Invalid key query response type: {list(payload)}")
@@ -147,7 +153,9 @@ class KeyTally:
             self._primary_keys[found.primary_key] = count + 1
 
     def response(self) -> KeyResponse:
-        """Return what came, with the line of 8.6 when something is wrong."""
+        """Return the aggregated result, with an error if a node failed or was
+        silent.
+        """
         error = ""
         if self._num_errors:
             error = f"{self._num_errors}/{self._num_nodes} nodes reported failure"

@@ -1,4 +1,4 @@
-"""The graceful leave: intent, memberlist leave, time to spread."""
+"""The graceful leave: broadcast the intent, leave memberlist, wait for propagation."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from pyconsul.serf.outputs import LeaveDone
 
 
 class Leaving:
-    """Goes through the steps once; each waits for its success or a time limit.
+    """Runs the steps of a graceful leave; each waits until it succeeds or times out.
 
-    The intent must be out before the dead message, or the others would take
-    the leave for a failure.
+    The intent must be sent before memberlist's dead message, or other nodes would treat
+    the leave as a failure.
     """
 
     def __init__(self, host: Host, table: MemberTable) -> None:
-        """Stay, for now."""
         self.has_begun = False
         self.is_over = False
         self._host = host
@@ -26,7 +25,7 @@ class Leaving:
         self._memberlist_left = False
 
     def begin(self) -> None:
-        """Tell the pool that we are about to leave."""
+        """Start the leave by broadcasting a leave intent."""
         self.has_begun = True
         self._table.is_staying = False
         host = self._host
@@ -36,18 +35,18 @@ class Leaving:
             self._leave_memberlist()
             return
         host.at(host.now + host.settings.broadcast_timeout_s, self._leave_memberlist)
-        # Not at once: this is called while memberlist fills a packet.
+        # Defer the next step, because memberlist calls this while filling a packet.
         host.queue_intent(
             codec.encode(intent), lambda: host.at(host.now, self._leave_memberlist)
         )
 
     def memberlist_left(self) -> None:
-        """Take that memberlist has told its leave, or took too long."""
+        """Continue after memberlist has broadcast its leave or has timed out."""
         if self._memberlist_left or not self._intent_sent:
             return
         self._memberlist_left = True
         host = self._host
-        # With nobody left to tell, there is nothing to wait for.
+        # Without live peers, there is no need to wait for propagation.
         spreads = host.has_alive_peers()
         delay = host.settings.leave_propagate_delay_s if spreads else 0.0
         host.at(host.now + delay, self._done)

@@ -1,4 +1,4 @@
-"""What others see of a pool: members and their status."""
+"""The public types of a Serf pool: members, their status, and events."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class Status(IntEnum):
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """One member of a pool; ``host`` is an IP address, ``tags`` all text.
+    """A member of a gossip pool; ``host`` is an IP address.
 
-    ``left_at`` is when it failed or left, in seconds of the pool's clock.
+    ``left_at`` is when the member failed or left, in seconds on the pool's clock.
     """
 
     name: str
@@ -39,7 +39,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class MemberEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """Members changed; ``kind`` is ``join leave failed update`` or ``reap``."""
+    """A membership change; ``kind`` is join, leave, failed, update or reap."""
 
     kind: str
     members: list[Member]

@@ -1,8 +1,8 @@
-"""The member table: memberlist events and intents become a status.
+"""The member table, which derives each status from memberlist events and intents.
 
-Intents carry a Lamport time; the newest one about a member counts, whatever
-the order of arrival. So a graceful leave, whose intent comes before the dead
-message, ends as *left*, and a crash as *failed*.
+Intents carry a Lamport time, and the newest intent for a member wins regardless of
+arrival order. A graceful leave, whose intent precedes the dead message, therefore
+results in *left*, and a crash results in *failed*.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from pyconsul.types.durations import SECOND, DurationError, parse_duration
 
 RECONNECT_TAG: Final = "rc_tm"
 _RECENT_INTENTS_MAX: Final = 8192
-"""Intents about unknown names come from the network: the oldest go first."""
+"""Maximum number of buffered intents for unknown members; the oldest are evicted."""
 
 
 @dataclass(slots=True)
 class MemberState:
-    """A member, and the time of the last intent about it."""
+    """A member and the Lamport time of its latest intent."""
 
     member: Member
     status_ltime: int = 0
@@ -38,7 +38,7 @@ class MemberState:
 
 @dataclass(slots=True, frozen=True)
 class RecentIntent:
-    """An intent about a member that is not known (yet)."""
+    """A buffered join or leave intent for a member that is not known yet."""
 
     is_join: bool
     ltime: int
@@ -46,10 +46,11 @@ class RecentIntent:
 
 
 class MemberTable:
-    """Members by name; events go to ``emit`` in order.
+    """The pool's members by name; membership events are passed to ``emit`` in order.
 
-    ``on_accused`` is called when a leave intent names us while we stay,
-    ``on_prune`` when a member is to be forgotten, ``on_forgotten`` when it was.
+    ``on_accused`` is called when a leave intent names this node although it is not
+    leaving. ``on_prune`` is called when a member should be removed, and
+    ``on_forgotten`` after it was removed.
     """
 
     def __init__(
@@ -62,13 +63,14 @@ class MemberTable:
         on_prune: Callable[[Member], None],
         on_forgotten: Callable[[str], None],
     ) -> None:
-        """Begin empty."""
         self.clock = LamportClock()
         self.states: dict[str, MemberState] = {}
         self.failed: dict[str, None] = {}
         self.left: dict[str, None] = {}
         self.is_staying = True
-        """Whether a leave intent about us is to be refuted."""
+        """Whether this node is not leaving, and so refutes leave intents about
+        itself.
+        """
         self._names: list[str] = []  # for random choice
         self._local_name = local_name
         self._settings = settings
@@ -90,13 +92,13 @@ class MemberTable:
         return None if state is None else state.member
 
     def at(self, position: int) -> Member:
-        """Return the member at a position below ``len``, for random choice."""
+        """Return the member at an index below ``len``, for random selection."""
         return self.states[self._names[position]].member
 
-    # What memberlist tells.
+    # Events from memberlist.
 
     def joined(self, node: Node) -> None:
-        """A node is alive that was not before."""
+        """Add a new or recovered node as a member and emit a ``join`` event."""
         member = member_of(node)
         state = self.states.get(node.name)
         if state is None:
@@ -115,30 +117,32 @@ class MemberTable:
         self._emit(MemberEvent(kind="join", members=[state.member]))
 
     def gone(self, node: Node, now: float) -> None:
-        """A node is dead or left."""
+        """Mark a dead node's member as left if it was leaving, or else as failed."""
         state = self.states.get(node.name)
         if state is None:
             return
         if state.member.status is Status.LEAVING:
-            self._settle(state, Status.LEFT, now)
+            self._mark_departed(state, Status.LEFT, now)
         elif state.member.status is Status.ALIVE:
-            self._settle(state, Status.FAILED, now)
+            self._mark_departed(state, Status.FAILED, now)
 
     def updated(self, node: Node) -> None:
-        """A node's tags, address or versions changed."""
+        """Update a member's tags, address and versions, and emit an ``update``
+        event.
+        """
         state = self.states.get(node.name)
         if state is None:
             return
-        held = state.member
+        previous = state.member
         state.member = replace(
-            member_of(node), status=held.status, left_at=held.left_at
+            member_of(node), status=previous.status, left_at=previous.left_at
         )
         self._emit(MemberEvent(kind="update", members=[state.member]))
 
-    # What intents tell; they return whether to pass the intent on.
+    # Intents.
 
     def join_intent(self, intent: JoinIntent, now: float) -> bool:
-        """A node says that it joined."""
+        """Apply a join intent; return whether to rebroadcast it."""
         self.clock.witness(intent.ltime)
         state = self.states.get(intent.node)
         if state is None:
@@ -151,7 +155,7 @@ class MemberTable:
         return True
 
     def leave_intent(self, intent: LeaveIntent, now: float) -> bool:
-        """A node is about to leave, or was made to."""
+        """Apply a leave or force-leave intent; return whether to rebroadcast it."""
         self.clock.witness(intent.ltime)
         state = self.states.get(intent.node)
         if state is None:
@@ -159,7 +163,7 @@ class MemberTable:
             return self._keep_recent(intent.node, recent)
         is_accused = intent.node == self._local_name and self.is_staying
         if is_accused and intent.ltime >= state.status_ltime:
-            # Also at equal times: others may have heard this one first.
+            # Refute even at an equal time, because peers may have seen the leave first.
             self._on_accused()
             return False
         if intent.ltime <= state.status_ltime:
@@ -170,12 +174,12 @@ class MemberTable:
             state.member = replace(state.member, status=Status.LEAVING)
         elif status is Status.FAILED:
             state.status_ltime = intent.ltime
-            # It failed at some time; what starts now is its time as a left one.
+            # The member becomes left but keeps the time at which it failed.
             self.failed.pop(intent.node, None)
-            self._settle(state, Status.LEFT, state.member.left_at)
+            self._mark_departed(state, Status.LEFT, state.member.left_at)
         elif not intent.prune:
-            # The time stays: else two nodes would push it up at each other,
-            # one with every push/pull (the tombstone quirk of 8.3).
+            # Keep the time unchanged. Otherwise two nodes would keep raising each
+            # other's time, by one with every push/pull.
             return False
         else:
             state.status_ltime = intent.ltime
@@ -184,14 +188,16 @@ class MemberTable:
         return True
 
     def is_news(self, name: str, ltime: int) -> bool:
-        """Tell whether a join intent would change anything."""
+        """Return whether a join intent at ``ltime`` would change the member's state."""
         state = self.states.get(name)
         return state is None or ltime > state.status_ltime
 
     # Time.
 
     def reap(self, now: float) -> None:
-        """Forget members that failed or left long ago, and old intents."""
+        """Remove failed and left members, and buffered intents, after their
+        timeouts.
+        """
         for name in list(self.failed):
             member = self.states[name].member
             if now - member.left_at > self._reconnect_timeout_s(member):
@@ -205,7 +211,7 @@ class MemberTable:
             del self._recent[name]
 
     def forget(self, name: str) -> None:
-        """Erase a member; emits ``reap``."""
+        """Remove a member from the table and emit a ``reap`` event."""
         state = self.states.pop(name, None)
         if state is None:
             return
@@ -219,12 +225,12 @@ class MemberTable:
         self._emit(MemberEvent(kind="reap", members=[state.member]))
 
     def forget_unless_alive(self, name: str) -> None:
-        """Erase a member that was to be pruned, if it has not come back."""
+        """Remove a pruned member, unless it has become alive again."""
         state = self.states.get(name)
         if state is not None and state.member.status is not Status.ALIVE:
             self.forget(name)
 
-    def _settle(self, state: MemberState, status: Status, at: float) -> None:
+    def _mark_departed(self, state: MemberState, status: Status, at: float) -> None:
         state.member = replace(state.member, status=status, left_at=at)
         name = state.member.name
         if status is Status.LEFT:
@@ -235,10 +241,10 @@ class MemberTable:
             self._emit(MemberEvent(kind="failed", members=[state.member]))
 
     def _keep_recent(self, name: str, intent: RecentIntent) -> bool:
-        held = self._recent.get(name)
-        if held is not None and intent.ltime <= held.ltime:
+        previous = self._recent.get(name)
+        if previous is not None and intent.ltime <= previous.ltime:
             return False
-        if held is None and len(self._recent) >= _RECENT_INTENTS_MAX:
+        if previous is None and len(self._recent) >= _RECENT_INTENTS_MAX:
             del self._recent[next(iter(self._recent))]
         self._recent[name] = intent
         return True
@@ -249,18 +255,18 @@ class MemberTable:
             try:
                 return parse_duration(text) / SECOND
             except DurationError:
-                pass  # as if it had not said anything
+                pass  # Ignore an invalid tag.
         return self._settings.reconnect_timeout_s
 
 
 def member_of(node: Node) -> Member:
-    """Return a node as a live member."""
+    """Convert a memberlist node to a Serf member with status alive."""
     return _member(node.name, node.host, node.port, node.meta, node.versions)
 
 
 @lru_cache(maxsize=8192)
 def _member(name: str, host: str, port: int, meta: bytes, versions: bytes) -> Member:
-    # Cached: alive messages repeat, and so do members across simulated cores.
+    # Cached, because alive messages repeat, as do members across simulated nodes.
     pmin, pmax, pcur, dmin, dmax, dcur = versions.ljust(6, b"\0")[:6]
     return Member(
         name=name,

@@ -1,4 +1,4 @@
-"""Serf's messages and what they are called on the wire."""
+"""Serf's wire messages and their field names."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import msgspec
 from pyconsul.types.records import Record
 
 FLAG_ACK: Final = 1
-"""On a query: an ack is wanted. On a response: this is one."""
+"""Requests an ack if set on a query; marks an ack if set on a response."""
 FLAG_NO_BROADCAST: Final = 2
 
 
 class Kind(IntEnum):
-    """The first byte of a Serf message."""
+    """The type of a Serf message, sent as its first byte."""
 
     LEAVE = 0
     JOIN = 1
@@ -30,7 +30,7 @@ class Kind(IntEnum):
 
 
 class LeaveIntent(Record, frozen=True, kw_only=True):
-    """A node is about to leave, or was made to."""
+    """Announces that a node is leaving, or that it was forced to leave."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     node: str = ""
@@ -38,28 +38,28 @@ class LeaveIntent(Record, frozen=True, kw_only=True):
 
 
 class JoinIntent(Record, frozen=True, kw_only=True):
-    """A node joined."""
+    """Announces that a node has joined the pool."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     node: str = ""
 
 
 class EventBody(Record, frozen=True, kw_only=True):
-    """An event among those of one time."""
+    """The name and payload of one user event in a push/pull."""
 
     name: str = ""
     payload: bytes = b""
 
 
 class EventsAt(Record, frozen=True, kw_only=True):
-    """The events of one time."""
+    """The user events that share one Lamport time."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     events: list[EventBody] = msgspec.field(default_factory=list[EventBody])
 
 
 class PushPull(Record, frozen=True, kw_only=True):
-    """The user state of a push/pull."""
+    """Serf's state as exchanged in a memberlist push/pull."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     status_ltimes: dict[str, int] = msgspec.field(
@@ -72,7 +72,7 @@ class PushPull(Record, frozen=True, kw_only=True):
 
 
 class EventMessage(Record, frozen=True, kw_only=True):
-    """A user event; ``coalesce`` is the wire's ``CC``."""
+    """A user event as it is broadcast; ``coalesce`` is named ``CC`` on the wire."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     name: str = ""
@@ -81,7 +81,7 @@ class EventMessage(Record, frozen=True, kw_only=True):
 
 
 class Query(Record, frozen=True, kw_only=True):
-    """A question to the pool; ``timeout`` in nanoseconds, ``addr`` a raw IP."""
+    """A Serf query; ``timeout`` is in nanoseconds and ``addr`` is a packed IP."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     id: int = msgspec.field(name="ID", default=0)
@@ -97,7 +97,7 @@ class Query(Record, frozen=True, kw_only=True):
 
 
 class QueryResponse(Record, frozen=True, kw_only=True):
-    """An ack of, or an answer to, a query."""
+    """A node's acknowledgement of a query, or its response."""
 
     ltime: int = msgspec.field(name="LTime", default=0)
     id: int = msgspec.field(name="ID", default=0)
@@ -107,7 +107,7 @@ class QueryResponse(Record, frozen=True, kw_only=True):
 
 
 class TagFilter(Record, frozen=True, kw_only=True):
-    """A regular expression on a tag's value."""
+    """A query filter that matches a tag's value against a regular expression."""
 
     tag: str = ""
     expr: str = ""
@@ -120,7 +120,7 @@ class KeyRequest(Record, frozen=True, kw_only=True):
 
 
 class KeyAnswer(Record, frozen=True, kw_only=True):
-    """The payload of an answer to a key query; keys are base64."""
+    """One node's response to a key query; keys are base64 strings."""
 
     result: bool = False
     message: str = ""
@@ -129,7 +129,7 @@ class KeyAnswer(Record, frozen=True, kw_only=True):
 
 
 class WireMember(Record, frozen=True, kw_only=True):
-    """A member as a conflict response shows it."""
+    """The member record in the response to a name conflict query."""
 
     name: str = ""
     addr: bytes = b""
@@ -145,7 +145,7 @@ class WireMember(Record, frozen=True, kw_only=True):
 
 
 class UdpAddress(Record, frozen=True, kw_only=True):
-    """Go's ``net.UDPAddr``."""
+    """A UDP address in the layout of Go's ``net.UDPAddr``."""
 
     ip: bytes = msgspec.field(name="IP", default=b"")
     port: int = 0
@@ -153,7 +153,7 @@ class UdpAddress(Record, frozen=True, kw_only=True):
 
 
 class RelayHeader(Record, frozen=True, kw_only=True):
-    """Where a relayed message is to go; the message follows the header."""
+    """The destination of a relayed message, which follows this header."""
 
     dest_addr: UdpAddress = UdpAddress()
     dest_name: str = ""

@@ -1,8 +1,7 @@
-"""What a ``Serf`` hands out besides the memberlist's own outputs.
+"""The outputs that ``Serf`` produces in addition to memberlist's outputs.
 
-Member and user events are in ``member.py``. The order of outputs is the order
-in which they must take effect: a ``KeyringChanged`` is to be stored before the
-answer that follows it is sent.
+Member and user events are in ``member.py``. Outputs must take effect in order: for
+example, a ``KeyringChanged`` must be stored before the response after it is sent.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from pyconsul.serf.keys import KeyResponse
 
 
 class QueryEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A query for this node; answer with ``Serf.respond`` until ``deadline``."""
+    """A query received by this node; call ``Serf.respond`` before ``deadline``."""
 
     ltime: int
     id: int
@@ -26,14 +25,14 @@ class QueryEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueryAck(msgspec.Struct, frozen=True, kw_only=True):
-    """Our query ``id`` reached a node."""
+    """Reports that a node acknowledged this node's query ``id``."""
 
     id: int
     node: str
 
 
 class QueryAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The first (only counted) answer of a node to our query ``id``."""
+    """A node's response to this node's query ``id``; duplicates are not reported."""
 
     id: int
     node: str
@@ -41,20 +40,20 @@ class QueryAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueryDone(msgspec.Struct, frozen=True, kw_only=True):
-    """The time of our query ``id`` is over; nothing more comes."""
+    """Reports that query ``id`` has timed out and accepts no more responses."""
 
     id: int
 
 
 class KeysDone(msgspec.Struct, frozen=True, kw_only=True):
-    """The key operation ``id`` is over."""
+    """Reports the aggregated result of keyring operation ``id``."""
 
     id: int
     response: KeyResponse
 
 
 class KeyringChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """A key query changed the ring: to be written to its file, primary first."""
+    """Tells the I/O layer to save the changed keyring; the primary key is first."""
 
     keys: list[bytes]
 
@@ -66,7 +65,7 @@ class SnapshotLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LeaveDone(msgspec.Struct, frozen=True, kw_only=True):
-    """The graceful leave is over; the process may stop."""
+    """Reports that the graceful leave is complete, so the process can stop."""
 
 
 class NameConflict(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,7 +77,7 @@ class NameConflict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConflictLost(msgspec.Struct, frozen=True, kw_only=True):
-    """The pool did not confirm that our name is ours: this node must stop."""
+    """Reports that this node lost the vote in a name conflict and must stop."""
 
 
 OwnOutput = (
@@ -93,4 +92,4 @@ OwnOutput = (
     | NameConflict
     | ConflictLost
 )
-"""Outputs of this module."""
+"""The union of the output types defined in this module."""

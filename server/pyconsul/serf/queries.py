@@ -1,4 +1,4 @@
-"""Queries: who shall answer, and what a question of ours is waiting for."""
+"""Serf query parameters and filters, and the state of queries in progress."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CONFLICT: Final = "_serf_conflict"
 
 
 class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
-    """A query to ask; ``filter_tags`` are regular expressions by tag name."""
+    """The parameters of a query; ``filter_tags`` maps tag names to regexes."""
 
     name: str
     payload: bytes = b""
@@ -31,12 +31,14 @@ class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
     request_ack: bool = False
     relay_factor: int = 0
     timeout_s: float = 0.0
-    """0: the default for the size of the pool."""
+    """The query's timeout; 0 selects a default based on the pool size."""
 
 
 @dataclass(slots=True)
 class PendingQuery:
-    """A question of ours; the tallies are there when Serf itself asked."""
+    """A query sent by this node; ``keys`` or ``conflict`` is set for internal
+    queries.
+    """
 
     handle: int
     query_id: int
@@ -47,16 +49,16 @@ class PendingQuery:
 
 
 class ConflictTally:
-    """Counts who says that our name is at our address."""
+    """Counts the votes on whether this node's name belongs to this node's address."""
 
     def __init__(self, address: tuple[str, int]) -> None:
-        """``address``: ours."""
+        """Create a tally for this node's own ``address``."""
         self._address = address
         self._responses = 0
         self._matching = 0
 
     def add(self, payload: bytes) -> None:
-        """Count a node's answer; unreadable ones do not count."""
+        """Count a node's response, unless it is malformed."""
         try:
             member = codec.decode_typed(payload, Kind.CONFLICT_RESPONSE, WireMember)
             address = codec.unpack_address(member.addr, member.port)
@@ -67,7 +69,7 @@ class ConflictTally:
 
     @property
     def is_won(self) -> bool:
-        """Whether a majority of the answers knows us."""
+        """Whether a majority of the responses reported this node's address."""
         return self._matching >= self._responses // 2 + 1
 
 
@@ -82,7 +84,7 @@ def build_filters(params: QueryParams) -> list[bytes]:
 
 
 def is_for(query: Query, local: Member) -> bool:
-    """Tell whether all filters match; one that cannot be read does not."""
+    """Return whether a node matches all of a query's filters; invalid filters fail."""
     try:
         for data in query.filters:
             wanted = codec.decode_filter(data)
@@ -97,7 +99,7 @@ def is_for(query: Query, local: Member) -> bool:
 
 
 def conflict_answer(member: Member | None) -> bytes:
-    """Return what we know of a member, for ``_serf_conflict``."""
+    """Encode a member record as the response to a ``_serf_conflict`` query."""
     if member is None:
         return codec.encode_typed(Kind.CONFLICT_RESPONSE, None)
     wire = WireMember(
@@ -117,7 +119,7 @@ def conflict_answer(member: Member | None) -> bytes:
 
 
 def check_size(data: bytes, limit: int, what: str) -> bytes:
-    """Return ``data``; raises ``TooLargeError`` above the limit."""
+    """Return ``data``, or raise ``TooLargeError`` if it exceeds ``limit`` bytes."""
     if len(data) > limit:
         raise TooLargeError(f"{what} exceeds limit of {limit} bytes")
     return data

@@ -1,4 +1,4 @@
-"""Queries, both ways: asking the pool, and answering."""
+"""Send Serf queries to the pool and respond to other nodes' queries."""
 
 from __future__ import annotations
 
@@ -48,36 +48,39 @@ from pyconsul_client.limits import Limit
 _RELAY_FACTOR_MAX: Final = 255  # one byte on the wire
 _RELAY_PROTOCOL_MIN: Final = 5
 KEY_TIMEOUT_S: Final = 10.0
-"""The least time for answers about keys: nodes write them to disk first. It ends
-as soon as all have answered."""
+"""The minimum timeout of a key query, which allows nodes to write their keyrings.
+
+The query ends early once all nodes have responded.
+"""
 _TIMEOUT_S_MAX: Final = 24 * 3600.0
 _OPEN_MAX = Limit(4096, "serf_queries")
-"""Queries of others that wait to be answered; further ones are not."""
+"""Serf queries from other members that await a response; additional queries get no
+response.
+"""
 
 
 class QueryManager:
-    """The query side of a ``Serf``."""
+    """Tracks a node's outbound and inbound Serf queries."""
 
     def __init__(self, host: Host, table: MemberTable, queue: BroadcastQueue) -> None:
-        """Begin with nothing asked."""
         self.clock = LamportClock()
         self.buffer = QueryBuffer(host.settings.query_buffer_slots)
         self._host = host
         self._table = table
         self._queue = queue
         self._pending: dict[int, PendingQuery] = {}  # by Lamport time
-        self._open: set[tuple[int, int, str]] = set()  # to be answered by us
+        self._open: set[tuple[int, int, str]] = set()  # Awaiting this node's response.
         self._next_handle = 1
-        self._asks_conflict = False
+        self._resolving_conflict = False
 
-    # Asking.
+    # Outbound queries.
 
     def ask(self, params: QueryParams) -> int:
-        """Ask for the application."""
-        return self._ask(params)
+        """Broadcast an application query and return its ID."""
+        return self._send_query(params)
 
     def ask_keys(self, operation: str, key: str, relay_factor: int) -> int:
-        """Ask everybody to do something with a key."""
+        """Broadcast a keyring operation and return its ID."""
         name, payload = key_query(operation, key)
         params = QueryParams(
             name=name,
@@ -85,18 +88,18 @@ class QueryManager:
             relay_factor=relay_factor,
             timeout_s=max(self._default_timeout_s(), KEY_TIMEOUT_S),
         )
-        return self._ask(params, keys=KeyTally(self._alive_count()))
+        return self._send_query(params, keys=KeyTally(self._alive_count()))
 
     def ask_conflict(self) -> None:
-        """Ask who owns our name, one question at a time."""
-        if self._asks_conflict:
+        """Query the pool for the owner of this node's name, unless already doing so."""
+        if self._resolving_conflict:
             return
-        self._asks_conflict = True
+        self._resolving_conflict = True
         params = QueryParams(name=CONFLICT, payload=self._host.name.encode())
-        self._ask(params, conflict=ConflictTally(self._host.address))
+        self._send_query(params, conflict=ConflictTally(self._host.address))
 
     def take_response(self, response: QueryResponse) -> None:
-        """Take an ack or an answer; each node counts once."""
+        """Process an ack or response to a query, ignoring duplicates from a node."""
         pending = self._pending.get(response.ltime)
         if pending is None or pending.query_id != response.id:
             return
@@ -121,7 +124,7 @@ class QueryManager:
             )
             self._host.emit(answered)
 
-    def _ask(
+    def _send_query(
         self,
         params: QueryParams,
         *,
@@ -168,7 +171,7 @@ class QueryManager:
             response = pending.keys.response()
             self._host.emit(KeysDone(id=pending.handle, response=response))
         elif pending.conflict is not None:
-            self._asks_conflict = False
+            self._resolving_conflict = False
             if not pending.conflict.is_won:
                 self._host.emit(ConflictLost())
         else:
@@ -183,22 +186,22 @@ class QueryManager:
     def _alive_count(self) -> int:
         return len(self._host.memberlist.alive_nodes())
 
-    # Answering.
+    # Inbound queries.
 
     def take_query(self, query: Query) -> bool:
-        """Take a question; returns whether to pass it on."""
+        """Process a received query; return whether to rebroadcast it."""
         host = self._host
         self.clock.witness(query.ltime)
         if not self.buffer.add(query.ltime, query.id, self.clock.time):
             return False
-        pass_on = not query.flags & FLAG_NO_BROADCAST
+        rebroadcast = not query.flags & FLAG_NO_BROADCAST
         try:
             source = codec.unpack_address(query.addr, query.port)
         except MsgpackError:
-            return pass_on
+            return rebroadcast
         local = self._table.get(host.name)
         if local is None or not is_for(query, local):
-            return pass_on
+            return rebroadcast
         timeout_s = min(query.timeout / SECOND, _TIMEOUT_S_MAX)
         event = QueryEvent(
             ltime=query.ltime,
@@ -214,16 +217,16 @@ class QueryManager:
             self._send(event, self._response(event, b"", FLAG_ACK))
         host.note_query(query.ltime)
         if query.name.startswith(INTERNAL_PREFIX):
-            self._answer_internal(event)
+            self._respond_internal(event)
         elif not _OPEN_MAX.is_full(len(self._open)):
             key = (event.ltime, event.id, event.source_node)
             self._open.add(key)
             host.at(event.deadline, lambda: self._open.discard(key))
             host.emit(event)
-        return pass_on
+        return rebroadcast
 
     def respond(self, query: QueryEvent, payload: bytes) -> None:
-        """Send the application's answer."""
+        """Send the application's response to a query, once and before its deadline."""
         if self._host.now >= query.deadline:
             raise ConsulError("response is past the deadline")
         key = (query.ltime, query.id, query.source_node)
@@ -234,8 +237,8 @@ class QueryManager:
         self._open.discard(key)
         self._send(query, response)
 
-    def _answer_internal(self, event: QueryEvent) -> None:
-        """Answer what never reaches the application; unknown names are dropped."""
+    def _respond_internal(self, event: QueryEvent) -> None:
+        """Respond to an internal ``_serf_`` query; ignore unknown query names."""
         operation = OPERATIONS.get(event.name)
         if operation is not None:
             keyring = self._host.keyring
@@ -268,7 +271,7 @@ class QueryManager:
     def _send(self, query: QueryEvent, response: bytes) -> None:
         self._host.send(query.source, response)
         count = len(self._table)
-        # Somebody must be left beside as many relays as were asked for.
+        # Relay only if the pool has more members than the relay factor.
         if not query.relay_factor or count <= query.relay_factor:
             return
         relay = codec.encode_relay(query.source, query.source_node, response)
@@ -276,12 +279,12 @@ class QueryManager:
             limit = self._host.settings.query_response_bytes_max
             check_size(relay, limit, "relayed response")
         except TooLargeError:
-            return  # the direct answer went out
+            return  # The direct response was already sent.
         for address in self._relays(query.relay_factor):
             self._host.send(address, relay)
 
     def _relays(self, wanted: int) -> list[tuple[str, int]]:
-        """Pick random live members; give up when they are hard to find."""
+        """Pick up to ``wanted`` random live relays, in a bounded number of attempts."""
         found: dict[str, tuple[str, int]] = {}
         count = len(self._table)
         for _ in range(3 * wanted + 10):

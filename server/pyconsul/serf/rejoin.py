@@ -1,4 +1,4 @@
-"""Finding the pool again: snapshot lines, rejoin, reconnect (8.4 and 8.7)."""
+"""Rejoin the pool from a snapshot after a restart, and reconnect to failed members."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pyconsul.serf.snapshot import SnapshotState, alive_line
 
 
 class Rejoining:
-    """Writes what a restart needs, uses it, and calls on failed members."""
+    """Outputs snapshot lines, rejoins from a snapshot, and retries failed members."""
 
     def __init__(self, host: Host, table: MemberTable, *, writes: bool) -> None:
-        """``writes``: whether there is a snapshot file."""
+        """Set ``writes`` if there is a snapshot file to output lines for."""
         self._host = host
         self._table = table
         self._writes = writes
@@ -24,7 +24,9 @@ class Rejoining:
         self._untried: list[tuple[str, tuple[str, int]]] = []
 
     def begin(self, snapshot: SnapshotState) -> None:
-        """Go on from a snapshot: try its members until one answers."""
+        """Restore the clocks from a snapshot and try its members until a join
+        succeeds.
+        """
         self._clock = snapshot.clock
         self._event_clock = snapshot.event_clock
         self._query_clock = snapshot.query_clock
@@ -37,7 +39,7 @@ class Rejoining:
         self._host.at(self._host.now, self._try_next)
 
     def reconnect(self) -> None:
-        """Try a random failed member; the more of them, the likelier."""
+        """Try to join a random failed member, with probability failed / alive."""
         failed = self._table.failed
         if not failed:
             return
@@ -50,7 +52,7 @@ class Rejoining:
             self._host.join_quietly(member.name, address, lambda _: None)
 
     def note_members(self, event: MemberEvent) -> None:
-        """Write who is alive."""
+        """Record a join, leave or failure in the snapshot."""
         if not self._writes or event.kind not in ("join", "leave", "failed"):
             return
         for member in event.members:
@@ -60,19 +62,19 @@ class Rejoining:
                 self._line(f"not-alive: {member.name}")
 
     def note_event(self, ltime: int) -> None:
-        """Write the time of an event."""
+        """Record a user event's Lamport time in the snapshot."""
         if self._writes and ltime > self._event_clock:
             self._event_clock = ltime
             self._line(f"event-clock: {ltime}")
 
     def note_query(self, ltime: int) -> None:
-        """Write the time of a query."""
+        """Record a query's Lamport time in the snapshot."""
         if self._writes and ltime > self._query_clock:
             self._query_clock = ltime
             self._line(f"query-clock: {ltime}")
 
     def note_clock(self) -> None:
-        """See to it that a moved member clock is written, some time later."""
+        """Schedule a snapshot line for the member clock if it has advanced."""
         if (
             self._writes
             and not self._clock_line_due
@@ -83,7 +85,7 @@ class Rejoining:
             self._host.at(self._host.now + delay, self._write_clock)
 
     def note_leave(self) -> None:
-        """Write that we leave; nothing is written after that."""
+        """Record the leave in the snapshot and stop writing to it."""
         if self._writes:
             self._line("leave")
             self._writes = False
@@ -101,7 +103,7 @@ class Rejoining:
 
     def _tried(self, error: str) -> None:
         if error:
-            # In a tick: an error may come back while memberlist is at work.
+            # Defer to a tick, because the error can arrive during a memberlist call.
             self._host.at(self._host.now, self._try_next)
         else:
             self._untried.clear()

@@ -1,4 +1,4 @@
-"""The latest round trips to each member, as pings measured them."""
+"""The recent round-trip times (RTTs) to each member, measured by pings."""
 
 from __future__ import annotations
 
@@ -7,34 +7,36 @@ from collections.abc import Sequence
 from typing import Final
 
 KEPT: Final = 512
-"""Of each member: 2 KiB. Pings of a WAN pool come every few seconds to minutes."""
+"""Samples kept per member (2 KiB). A WAN member is pinged every few seconds to
+minutes.
+"""
 
 
 class RoundTrips:
-    """Keeps ``KEPT`` round trips of each member, in seconds."""
+    """Stores the last ``KEPT`` RTT samples of each member, in seconds."""
 
     def __init__(self) -> None:
-        self._of: dict[str, array[float]] = {}
+        self._samples: dict[str, array[float]] = {}
         self._next: dict[str, int] = {}
-        """Where the next one goes once a member has its full number."""
+        """The index of the next sample to overwrite once a member's buffer is full."""
 
     def add(self, name: str, rtt_s: float) -> None:
-        """Keep a round trip in place of the oldest."""
-        kept = self._of.get(name)
-        if kept is None:
-            kept = self._of[name] = array("f")
-        if len(kept) < KEPT:
-            kept.append(rtt_s)
+        """Add an RTT sample, overwriting the member's oldest if its buffer is full."""
+        samples = self._samples.get(name)
+        if samples is None:
+            samples = self._samples[name] = array("f")
+        if len(samples) < KEPT:
+            samples.append(rtt_s)
             return
         at = self._next.get(name, 0)
-        kept[at] = rtt_s
+        samples[at] = rtt_s
         self._next[name] = (at + 1) % KEPT
 
     def of(self, name: str) -> Sequence[float]:
-        """Return those to a member, in no order."""
-        return self._of.get(name, ())
+        """Return a member's RTT samples, in no particular order."""
+        return self._samples.get(name, ())
 
     def forget(self, name: str) -> None:
-        """Drop what is kept about a member."""
-        self._of.pop(name, None)
+        """Discard a member's RTT samples."""
+        self._samples.pop(name, None)
         self._next.pop(name, None)

@@ -1,4 +1,4 @@
-"""Every tunable of Serf, with the presets."""
+"""Serf's settings, with the presets of the Serf library and of Consul."""
 
 from __future__ import annotations
 
@@ -8,49 +8,53 @@ import msgspec
 
 HOUR_S: Final = 3600.0
 USER_EVENT_BYTES_MAX: Final = 9216
-"""No configuration raises the limit of user events above this."""
+"""The upper bound for the ``user_event_bytes_max`` setting."""
 META_BYTES_MAX: Final = 512
 """memberlist's limit on the encoded tags."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Serf's tunables; the defaults are the library's, seconds and bytes."""
+    """Serf settings in seconds and bytes; the defaults match the Serf library's."""
 
     reap_interval_s: float = 15.0
     reconnect_interval_s: float = 30.0
     reconnect_timeout_s: float = 24 * HOUR_S
-    """How long a failed member is kept, unless its ``rc_tm`` tag says."""
+    """How long a failed member is kept, unless its ``rc_tm`` tag overrides this."""
     tombstone_timeout_s: float = 24 * HOUR_S
     """How long a member that left is kept."""
     leave_propagate_delay_s: float = 1.0
     broadcast_timeout_s: float = 5.0
-    """The longest wait until an intent, or our own leave, has been sent."""
+    """The timeout for broadcasting an intent or this node's leave message."""
     recent_intent_timeout_s: float = 300.0
     """How long an intent about an unknown member is kept."""
     event_buffer_slots: int = 512
     query_buffer_slots: int = 512
     user_event_bytes_max: int = 512
-    """Name and payload together, and the message; at most 9216."""
+    """The limit for an event's name plus payload, and for its encoding; at most
+    9216.
+    """
     query_bytes_max: int = 1024
     query_response_bytes_max: int = 1024
     query_timeout_mult: int = 16
     queue_check_interval_s: float = 30.0
     queue_depth_max: int = 4096
     queue_depth_min: int = 0
-    """Above 0 a queue may hold the larger of this and twice the members."""
+    """If positive, a queue's limit is the larger of this and twice the member count."""
     clock_line_interval_s: float = 0.5
-    """How often the snapshot's member clock is written while it moves."""
+    """The minimum time between writes of the member clock to the snapshot."""
     rejoin_after_leave: bool = False
     """Whether a snapshot that ends in ``leave`` is still used."""
     coordinates: bool = True
     round_trips: bool = False
-    """Whether to keep the latest round trips to each member."""
+    """Whether to record the recent RTTs to each member."""
     resolve_conflicts: bool = True
-    """Whether to ask the pool who owns our name, and to stop if not we do."""
+    """Whether to resolve a conflict over this node's name by vote, and stop on a
+    loss.
+    """
 
 
 SERF: Final = Settings()
-"""The library's defaults."""
+"""The default settings of the Serf library."""
 
 CONSUL: Final = Settings(
     reconnect_timeout_s=72 * HOUR_S,
@@ -58,4 +62,4 @@ CONSUL: Final = Settings(
     queue_depth_min=4096,
     resolve_conflicts=False,
 )
-"""What Consul 1.10 overrides, on both of its pools."""
+"""The settings that Consul 1.10 uses for both its LAN and WAN pools."""

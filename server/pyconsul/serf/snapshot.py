@@ -1,9 +1,9 @@
-"""The rejoin file: its lines, and what they come to.
+"""The format and state of the Serf snapshot file, used to rejoin after a restart.
 
-One record a line: ``alive: NAME IP:PORT``, ``not-alive: NAME``, ``clock: N``,
-``event-clock: N``, ``query-clock: N``, ``leave``; ``coordinate: ...`` and
-``#...`` are skipped, as is a torn last line. The shell appends lines, flushes
-every 500 ms and, when ``SnapshotLog.should_compact``, replaces the file.
+Each line is one record: ``alive: NAME IP:PORT``, ``not-alive: NAME``, ``clock: N``,
+``event-clock: N``, ``query-clock: N`` or ``leave``. Lines starting with ``coordinate:``
+or ``#`` are skipped, and so is a partial last line. The I/O layer appends lines,
+flushes every 500 ms, and replaces the file when ``SnapshotLog.should_compact`` says so.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _CLOCK_MAX: Final = (1 << 64) - 1
 
 
 class SnapshotState(msgspec.Struct, frozen=True, kw_only=True):
-    """What a snapshot remembers: live members' addresses and the clocks."""
+    """The content of a Serf snapshot: the live members' addresses and the clocks."""
 
     alive: dict[str, tuple[str, int]] = msgspec.field(
         default_factory=dict[str, tuple[str, int]]
@@ -33,10 +33,10 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotLog:
-    """The state behind the lines of one file, and the file's size."""
+    """Tracks the state that a snapshot file's lines describe, and the file's size."""
 
     def __init__(self, *, rejoin_after_leave: bool = False) -> None:
-        """Begin empty; with ``rejoin_after_leave``, ``leave`` lines are void."""
+        """Start empty; with ``rejoin_after_leave``, ``leave`` lines are ignored."""
         self.size_bytes = 0
         self._rejoin_after_leave = rejoin_after_leave
         self._alive: dict[str, tuple[str, int]] = {}
@@ -46,21 +46,21 @@ class SnapshotLog:
         self._left = False
 
     def add(self, line: str) -> bytes:
-        """Note a line and return the bytes to append to the file."""
+        """Apply a line and return the bytes to append to the file."""
         data = line.encode("utf-8", "surrogateescape") + b"\n"
         self.size_bytes += len(data)
         self._apply(line)
         return data
 
     def load(self, data: bytes) -> None:
-        """Read a whole file; lines that make no sense are passed over."""
+        """Apply all lines of a snapshot file, skipping invalid lines."""
         self.size_bytes = len(data)
         lines = data.decode("utf-8", "surrogateescape").split("\n")
-        for line in lines[:-1]:  # what follows the last newline is torn
+        for line in lines[:-1]:  # The part after the last newline is incomplete.
             self._apply(line)
 
     def state(self) -> SnapshotState:
-        """Return what the lines say by now."""
+        """Return the state described by the lines applied so far."""
         return SnapshotState(
             alive=dict(self._alive),
             clock=self._clock,
@@ -69,12 +69,12 @@ class SnapshotLog:
         )
 
     def should_compact(self) -> bool:
-        """Tell whether the file is larger than its content deserves."""
+        """Return whether the file has outgrown the size limit for its member count."""
         limit = max(COMPACT_BYTES_MIN, len(self._alive) * COMPACT_BYTES_PER_NODE)
         return self.size_bytes > limit
 
     def compacted(self) -> bytes:
-        """Return the shortest file of the same meaning; count it as written."""
+        """Return a minimal file for the current state, and update ``size_bytes``."""
         lines = [alive_line(name, address) for name, address in self._alive.items()]
         lines.append(f"clock: {self._clock}")
         lines.append(f"event-clock: {self._event_clock}")
@@ -113,7 +113,7 @@ class SnapshotLog:
 
 
 def alive_line(name: str, address: tuple[str, int]) -> str:
-    """Return the line of a live member."""
+    """Return the snapshot line that records a live member."""
     return f"alive: {name} {join_host_port(*address)}"
 
 

@@ -1,4 +1,4 @@
-"""Tags in the memberlist's meta: byte 255 and a map."""
+"""Serf tags as memberlist node metadata: the byte 255 followed by a msgpack map."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MAGIC: Final = 255
 
 
 def encode_tags(tags: Mapping[str, str]) -> bytes:
-    """Return the meta; raises ``TooLargeError`` above 512 bytes."""
+    """Encode tags as node metadata; raise ``TooLargeError`` above 512 bytes."""
     meta = bytes((MAGIC,)) + gomsgpack.pack(dict(sorted(tags.items())))
     if len(meta) > META_BYTES_MAX:
         raise TooLargeError(
@@ -26,10 +26,10 @@ def encode_tags(tags: Mapping[str, str]) -> bytes:
 
 @lru_cache(maxsize=4096)
 def decode_tags(meta: bytes) -> Mapping[str, str]:
-    """Return the tags; not to be changed, equal metas share them.
+    """Decode node metadata to tags. The result is cached and must not be modified.
 
-    Without the magic byte the whole meta is the ``role``; what cannot be read
-    gives no tags.
+    Without the magic byte, the whole metadata is the ``role`` tag. Malformed metadata
+    yields no tags.
     """
     if not meta or meta[0] != MAGIC:
         return {"role": meta.decode("utf-8", "surrogateescape")}

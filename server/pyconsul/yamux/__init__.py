@@ -1,4 +1,4 @@
-"""yamux, pure: many streams on one connection."""
+"""A sans-IO implementation of yamux, which multiplexes streams on one connection."""
 
 from __future__ import annotations
 

@@ -1,13 +1,12 @@
-"""A yamux session: many ordered byte streams on one connection, no I/O.
+"""A sans-IO yamux session: many ordered byte streams on one connection.
 
-Bytes and ``now`` (seconds of any steady clock) go in by ``receive`` and
-``tick``; events come out of them, and bytes by ``take_output``. Both sides
-grant each other a window of bytes a stream; what exceeds the peer's window
-waits here.
+``receive`` and ``tick`` take bytes and ``now`` (seconds on a monotonic clock) and
+return events; ``take_output`` returns the bytes to send. Each stream has a flow control
+window in each direction, and data beyond the peer's window is buffered here.
 
-A stream's life: open (SYN, answered by ACK), each side ends its half by FIN,
-and the stream is forgotten when both have; RST forgets it at once. Frames of
-forgotten streams are discarded, since they may have crossed our RST.
+A stream opens with SYN and ACK. Each side closes its half with FIN, and the stream is
+removed once both have done so. RST removes it immediately. Frames for removed streams
+are discarded, because they may have been sent before the peer saw the RST.
 """
 
 from __future__ import annotations
@@ -47,11 +46,13 @@ from pyconsul.yamux.frames import (
 
 
 class YamuxError(ConsulError):
-    """No stream can be opened: too many unacknowledged, or the peer went away."""
+    """A stream cannot be opened: too many are unacknowledged, or the session is
+    ending.
+    """
 
 
 class _Stream:
-    """One stream's windows and halves."""
+    """The flow control windows and half-close state of one stream."""
 
     __slots__ = (
         "acknowledged",
@@ -67,7 +68,7 @@ class _Stream:
     def __init__(self, window: int) -> None:
         self.send_window = INITIAL_WINDOW
         self.receive_window = window
-        self.owed = 0  # consumed, and not yet granted again
+        self.owed = 0  # Consumed bytes not yet returned to the peer's window.
         self.pending: deque[memoryview] | None = None
         self.acknowledged = False
         self.ending = False  # finish() was called
@@ -76,18 +77,18 @@ class _Stream:
 
 
 class Session:
-    """One side of a connection; ``client`` is the side that dialed."""
+    """One side of a yamux connection; ``client`` is true on the side that dialed."""
 
     def __init__(
         self, *, client: bool, now: float, settings: YamuxSettings | None = None
     ) -> None:
         self.settings = settings or YamuxSettings()
         self.failed = ""
-        """Why the session is over; empty while it lives."""
+        """The reason that the session failed, or "" while it is working."""
         self._client = client
         self._next_id = 1 if client else 2
         self._streams: dict[int, _Stream] = {}
-        # Ids by the time they began to wait, oldest first.
+        # The time at which each stream started waiting, by ID, oldest first.
         self._unacknowledged: dict[int, float] = {}
         self._half_closed: dict[int, float] = {}
         self._unaccepted: set[int] = set()
@@ -98,18 +99,18 @@ class Session:
         self._ping_value = 0
         self._ping_sent: float | None = None
         self.round_trip_s = 0.0
-        """What the last ping took; 0 before the first."""
+        """The RTT of the last ping, or 0 before the first."""
         self._last_ping = now
         self._last_received = now
         self._out: list[bytes | memoryview] = []
         self._replies = 0
-        # The parser: a part of a header, or what is left of a body.
+        # Parser state: a partial header, or the remainder of a frame body.
         self._head = b""
         self._body_stream = 0
         self._body_left = 0
         self._body_flags = 0
 
-    # Streams we open, and writing.
+    # Opening streams and writing.
 
     @property
     def can_open(self) -> bool:
@@ -124,23 +125,25 @@ class Session:
 
     @property
     def went_away(self) -> bool:
-        """Whether the peer, or we, or an error ended the opening of streams."""
+        """Whether new streams are disallowed by a GoAway from either side or a
+        failure.
+        """
         return self._remote_away or self._local_away or bool(self.failed)
 
     @property
     def stream_count(self) -> int:
-        """How many streams are alive, of both sides."""
+        """The number of open streams, opened by either side."""
         return len(self._streams)
 
     def open(self, now: float) -> int:
-        """Open a stream; its id. Raises ``YamuxError`` when none can be."""
+        """Open a stream and return its ID; raise ``YamuxError`` unless ``can_open``."""
         if not self.can_open:
             raise YamuxError(self.failed or "streams exhausted")
         ident = self._next_id
         self._next_id += 2
         self._streams[ident] = _Stream(self.settings.window)
         self._unacknowledged[ident] = now
-        # The first grant is the initial window, so only what exceeds it is sent.
+        # The initial window is implicit, so grant only the excess.
         extra = self.settings.window - INITIAL_WINDOW
         self._out.append(frame(WINDOW_UPDATE, SYN, ident, extra))
         return ident
@@ -156,9 +159,9 @@ class Session:
         self._out.append(frame(WINDOW_UPDATE, ACK, ident, extra))
 
     def send(self, ident: int, data: bytes) -> None:
-        """Send on a stream; what exceeds the peer's window waits.
+        """Send data on a stream, buffering any part that exceeds the peer's window.
 
-        Data for a stream that is gone or was finished is dropped.
+        Data for a removed or finished stream is dropped.
         """
         stream = self._streams.get(ident)
         if stream is None or stream.ending or not data:
@@ -175,12 +178,12 @@ class Session:
         self._push(ident, stream)
 
     def pending(self, ident: int) -> bool:
-        """Whether bytes of the stream still wait for the peer's window."""
+        """Return whether a stream has buffered data waiting for the peer's window."""
         stream = self._streams.get(ident)
         return stream is not None and stream.pending is not None
 
     def finish(self, ident: int) -> None:
-        """End our half once everything is sent (FIN)."""
+        """Half-close a stream (FIN) once its buffered data is sent."""
         stream = self._streams.get(ident)
         if stream is None or stream.ending:
             return
@@ -189,18 +192,18 @@ class Session:
             self._send_fin(ident, stream)
 
     def reset(self, ident: int) -> None:
-        """Forget the stream now, here and at the peer (RST)."""
+        """Abort a stream immediately on both sides (RST)."""
         if ident in self._streams:
             self._forget(ident)
             self._out.append(frame(WINDOW_UPDATE, RST, ident, 0))
 
     def consumed(self, ident: int, size: int) -> None:
-        """Grant ``size`` received bytes to the peer again."""
+        """Return ``size`` processed bytes to a stream's receive window."""
         stream = self._streams.get(ident)
         if stream is None:
             return
         stream.owed += size
-        # Small grants would cost a frame a message: wait for half a window.
+        # Wait for half a window to avoid sending one update per message.
         if stream.owed * 2 >= self.settings.window and not stream.remote_ended:
             stream.receive_window += stream.owed
             self._out.append(frame(WINDOW_UPDATE, 0, ident, stream.owed))
@@ -213,7 +216,7 @@ class Session:
             self._out.append(frame(GO_AWAY, 0, 0, code))
 
     def take_output(self) -> bytes:
-        """Return what is to be written, and forget it."""
+        """Remove and return the bytes to write to the connection."""
         if not self._out:
             return b""
         data = b"".join(self._out)
@@ -224,7 +227,7 @@ class Session:
     # Time.
 
     def tick(self, now: float) -> list[Event]:
-        """Do what is due: keepalive and the time-outs; call about each second."""
+        """Send keepalives and check timeouts; call this about once a second."""
         self._now = now
         events: list[Event] = []
         if self.failed:
@@ -254,9 +257,9 @@ class Session:
         return events
 
     def ping(self, now: float) -> None:
-        """Ask the peer for a sign of life, unless it is asked already.
+        """Send a ping, unless one is already outstanding.
 
-        ``tick`` does so by itself now and then.
+        ``tick`` also calls this periodically as a keepalive.
         """
         if self._ping_sent is not None:
             return
@@ -266,20 +269,22 @@ class Session:
 
     @property
     def heard_at(self) -> float:
-        """When anything came from the peer."""
+        """The time at which bytes were last received from the peer."""
         return self._last_received
 
     def unheard_s(self, now: float) -> float:
-        """Return for how long a ping waits without a sign of life; 0: none does."""
+        """Return the seconds of silence since the outstanding ping, or 0 without
+        one.
+        """
         if self._ping_sent is None:
             return 0.0
-        # A long transfer may hold the answer up: any byte is a sign of life.
+        # A long transfer can delay the reply, so any received byte counts.
         return now - max(self._ping_sent, self._last_received)
 
     # Reading.
 
     def receive(self, data: bytes, now: float) -> list[Event]:
-        """Take bytes of the connection; what they mean, in order."""
+        """Process received bytes and return the resulting events in order."""
         self._now = self._last_received = now
         events: list[Event] = []
         if self.failed:
@@ -352,7 +357,9 @@ class Session:
             self._on_fin(ident, stream, events)
 
     def _on_syn(self, ident: int, events: list[Event]) -> bool:
-        """Open the peer's stream; whether the frame is to be read on."""
+        """Handle a stream opened by the peer; return whether to keep parsing the
+        frame.
+        """
         ours = ident % 2 == (1 if self._client else 0)
         if ours or ident == 0 or ident in self._streams:
             self._fail("duplicate stream initiated", events)
@@ -395,17 +402,19 @@ class Session:
             self.round_trip_s = self._now - self._ping_sent
             self._ping_sent = None
 
-    # Inside.
+    # Internals.
 
     def _reply(self, data: bytes, events: list[Event]) -> None:
         self._replies += 1
         if self._replies > self.settings.max_replies:
-            self._fail("the peer does not read", events)
+            self._fail("the peer is not reading", events)
         else:
             self._out.append(data)
 
     def _push(self, ident: int, stream: _Stream) -> bool:
-        """Send of what waits as much as the window takes; whether that was all."""
+        """Send as much buffered data as the window allows; return whether all was
+        sent.
+        """
         pending = stream.pending
         while pending and stream.send_window:
             first = pending[0]

@@ -1,4 +1,4 @@
-"""What a yamux session tells the layer above, and its settings."""
+"""The events that a yamux session returns, and its settings."""
 
 from __future__ import annotations
 
@@ -8,37 +8,37 @@ from pyconsul.yamux.frames import INITIAL_WINDOW
 
 
 class YamuxSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits and times of a session; seconds, bytes, counts.
+    """The limits and timeouts (in seconds) of a yamux session.
 
-    Defaults are Consul's, except ``max_streams`` and ``max_replies``, which
-    bound what a peer can make us hold.
+    The defaults are Consul's. ``max_streams`` and ``max_replies`` are additions that
+    bound the memory that a peer can make this side use.
     """
 
     accept_backlog: int = 256
-    """Streams opened and not yet accepted, in both directions."""
+    """Maximum number of opened but unaccepted streams in each direction."""
     max_streams: int = 8192
-    """Streams the peer may have open; the next one is reset."""
+    """Maximum number of streams opened by the peer; additional streams are reset."""
     keepalive_s: float = 30.0
     keepalive_timeout_s: float = 10.0
     keepalive_round_trips: float = 0.0
-    """So many round trips are added to that, where the way is long."""
+    """The number of RTTs added to ``keepalive_timeout_s``, for high-latency links."""
     open_timeout_s: float = 75.0
-    """A stream that is not acknowledged within this ends the session."""
+    """The session fails if a new stream is not acknowledged within this time."""
     close_timeout_s: float = 300.0
-    """A stream we closed and the peer did not is reset after this."""
+    """A half-closed stream is reset if the peer does not close it within this time."""
     window: int = INITIAL_WINDOW
     max_replies: int = 65536
-    """Control frames owed to a peer that does not read; more end the session."""
+    """The session fails if more control frames than this are waiting to be sent."""
 
 
 class StreamOpened(msgspec.Struct, frozen=True, gc=False):
-    """The peer opened a stream; answer with ``accept`` or ``reset``."""
+    """The peer opened a stream; call ``accept`` or ``reset`` for it."""
 
     stream: int
 
 
 class StreamData(msgspec.Struct, frozen=True, gc=False):
-    """Bytes of a stream; call ``consumed`` once they need no memory here."""
+    """Data arrived on a stream; call ``consumed`` once it is processed."""
 
     stream: int
     data: bytes
@@ -51,26 +51,28 @@ class StreamEnded(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamReset(msgspec.Struct, frozen=True, gc=False):
-    """The stream is gone; never ``acknowledged``: the peer took none of it."""
+    """A stream was reset. Unless ``acknowledged``, the peer processed none of its
+    data.
+    """
 
     stream: int
     acknowledged: bool
 
 
 class StreamDrained(msgspec.Struct, frozen=True, gc=False):
-    """Everything sent on the stream fitted the peer's window by now."""
+    """All buffered data of a stream has now been sent within the peer's window."""
 
     stream: int
 
 
 class WentAway(msgspec.Struct, frozen=True, gc=False):
-    """The peer accepts no new streams; those that are open go on."""
+    """The peer accepts no new streams (GoAway); open streams continue."""
 
     code: int
 
 
 class SessionFailed(msgspec.Struct, frozen=True, gc=False):
-    """The session is over: close the connection after writing its output."""
+    """The session has failed; write its remaining output and close the connection."""
 
     reason: str
 

@@ -1,7 +1,7 @@
-"""yamux frames: the 12-byte header and what its numbers mean.
+"""The yamux frame format: the 12-byte header and its constants.
 
-A header is version, type, flags, stream and length, big-endian; only data frames
-have a body.
+The header holds the version, type, flags, stream ID and length, big-endian. Only data
+frames have a body.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ GO_AWAY_PROTOCOL_ERROR = 1
 GO_AWAY_INTERNAL_ERROR = 2
 
 INITIAL_WINDOW = 256 * 1024
-"""Bytes a side may send on a new stream before the other grants more."""
+"""The bytes that a side can send on a new stream before a window update."""
 
 MAX_WINDOW = (1 << 32) - 1
 MAX_STREAM_ID = (1 << 32) - 1
 
 
 def frame(kind: int, flags: int, stream: int, length: int) -> bytes:
-    """Return the header of a frame (``length`` as its type means it)."""
+    """Return a frame header; the meaning of ``length`` depends on the frame type."""
     return HEADER.pack(0, kind, flags, stream, length)
