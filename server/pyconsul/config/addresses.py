@@ -97,9 +97,7 @@ class Addresses:
     def _segment(
         self, name: str, given: Mapping[str, Any], bind: str, advertise: str
     ) -> Segment:
-        """Build a network segment; its advertise address defaults to its bind
-        address.
-        """
+        """Build a network segment; it advertises its bind address by default."""
         own = self._single(f"{name}.bind", str(given.get("bind", "")))
         advertised = self._single(f"{name}.advertise", str(given.get("advertise", "")))
         if advertised in ANY:

@@ -27,9 +27,7 @@ MIN_INTERVAL = SECOND
 
 
 class CheckDefinition(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """A health check definition. Checks nested in a service set ``CheckID`` for
-    ``ID``.
-    """
+    """A health check definition; checks in a service use ``CheckID`` as ``ID``."""
 
     id: str = msgspec.field(name="ID", default="")
     check_id: str = msgspec.field(name="CheckID", default="")
@@ -214,9 +212,7 @@ def check_from_config(raw: Mapping[str, Any], problems: list[str]) -> CheckDefin
 def service_from_config(
     raw: Mapping[str, Any], problems: list[str]
 ) -> ServiceDefinition:
-    """Build a service from decoded configuration keys; append errors to
-    ``problems``.
-    """
+    """Build a service from decoded keys; append errors to ``problems``."""
     fields = dict(raw)
     name = fields.get("name", "")
     if "checks" in fields:

@@ -213,9 +213,7 @@ class AgentConfig:
     disable_keyring_file: bool = False
     encrypt: str = ""
     segment: str = ""
-    """A client agent's network segment. Servers join the default and all
-    ``segments``.
-    """
+    """A client agent's network segment. Servers join all ``segments``."""
     segments: tuple[Segment, ...] = ()
     enable_debug: bool = False
     ui: bool = False

@@ -12,9 +12,7 @@ class TemplateError(ConfigError):
 
 
 def evaluate(text: str, interfaces: Interfaces) -> str:
-    """Evaluate the address templates in ``text``; raise ``TemplateError`` on
-    failure.
-    """
+    """Evaluate the address templates in ``text``; raises ``TemplateError``."""
     try:
         return sockaddr.evaluate(text, interfaces)
     except SockaddrError as error:

@@ -131,9 +131,7 @@ def parse_text(text: str, kind: str, source: str) -> dict[str, Any]:
 
 
 def merge(base: dict[str, Any], over: dict[str, Any]) -> None:
-    """Merge ``over`` into ``base``: append lists, merge objects, replace other
-    values.
-    """
+    """Merge ``over`` into ``base``: append lists, merge objects, replace the rest."""
     for key, value in over.items():
         if key in ("service", "check"):  # Each file can add one definition.
             base.setdefault(key + "s", []).append(value)

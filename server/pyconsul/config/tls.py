@@ -58,9 +58,7 @@ class TlsSettings:
 
 
 def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
-    """Return the TLS settings of ``listener``, or the shared settings if it is
-    empty.
-    """
+    """Return the TLS settings of ``listener``, or the shared ones if it is ""."""
     section: Mapping[str, Any] = raw.get("tls") or {}
     own: Mapping[str, Any] = section.get(listener) or {}
     defaults: Mapping[str, Any] = section.get("defaults") or {}
@@ -91,9 +89,7 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
 
 
 def signs_agents(raw: Mapping[str, Any]) -> bool:
-    """Return whether this server signs client certificates (auto-encrypt or
-    -config).
-    """
+    """Return whether this server issues TLS certificates to client agents."""
     auto_config = raw.get("auto_config", {}).get("authorization", {})
     return bool(
         raw.get("auto_encrypt", {}).get("allow_tls") or auto_config.get("enabled")
@@ -109,9 +105,7 @@ def wants_certificate(raw: Mapping[str, Any]) -> bool:
 
 
 def alternative_names(raw: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    """Return the additional DNS and IP SANs for the certificate that the agent
-    requests.
-    """
+    """Return the additional DNS and IP SANs for the agent's certificate."""
     encrypt, auto_config = raw.get("auto_encrypt", {}), raw.get("auto_config", {})
     return (
         [*encrypt.get("dns_san", ()), *auto_config.get("dns_sans", ())],

@@ -331,9 +331,7 @@ def _key(key: str) -> Iterator[str]:
 
 
 def is_cidr(text: str) -> bool:
-    """Return whether ``text`` is a CIDR block, such as ``10.0.0.0/8`` or
-    ``fd00::/8``.
-    """
+    """Return whether ``text`` is a CIDR block, such as ``10.0.0.0/8``."""
     try:
         ipaddress.ip_network(text, strict=False)
     except ValueError:

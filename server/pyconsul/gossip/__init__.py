@@ -1,3 +1,1 @@
-"""A sans-IO implementation of memberlist: membership and failure detection by
-gossip.
-"""
+"""Sans-IO memberlist: membership and failure detection by gossip."""

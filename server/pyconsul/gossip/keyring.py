@@ -78,9 +78,7 @@ class Keyring:
         self._ciphers = {key: cipher} | self._ciphers
 
     def remove(self, key: bytes) -> None:
-        """Remove a key if it is installed; raise ``KeyringError`` for the primary
-        key.
-        """
+        """Remove a key, if installed; raise ``KeyringError`` for the primary key."""
         if key == self.primary:
             raise KeyringError("Removing the primary key is not allowed")
         self._ciphers.pop(key, None)

@@ -85,9 +85,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     Events and queries can be sent more often; see ``queue.sure_limit``.
     """
     suspicion_mult: int = 4
-    """The minimum suspicion timeout is ``suspicion_mult * log10(n) *
-    probe_interval``.
-    """
+    """Minimum suspicion timeout: ``suspicion_mult * log10(n) * probe_interval``."""
     suspicion_max_timeout_mult: int = 6
     """The suspicion timeout without confirmations, as a multiple of the minimum."""
     push_pull_interval: float = 30.0
@@ -102,9 +100,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     gossip_to_the_dead_time: float = 30.0
     """How long dead nodes still receive gossip, so that they can refute their death."""
     dead_node_reclaim_time: float = 0.0
-    """Time after which a dead node's name can be reused at a new address; 0 is
-    never.
-    """
+    """Time after which a dead node's name can get a new address; 0 is never."""
     udp_buffer_size: int = 1400
     """The maximum size in bytes of a packet that is filled with broadcasts."""
     label: str = ""
@@ -186,9 +182,7 @@ class Delegate(Protocol):
         ...
 
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
-        """Return payloads to piggyback in ``limit`` bytes, at ``overhead`` bytes
-        each.
-        """
+        """Return payloads to piggyback in ``limit`` bytes, with ``overhead`` each."""
         ...
 
     def local_state(self, join: bool) -> bytes:

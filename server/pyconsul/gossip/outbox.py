@@ -72,9 +72,7 @@ class Outbox:
             self.packet(address, message)
 
     def broadcasts(self, used: int = 0) -> list[bytes]:
-        """Return the broadcasts for one packet: memberlist's first, then the
-        delegate's.
-        """
+        """Return one packet's broadcasts: memberlist's first, then the delegate's."""
         limit = self._limit_plain - used
         if self._keyring and self._settings.verify_outgoing:
             limit -= OVERHEAD_BYTES

@@ -83,9 +83,7 @@ class _Pending:
 
 
 class Prober:
-    """Probes the other nodes in turn, and responds to their direct and indirect
-    pings.
-    """
+    """Probes the other nodes in turn, and responds to their pings."""
 
     def __init__(
         self,
@@ -194,9 +192,7 @@ class Prober:
     # Responses to this node's pings.
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Complete the probe or relay that an ack belongs to; ignore late
-        duplicates.
-        """
+        """Complete the probe or relay that an ack belongs to; ignore duplicates."""
         probe = self._pending.probes.pop(ack.seq, None)
         if probe is not None:
             if probe.timer is not None:

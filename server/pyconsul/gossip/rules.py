@@ -60,9 +60,7 @@ class StateRules:
         """Whether ``leave`` was called, so that the local node no longer refutes."""
 
     def announce(self, now: float) -> None:
-        """Broadcast the local node as alive, with a new incarnation and its
-        metadata.
-        """
+        """Broadcast the local node as alive, with a new incarnation number."""
         local = self._local
         local.incarnation += 1
         self._table.set_state(local, NodeState.ALIVE, now)

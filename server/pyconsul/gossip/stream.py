@@ -47,9 +47,7 @@ class StreamError(DecodeError):
 def seal_stream(
     message: bytes, keyring: Keyring, settings: Settings, *, dialing: bool
 ) -> bytes:
-    """Apply compression, encryption and the label to a stream message, as
-    configured.
-    """
+    """Apply compression, encryption and the label to a stream message."""
     if settings.compression:
         message = compressed(message)
     label = settings.label
@@ -61,9 +59,7 @@ def seal_stream(
 
 
 class StreamReader:
-    """Incrementally parses one stream message; set ``reply`` on the side that
-    dialed.
-    """
+    """Incrementally parses one stream message; the dialer sets ``reply``."""
 
     def __init__(
         self,

@@ -14,9 +14,7 @@ class RandomSet:
         self._items: list[Node] = []
         self._at: dict[str, int] = {}
         self._dealt = 0
-        """The number of leading items that ``turns`` has returned in the current
-        round.
-        """
+        """The number of leading items that ``turns`` returned in this round."""
 
     def __len__(self) -> int:
         return len(self._items)

@@ -208,9 +208,7 @@ def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingTls:
-    """The TLS settings for outbound RPC connections, including which servers use
-    TLS.
-    """
+    """The TLS settings for outbound RPC connections, selected per server."""
 
     files: DialingTls
     names: Callable[[str, int], Sequence[str] | None]

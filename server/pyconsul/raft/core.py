@@ -56,9 +56,7 @@ class Raft(Node):
     # --- queries ------------------------------------------------------------
 
     def caught_up(self) -> bool:
-        """Return whether this is a leader that has applied all earlier terms'
-        entries.
-        """
+        """Return whether this is a leader that has applied all earlier terms."""
         lead = self.leadership
         return lead is not None and self.log.applied >= lead.term_start
 
@@ -91,9 +89,7 @@ class Raft(Node):
         return self.install is message
 
     def applied_meta(self) -> SnapshotMeta | None:
-        """Return the metadata for a snapshot of the applied state, or ``None`` if
-        empty.
-        """
+        """Return the metadata for a snapshot of the applied state, or ``None``."""
         index = self.state_index()
         term = self.log.term(index)
         if not index or term is None:
@@ -185,9 +181,7 @@ class Raft(Node):
         self.leadership.want_read(context)
 
     def transfer_leadership(self, target: str = "") -> str:
-        """Start a transfer to ``target`` or the most up-to-date voter; return its
-        ID.
-        """
+        """Start a transfer to ``target`` or the best voter; return its ID."""
         lead = self.leadership
         if lead is None:
             raise NotLeaderError
@@ -294,9 +288,7 @@ class Raft(Node):
     # --- outputs --------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the work produced since the last call, or ``None`` if there is
-        none.
-        """
+        """Return the work produced since the last call, or ``None``."""
         if self._is_idle():
             return None
         ready = Ready()
@@ -325,9 +317,7 @@ class Raft(Node):
         )
 
     def _report_soft_state(self, ready: Ready) -> None:
-        """Add leadership changes, and the proposals they may have lost, to
-        ``ready``.
-        """
+        """Add leadership changes, and any lost proposals, to ``ready``."""
         known = self._soft_state
         if self.lost_term:
             last, _ = self.log.last_at_most(self.log.committed, self.lost_term)
@@ -405,9 +395,7 @@ class Raft(Node):
             held.pop(0)
 
     def advance(self, ready: Ready) -> None:
-        """Call ``persisted`` and ``applied_to``, for a driver that works
-        synchronously.
-        """
+        """Call ``persisted`` and ``applied_to``, for a synchronous driver."""
         self.persisted(ready)
         if ready.committed:
             self.applied_to(ready.committed[-1].index)

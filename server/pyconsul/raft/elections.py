@@ -68,9 +68,7 @@ def _become_leader(node: Node) -> None:
 
 
 def leader_is_fresh(node: Node) -> bool:
-    """Return whether vote requests must be rejected because the leader is still
-    live.
-    """
+    """Return whether vote requests must be rejected because a leader is live."""
     if node.role is Role.LEADER or node.now < node.promised_until:
         return True
     contact = node.last_leader_contact

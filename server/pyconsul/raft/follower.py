@@ -46,9 +46,7 @@ def _respond(
 
 
 def on_append(node: Node, message: AppendRequest) -> None:
-    """Append the request's entries if the log matches at ``prev_index``, and
-    respond.
-    """
+    """Append the request's entries if the log matches at ``prev_index``."""
     log = node.log
     entries = message.entries
     last_new = message.prev_index + len(entries)
@@ -88,9 +86,7 @@ def on_heartbeat(node: Node, message: HeartbeatRequest) -> None:
 
 
 def on_snapshot(node: Node, message: SnapshotRequest) -> None:
-    """Handle a leader's snapshot: commit up to it if the log has it, else install
-    it.
-    """
+    """Handle a leader's snapshot: install it unless the log has its entries."""
     meta = message.meta
     log = node.log
     if meta.index > log.committed:

@@ -122,9 +122,7 @@ class RaftLog:
             index = max(start, self.first_index) - 1
 
     def entries(self, first: int, last: int, count: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first`` to ``last``, limited by ``count`` and
-        ``max_bytes``.
-        """
+        """Return entries ``first..last``, limited by ``count`` and ``max_bytes``."""
         last = min(last, first + count - 1, self.last_index)
         if first > last:
             return []
@@ -159,9 +157,7 @@ class RaftLog:
             self.applied = index
 
     def trim(self, keep: int, max_bytes: int) -> None:
-        """Evict applied, durable entries from memory down to ``keep`` and
-        ``max_bytes``.
-        """
+        """Evict applied, durable entries from memory down to the given limits."""
         over = len(self._entries) > 2 * keep or self._bytes > 2 * max_bytes
         if not over:
             return
@@ -177,9 +173,7 @@ class RaftLog:
             self._bytes = size
 
     def compact(self, first_kept: int, index: int, term: int) -> None:
-        """Record a snapshot at ``index`` and discard the entries before
-        ``first_kept``.
-        """
+        """Record a snapshot at ``index`` and drop entries before ``first_kept``."""
         self.snapshot_index = index
         self.snapshot_term = term
         first_kept = min(first_kept, self.stable + 1, self.applied + 1)

@@ -74,9 +74,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HardState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The term and vote, which must be durable before responding to a vote or
-    append.
-    """
+    """The term and vote, which must be durable before a response is sent."""
 
     term: int = 0
     vote: str = ""
@@ -139,9 +137,7 @@ class HeartbeatResponse(Message, frozen=True, kw_only=True):
 
 
 class VoteRequest(Message, frozen=True, kw_only=True):
-    """Requests a vote in ``term``. With ``pre``, it is a pre-vote and changes no
-    state.
-    """
+    """Requests a vote in ``term``. A pre-vote (``pre``) changes no state."""
 
     last_index: int
     last_term: int
@@ -157,9 +153,7 @@ class VoteResponse(Message, frozen=True, kw_only=True):
 
 
 class SnapshotRequest(Message, frozen=True, kw_only=True):
-    """Asks a follower to install a snapshot; the transport sends its data
-    separately.
-    """
+    """Asks a follower to install a snapshot; its data is sent separately."""
 
     meta: SnapshotMeta
 
@@ -222,9 +216,7 @@ class Ready(msgspec.Struct, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Raft timings (in seconds) and limits; the defaults are Consul's at multiplier
-    5.
-    """
+    """Raft timings (in seconds) and limits; defaults are Consul's at multiplier 5."""
 
     election_timeout: float = 5.0
     """A follower campaigns after one to two times this long without leader contact."""
@@ -251,9 +243,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     max_apply_bytes: int = 4 << 20
     cache_entries: int = 1024
     cache_bytes: int = 4 << 20
-    """Size of the applied entries cached for followers; older ones are read from
-    disk.
-    """
+    """Size of the applied entries cached for followers; the rest are on disk."""
 
 
 class NotLeaderError(Exception):

@@ -179,9 +179,7 @@ class Node:
             self.leadership.adopt(configuration, self.now)
 
     def forget_from(self, index: int) -> None:
-        """Truncate the log from ``index`` on, and revert the memberships it
-        contained.
-        """
+        """Truncate the log from ``index`` on, and revert its membership changes."""
         self.log.truncate_from(index)
         while self._configurations[-1][0] >= index:
             self._configurations.pop()

@@ -68,9 +68,7 @@ class Progress:
             self.next = last + 1
 
     def accepted(self, index: int) -> bool:
-        """Record an acknowledgement up to ``index``; return whether ``match``
-        advanced.
-        """
+        """Record an ack up to ``index``; return whether ``match`` advanced."""
         moved = index > self.match
         if moved:
             self.match = index

@@ -119,9 +119,7 @@ def raw(data: bytes) -> bytes:
 def encode_entries(
     entries: Sequence[Entry], times: Sequence[bytes] | None = None
 ) -> bytes:
-    """Encode entries as an array of Log maps; ``times`` are 15-byte AppendedAt
-    values.
-    """
+    """Encode entries as an array of Log maps; ``times`` are AppendedAt values."""
     count = len(entries)
     head = bytes((0x90 | count,)) if count < 16 else _U16(0xDC, count)
     parts = [head]

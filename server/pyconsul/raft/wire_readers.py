@@ -62,9 +62,7 @@ class ResponseReader:
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[str, object] | None:
-        """Return the error string and map of the next complete response, or
-        ``None``.
-        """
+        """Return the next complete response's error and map, or ``None``."""
         if self._error is None:
             error = _next(self._unpacker)
             if error is _MISSING:

@@ -62,9 +62,7 @@ class BroadcastQueue:
         return [entry[2] for _, entry in taken]
 
     def prune(self, depth: int) -> None:
-        """Shrink the queue to ``depth``, dropping the lowest-priority messages
-        first.
-        """
+        """Shrink the queue to ``depth``, dropping low-priority messages first."""
         finished: list[Done] = []
         while self._count > depth:
             transmits = max(self._tiers)

@@ -144,9 +144,7 @@ def encode_tag_filter(tag: str, expression: str) -> bytes:
 
 
 def decode_filter(data: bytes) -> list[str] | TagFilter:
-    """Decode a query filter to node names or a tag filter; can raise
-    ``MsgpackError``.
-    """
+    """Decode a node or tag filter of a query; raises ``MsgpackError``."""
     if data[:1] == b"\0":
         names = gomsgpack.unpack(data[1:])
         if not isinstance(names, list):

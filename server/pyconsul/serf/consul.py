@@ -290,9 +290,7 @@ def wan_merge_check(members: Sequence[Member]) -> None:
 
 
 def area_merge_check(*datacenters: str) -> Callable[[Sequence[Member]], None]:
-    """Return a network area's merge check, which admits only its datacenters'
-    servers.
-    """
+    """Return a network area's merge check, which admits only its own servers."""
 
     def check(members: Sequence[Member]) -> None:
         wan_merge_check(members)

@@ -40,9 +40,7 @@ def encode_ack(coordinate: Coord) -> bytes:
 
 
 def decode_ack(payload: bytes) -> Coord | None:
-    """Decode the coordinate in a ping ack; return ``None`` if it is missing or
-    invalid.
-    """
+    """Decode the coordinate in a ping ack; return ``None`` if it is unusable."""
     if not payload or payload[0] != ACK_VERSION:
         return None
     try:
@@ -75,9 +73,7 @@ class CoordinateClient:
         self._latencies: dict[str, tuple[float, ...]] = {}
 
     def update(self, node: str, other: Coord, rtt_s: float) -> bool:
-        """Update the coordinate from an RTT; return ``False`` if the sample is
-        invalid.
-        """
+        """Update the coordinate from an RTT; return ``False`` if it is invalid."""
         if not is_valid(other) or not 0 <= rtt_s <= RTT_MAX_S:
             return False
         rtt = self._filtered(node, rtt_s)
@@ -130,9 +126,7 @@ class CoordinateClient:
     def _apply_force(
         self, own: Coord, other: Coord, force: float, error: float
     ) -> Coord:
-        """Return ``own`` moved away from ``other`` by ``force`` (closer if
-        negative).
-        """
+        """Return ``own`` moved away from ``other`` by ``force`` (can be negative)."""
         difference = [a - b for a, b in zip(own.vec, other.vec, strict=True)]
         magnitude = math.hypot(*difference)
         height = own.height

@@ -173,9 +173,7 @@ class Serf:
         node_name: str = "",
         ignore_old: bool = False,
     ) -> int:
-        """Start joining the node at ``address``; return the ID of its ``Joined``
-        output.
-        """
+        """Join the node at ``address``; return the ID of its ``Joined`` output."""
         self.now = now
         join_id = self.memberlist.join(address, now, node_name=node_name)
         self._joins[join_id] = ignore_old
@@ -243,9 +241,7 @@ class Serf:
         return handle
 
     def respond(self, query: QueryEvent, payload: bytes, now: float) -> None:
-        """Send the response to a query; can raise ``TooLargeError`` or
-        ``ConsulError``.
-        """
+        """Respond to a query; raises ``TooLargeError`` or ``ConsulError``."""
         self.now = now
         self._query_manager.respond(query, payload)
         self._collect_outputs()

@@ -44,9 +44,7 @@ _STATUSES = {
 
 
 class PoolDelegate:
-    """Handles memberlist's callbacks and owns Serf's broadcast queues and event
-    state.
-    """
+    """Handles memberlist's callbacks and owns Serf's queues and event state."""
 
     def __init__(
         self,
@@ -98,9 +96,7 @@ class PoolDelegate:
         return self.meta
 
     def on_message(self, payload: bytes) -> None:
-        """Process a Serf message and rebroadcast it if it is new; drop it if
-        malformed.
-        """
+        """Process a Serf message and rebroadcast it if it is new and valid."""
         try:
             if payload[:1] == _RELAY:
                 address, inner = codec.decode_relay(payload)
@@ -212,9 +208,7 @@ class PoolDelegate:
         self._table.updated(node)
 
     def on_conflict(self, known: gossip.Node, other: gossip.Node) -> None:
-        """Report a name conflict; if it concerns this node, query the pool to resolve
-        it.
-        """
+        """Report a name conflict; resolve it by a query if it names this node."""
         self._host.emit(
             NameConflict(name=known.name, known=known.address, other=other.address)
         )
@@ -227,16 +221,12 @@ class PoolDelegate:
             self._merge([member_of(node)])
 
     def check_merge(self, nodes: list[gossip.Node]) -> None:
-        """Raise ``MergeRefusedError`` if the merge check rejects a joining peer's
-        nodes.
-        """
+        """Raise ``MergeRefusedError`` if the merge check rejects a peer's nodes."""
         if self._merge is not None:
             self._merge([_remote_member(node) for node in nodes])
 
     def ack_payload(self) -> bytes:
-        """Return this node's encoded coordinate, or ``b""`` if coordinates are
-        disabled.
-        """
+        """Return this node's encoded coordinate, or ``b""`` if disabled."""
         if not self._ack and self._host.settings.coordinates:
             self._ack = coordinate.encode_ack(self.coordinates.coordinate)
         return self._ack

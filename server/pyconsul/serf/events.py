@@ -54,9 +54,7 @@ class QueryBuffer:
     """Deduplicates the queries of the last ``slots`` Lamport times by their IDs."""
 
     def __init__(self, slots: int) -> None:
-        """Create a buffer for queries up to ``slots`` Lamport times behind the
-        clock.
-        """
+        """Accept queries up to ``slots`` Lamport times behind the clock."""
         self.minimum = 0
         """Queries with an earlier Lamport time are rejected."""
         self._slots = slots

@@ -15,9 +15,7 @@ from pyconsul.serf.settings import Settings
 
 
 class Host(Protocol):
-    """The part of ``Serf`` that its delegate, query, leave and rejoin components
-    use.
-    """
+    """The part of ``Serf`` that its components use."""
 
     name: str
     address: tuple[str, int]

@@ -153,9 +153,7 @@ class KeyTally:
             self._primary_keys[found.primary_key] = count + 1
 
     def response(self) -> KeyResponse:
-        """Return the aggregated result, with an error if a node failed or was
-        silent.
-        """
+        """Return the result, with an error if a node failed or was silent."""
         error = ""
         if self._num_errors:
             error = f"{self._num_errors}/{self._num_nodes} nodes reported failure"

@@ -68,9 +68,7 @@ class MemberTable:
         self.failed: dict[str, None] = {}
         self.left: dict[str, None] = {}
         self.is_staying = True
-        """Whether this node is not leaving, and so refutes leave intents about
-        itself.
-        """
+        """Whether this node is staying and refutes leave intents about itself."""
         self._names: list[str] = []  # for random choice
         self._local_name = local_name
         self._settings = settings
@@ -127,9 +125,7 @@ class MemberTable:
             self._mark_departed(state, Status.FAILED, now)
 
     def updated(self, node: Node) -> None:
-        """Update a member's tags, address and versions, and emit an ``update``
-        event.
-        """
+        """Update a member's tags, address and versions, and emit ``update``."""
         state = self.states.get(node.name)
         if state is None:
             return
@@ -195,9 +191,7 @@ class MemberTable:
     # Time.
 
     def reap(self, now: float) -> None:
-        """Remove failed and left members, and buffered intents, after their
-        timeouts.
-        """
+        """Remove failed and left members, and buffered intents, on timeout."""
         for name in list(self.failed):
             member = self.states[name].member
             if now - member.left_at > self._reconnect_timeout_s(member):

@@ -36,9 +36,7 @@ class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class PendingQuery:
-    """A query sent by this node; ``keys`` or ``conflict`` is set for internal
-    queries.
-    """
+    """A query sent by this node; ``keys`` or ``conflict`` marks an internal query."""
 
     handle: int
     query_id: int

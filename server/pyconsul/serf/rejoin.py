@@ -24,9 +24,7 @@ class Rejoining:
         self._untried: list[tuple[str, tuple[str, int]]] = []
 
     def begin(self, snapshot: SnapshotState) -> None:
-        """Restore the clocks from a snapshot and try its members until a join
-        succeeds.
-        """
+        """Restore the clocks from a snapshot and try its members until one joins."""
         self._clock = snapshot.clock
         self._event_clock = snapshot.event_clock
         self._query_clock = snapshot.query_clock

@@ -30,9 +30,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     event_buffer_slots: int = 512
     query_buffer_slots: int = 512
     user_event_bytes_max: int = 512
-    """The limit for an event's name plus payload, and for its encoding; at most
-    9216.
-    """
+    """The limit for an event's name plus payload, also encoded; at most 9216."""
     query_bytes_max: int = 1024
     query_response_bytes_max: int = 1024
     query_timeout_mult: int = 16
@@ -48,9 +46,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     round_trips: bool = False
     """Whether to record the recent RTTs to each member."""
     resolve_conflicts: bool = True
-    """Whether to resolve a conflict over this node's name by vote, and stop on a
-    loss.
-    """
+    """Whether to vote on conflicts over this node's name, and stop on a loss."""
 
 
 SERF: Final = Settings()

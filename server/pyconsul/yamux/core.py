@@ -46,9 +46,7 @@ from pyconsul.yamux.frames import (
 
 
 class YamuxError(ConsulError):
-    """A stream cannot be opened: too many are unacknowledged, or the session is
-    ending.
-    """
+    """A stream cannot be opened: too many are pending, or the session is over."""
 
 
 class _Stream:
@@ -125,9 +123,7 @@ class Session:
 
     @property
     def went_away(self) -> bool:
-        """Whether new streams are disallowed by a GoAway from either side or a
-        failure.
-        """
+        """Whether new streams are disallowed by a GoAway or a failure."""
         return self._remote_away or self._local_away or bool(self.failed)
 
     @property
@@ -273,9 +269,7 @@ class Session:
         return self._last_received
 
     def unheard_s(self, now: float) -> float:
-        """Return the seconds of silence since the outstanding ping, or 0 without
-        one.
-        """
+        """Return the seconds of silence since the outstanding ping, or 0."""
         if self._ping_sent is None:
             return 0.0
         # A long transfer can delay the reply, so any received byte counts.
@@ -357,9 +351,7 @@ class Session:
             self._on_fin(ident, stream, events)
 
     def _on_syn(self, ident: int, events: list[Event]) -> bool:
-        """Handle a stream opened by the peer; return whether to keep parsing the
-        frame.
-        """
+        """Handle a stream opened by the peer; return whether to keep parsing."""
         ours = ident % 2 == (1 if self._client else 0)
         if ours or ident == 0 or ident in self._streams:
             self._fail("duplicate stream initiated", events)
@@ -412,9 +404,7 @@ class Session:
             self._out.append(data)
 
     def _push(self, ident: int, stream: _Stream) -> bool:
-        """Send as much buffered data as the window allows; return whether all was
-        sent.
-        """
+        """Send buffered data up to the window; return whether all was sent."""
         pending = stream.pending
         while pending and stream.send_window:
             first = pending[0]

@@ -51,9 +51,7 @@ class StreamEnded(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamReset(msgspec.Struct, frozen=True, gc=False):
-    """A stream was reset. Unless ``acknowledged``, the peer processed none of its
-    data.
-    """
+    """A stream was reset. Unless ``acknowledged``, the peer read none of it."""
 
     stream: int
     acknowledged: bool

@@ -198,7 +198,10 @@ def test_no_secret_comes_out(tmp_path: Path, agents: Callable[..., Any]) -> None
     assert found == may
     assert b"PRIVATE" not in b"".join(text for _, text in said)
     assert dict(said)["children"], "neither checks nor watches have run"
-    assert f"{tmp_path}/agent.json can be read by others" in agent.output()
+    assert (
+        f"{tmp_path}/agent.json contains secrets and is world-readable"
+        in agent.output()
+    )
     for path in (tmp_path / "data").rglob("*"):
         if path.is_file() and path.stat().st_mode & 0o77:
             assert not holding(path.read_bytes()), path

@@ -309,8 +309,11 @@ def test_a_plain_map_is_imported(
         ("a: [1", "yaml: line 2: did not find expected ',' or ']'"),
         ("a: 1\na: 2\n", 'yaml: line 2: key "a" already set in map'),
         ('{"a": }', "invalid character '}' looking for beginning of value (line 1)"),
-        ('[{"key": "a", "value": "eA=="}, {"key": 1}]', "key and value are texts"),
-        ("{}", "a list of entries or a map of keys is expected"),
+        (
+            '[{"key": "a", "value": "eA=="}, {"key": 1}]',
+            "key and value must be strings",
+        ),
+        ("{}", "expected a list of entries or a map of keys"),
     ],
 )
 def test_nothing_is_imported_of_a_text_that_is_wrong(

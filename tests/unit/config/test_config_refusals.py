@@ -95,16 +95,20 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
         ),
         (
             (*DEV, 'domain = "büro.test"'),
-            'domain: "büro.test" is no domain name; in DNS it is "xn--bro-hoa.test"',
+            'domain: "büro.test" is not a valid domain name; '
+            'its IDNA encoding is "xn--bro-hoa.test"',
         ),
-        ((*DEV, 'alt_domain = "a..b"'), 'alt_domain: "a..b" is no domain name'),
+        (
+            (*DEV, 'alt_domain = "a..b"'),
+            'alt_domain: "a..b" is not a valid domain name',
+        ),
         (
             (*DEV, 'recursors = ["10.0.0.2", "http://10.0.0.3"]'),
-            'recursors: "http://10.0.0.3" is no ADDRESS or ADDRESS:PORT',
+            'recursors: "http://10.0.0.3" must be ADDRESS or ADDRESS:PORT',
         ),
         (
             (*DEV, 'recursors = ["10.0.0.2:99999"]'),
-            'recursors: "10.0.0.2:99999" is no ADDRESS or ADDRESS:PORT',
+            'recursors: "10.0.0.2:99999" must be ADDRESS or ADDRESS:PORT',
         ),
         (
             (*DEV, "dns_config { udp_answer_limit = -1 }"),
@@ -189,7 +193,8 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
         ),
         (
             (*DEV, 'segments = [{ name = "x y", port = 9000 }]'),
-            "segments[0].name must be 1 to 64 letters, digits or signs, and not _all: "
+            "segments[0].name must be 1 to 64 letters, digits or punctuation marks, "
+            "and not _all: "
             '"x y"',
         ),
         (
@@ -197,7 +202,7 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
                 *DEV,
                 'segments = [{ name = "x", port = 9000 }, { name = "x", port = 9001 }]',
             ),
-            'segments[1].name: another segment is "x", too',
+            'segments[1].name: duplicate segment name "x"',
         ),
         (
             (*DEV, 'segments = [{ name = "x", port = 8301 }]'),
@@ -214,15 +219,16 @@ FEDERATION = "'connect.enable_mesh_gateway_wan_federation = true'"
         ),
         (
             (*CLIENT, 'segments = [{ name = "x", port = 9000 }]'),
-            "'segments' requires 'server = true'; a client has 'segment'",
+            "'segments' requires 'server = true'; use 'segment' on a client agent",
         ),
         (
             (*DEV, 'segment = "x"'),
-            "'segment' is for client agents: servers are in all of 'segments'",
+            "'segment' is for client agents; use 'segments' on a server",
         ),
         (
             (*CLIENT, 'segment = "_all"'),
-            'segment must be 1 to 64 letters, digits or signs, and not _all: "_all"',
+            "segment must be 1 to 64 letters, digits or punctuation marks, "
+            'and not _all: "_all"',
         ),
         (
             (*DEV, 'telemetry { nope = "x" }'),
@@ -347,5 +353,8 @@ def test_help_has_every_flag_with_its_default() -> None:
     text = help_text("", AGENT_FLAGS.values())
     assert "  -http-port=<value>\n     Sets the HTTP API port to listen on. " in text
     assert "The default is 8500." in text
-    assert "  -bootstrap\n     Sets server to bootstrap mode.\n" in text
+    assert (
+        "  -bootstrap\n     Lets this server elect itself leader. "
+        "Use it on only one server.\n" in text
+    )
     assert max(len(line) for line in text.splitlines()) <= 80

@@ -162,7 +162,7 @@ def test_both_sides_say_why_one_must_not_join(caplog: pytest.LogCaptureFixture) 
         async with running(a, b):
             with pytest.raises(ConsulError, match="Member 'a' is a stranger"):
                 await b.pool.join([a.address])
-        refused = "memberlist: Refused to be joined: Member 'b' is a stranger"
+        refused = "memberlist: Rejected a join: Member 'b' is a stranger"
         assert refused in caplog.messages
 
     run(scenario)

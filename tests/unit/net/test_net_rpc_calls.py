@@ -139,7 +139,7 @@ def test_unknown_methods_close_their_stream(name: str, text: str) -> None:
 def test_unreadable_arguments_close_their_stream() -> None:
     async def scenario() -> None:
         async with loopback() as rpc:
-            call = rpc.pool.call(rpc.address, "KVS.Get", "no map", timeout_s=5)
+            call = rpc.pool.call(rpc.address, "KVS.Get", "not a map", timeout_s=5)
             with pytest.raises(ConsulError, match=r"^codec\.decoder: msgpack decode"):
                 await call
             await until(lambda: not conversations(rpc))

@@ -321,7 +321,7 @@ def test_damage_is_borne_where_the_snapshot_has_what_is_lost(
             caplog.clear()
             damaged(segments[at], spot)
             store, found = opened(tmp_path)
-            assert "the snapshot has what is lost" in caplog.text
+            assert "the snapshot covers the lost entries" in caplog.text
             assert found.first_index <= 31
             assert found.last_index == 39
             write(store, [command(40)])
@@ -334,7 +334,7 @@ def test_damage_is_borne_where_the_snapshot_has_what_is_lost(
             for path, whole in zip(segments, wholes, strict=True):
                 path.write_bytes(whole)
     damaged(segments[-1], HEADER_BYTES + 60)
-    with pytest.raises(CorruptLogError, match="later ones are not"):
+    with pytest.raises(CorruptLogError, match="but later entries exist"):
         opened(tmp_path)
 
 
@@ -474,10 +474,10 @@ def test_a_log_that_is_gone_from_beside_its_snapshot_is_told(
     snapshot(store, 3)
     store.close()
     opened(tmp_path)[0].close()
-    assert "no log beside" not in caplog.text
+    assert "but no log" not in caplog.text
     for path in (tmp_path / "log").iterdir():
         path.unlink()
     store, found = opened(tmp_path)
     store.close()
     assert found.last_index == 3
-    assert "no log beside the snapshot" in caplog.text
+    assert "a snapshot but no log" in caplog.text

@@ -306,7 +306,7 @@ BAD_PEERS = [
     ('["x:1", "x:1"]', "repeated id"),
     ('[{"id": "a", "address": ""}]', "empty or repeated address"),
     ('["x:1"]', "no initial state"),
-    ('["x:1", "x:2"]', "no server was known at 'x:2': give its id"),
+    ('["x:1", "x:2"]', "no server was known at 'x:2': specify its id"),
 ]
 
 

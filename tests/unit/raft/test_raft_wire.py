@@ -57,7 +57,9 @@ def test_a_stranger_at_the_address_does_not_answer_for_the_server() -> None:
         if name == "lost":
             assert read_response(wire.ask(request), data)
             continue
-        with pytest.raises(wire.WrongPeerError, match="'new' answered for 'lost'"):
+        with pytest.raises(
+            wire.WrongPeerError, match="'new' responded instead of 'lost'"
+        ):
             read_response(wire.ask(request), data)
 
 
@@ -236,12 +238,12 @@ BAD: list[tuple[int, object, str]] = [
     (0, 7, "must be a map"),
     (0, append_map(ProtocolVersion=4), "protocol version 4"),
     (0, append_map(ProtocolVersion=0), "protocol version 0"),
-    (0, append_map(Term=-1), "Term is no index"),
-    (0, append_map(Term="x"), "Term is no index"),
-    (0, append_map(Term=1 << 63), "Term is no index"),
-    (0, append_map(ID=5), "ID is no string"),
+    (0, append_map(Term=-1), "Term is not a valid index"),
+    (0, append_map(Term="x"), "Term is not a valid index"),
+    (0, append_map(Term=1 << 63), "Term is not a valid index"),
+    (0, append_map(ID=5), "ID is not a string"),
     (0, append_map(ID=b"x" * 2000), "ID is too long"),
-    (0, append_map(Entries=b"x"), "Entries is no array"),
+    (0, append_map(Entries=b"x"), "Entries is not an array"),
     (0, append_map(Entries=[7]), "bad entry"),
     (0, append_map(Entries=[entry_map(Index=2)]), "not in order"),
     (0, append_map(Entries=[entry_map(Term=2)]), "not in order"),
@@ -272,5 +274,5 @@ def test_bad_streams_are_refused() -> None:
         reader.next()
     answers = wire_readers.ResponseReader()
     answers.feed(b"\x07")
-    with pytest.raises(wire.WireError, match="error text"):
+    with pytest.raises(wire.WireError, match="error string"):
         answers.next()

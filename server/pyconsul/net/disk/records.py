@@ -123,9 +123,7 @@ def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> Scan:
 
 
 def scan_behind(data: bytes, at: int) -> Scan | None:
-    """Scan the records after a damaged record at ``at``; return ``None`` if none
-    follow.
-    """
+    """Scan the records after a damaged record at ``at``, or return ``None``."""
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
         found = parse_record(data, position)

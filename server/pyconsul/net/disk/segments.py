@@ -68,8 +68,7 @@ class LogSegments:
         self._next = 1
 
     def open(self, found: Recovered) -> None:
-        """Verify all records, truncate a torn tail, and record the results in
-        ``found``.
+        """Verify all records, truncate a torn tail, and fill in ``found``.
 
         ``found.snapshot`` must be the newest valid snapshot. Raise ``CorruptLogError``
         if the log is damaged.
@@ -163,9 +162,7 @@ class LogSegments:
         return total
 
     def append(self, entries: list[Entry]) -> None:
-        """Write entries durably, replacing stored entries from the first new index
-        on.
-        """
+        """Write entries durably, replacing any from the first new index on."""
         first = entries[0].index
         if first < self._next:
             self._truncate_from(first)
@@ -198,9 +195,7 @@ class LogSegments:
             spare.path.unlink(missing_ok=True)
 
     def corrupt(self, path: Path, offset: int, what: str) -> CorruptLogError:
-        """Return a ``CorruptLogError`` for a damaged file, with recovery
-        instructions.
-        """
+        """Return a ``CorruptLogError`` for a damaged file, with recovery steps."""
         return CorruptLogError(
             f"raft: the log is damaged: {path} at offset {offset}: {what}. Nothing "
             "was changed. To recover: if other servers are healthy, move "
@@ -293,9 +288,7 @@ class LogSegments:
         resumes_at: int | list[Path],
         found: Recovered,
     ) -> None:
-        """Discard the log before ``resumes_at``; raise unless the snapshot covers
-        it.
-        """
+        """Discard the log before ``resumes_at``; raise if no snapshot has it."""
         if not isinstance(resumes_at, int):
             resumes_at = _first_of(resumes_at[0]) if resumes_at else 0
         snapshot = found.snapshot
@@ -375,9 +368,7 @@ class LogSegments:
         return _Segment(path, fd, 0, size)
 
     def prepare_spare(self) -> None:
-        """Preallocate the next segment in a thread once the current one is half
-        full.
-        """
+        """Preallocate the next segment in a thread once the last is half full."""
         segment = self._segments[-1]
         if (
             self._spare is None

@@ -64,9 +64,7 @@ class Snapshots(Protocol):
         ...
 
     def size(self, meta: SnapshotMeta) -> int:
-        """Return the size of ``state.bin``; raise ``KeyError`` for an unknown
-        snapshot.
-        """
+        """Return the size of ``state.bin``; raise ``KeyError`` if it is unknown."""
         ...
 
 
@@ -137,8 +135,7 @@ class SnapshotFiles:
         return (self._paths[meta.term, meta.index] / "state.bin").stat().st_size
 
     def kept_from(self) -> int:
-        """Return the first log index needed to recover from the older retained
-        snapshot.
+        """Return the first log index needed to recover from the older snapshot.
 
         Return 0 (the whole log) if there are fewer than two snapshots.
         """
@@ -223,18 +220,14 @@ class _FileWriter:
 
 
 class MemorySnapshots:
-    """The snapshot store for ``-dev`` mode; keeps only the newest snapshot, in
-    memory.
-    """
+    """The snapshot store for ``-dev`` mode; keeps the newest snapshot in memory."""
 
     def __init__(self) -> None:
         self._meta: SnapshotMeta | None = None
         self._pieces: list[bytes] = []
 
     def newest(self) -> SnapshotMeta | None:
-        """Return the stored snapshot's metadata, or ``None`` if there is no
-        snapshot.
-        """
+        """Return the stored snapshot's metadata, or ``None``."""
         return self._meta
 
     def create(self, meta: SnapshotMeta) -> SnapshotWriter:
@@ -247,9 +240,7 @@ class MemorySnapshots:
         return iter(self._pieces)
 
     def size(self, meta: SnapshotMeta) -> int:
-        """Return the snapshot's size in bytes; raise ``KeyError`` if it was
-        replaced.
-        """
+        """Return the snapshot's size; raise ``KeyError`` if it was replaced."""
         self._check(meta)
         return sum(map(len, self._pieces))
 

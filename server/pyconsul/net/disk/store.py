@@ -20,9 +20,7 @@ Done = Callable[[OSError | None], None]
 
 
 class Recovered(msgspec.Struct, kw_only=True):
-    """The state loaded by ``open()``. An empty log has ``last_index = first_index -
-    1``.
-    """
+    """The state loaded by ``open()``; if empty, ``last_index = first_index - 1``."""
 
     hard_state: HardState = HardState()
     first_index: int = 1
@@ -42,9 +40,7 @@ class LogStore(Protocol):
     """Whether writes go to disk. If not, ``submit`` completes before it returns."""
 
     def open(self) -> Recovered:
-        """Verify and load the stored state; raise ``CorruptLogError`` or
-        ``OSError``.
-        """
+        """Verify and load the state; raise ``CorruptLogError`` or ``OSError``."""
         ...
 
     def submit(
@@ -72,9 +68,7 @@ class LogStore(Protocol):
         ...
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first`` to ``last``, up to ``max_bytes`` but at least
-        one.
-        """
+        """Return entries ``first..last``, up to ``max_bytes`` but at least one."""
         ...
 
     def compact(self, first_kept: int) -> None:
@@ -132,9 +126,7 @@ class MemoryStore:
         done(None)
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first`` to ``last``, up to ``max_bytes`` but at least
-        one.
-        """
+        """Return entries ``first..last``, up to ``max_bytes`` but at least one."""
         found: list[Entry] = []
         size = 0
         for entry in self._entries[first - self._first : last - self._first + 1]:

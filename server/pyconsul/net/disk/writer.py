@@ -92,9 +92,7 @@ class DiskStore:
     def submit(
         self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
     ) -> None:
-        """Queue a write; the writer thread calls ``done`` once it is durable or
-        fails.
-        """
+        """Queue a write; the writer thread calls ``done`` with the outcome."""
         self._jobs.put(_Job(hard_state, entries, done))
 
     def on_full(self, callback: Done) -> None:
@@ -179,9 +177,7 @@ class DiskStore:
         return True
 
     def _wait_for_space(self, work: list[_Job], left: list[_Job]) -> bool:
-        """Collect new jobs for ``RETRY_S``; return ``False`` if the store is
-        closing.
-        """
+        """Collect new jobs for ``RETRY_S``; return ``False`` on close."""
         end = time.monotonic() + RETRY_S
         while (pause := end - time.monotonic()) > 0:
             try:

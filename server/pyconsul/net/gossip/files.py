@@ -120,9 +120,7 @@ class SnapshotFile:
         self._file: Any = path.open("ab")
 
     def append(self, data: bytes) -> None:
-        """Append complete lines and flush them without syncing; can raise
-        ``OSError``.
-        """
+        """Append complete lines and flush, without syncing; raises ``OSError``."""
         self._file.write(data)
         self._file.flush()
 
@@ -138,9 +136,7 @@ class SnapshotFile:
 
 
 def _drop_torn_line(path: Path) -> None:
-    """Truncate a partial last line left by a power failure, which could be
-    misparsed.
-    """
+    """Truncate a partial last line left by a power failure."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:

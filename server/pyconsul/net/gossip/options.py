@@ -85,9 +85,7 @@ class PoolOptions:
 
 @dataclass(slots=True)
 class QueryResult:
-    """The acknowledgements and responses that a Serf query received before its
-    timeout.
-    """
+    """The acknowledgements and responses that a Serf query received."""
 
     acks: list[str] = field(default_factory=list[str])
     answers: dict[str, bytes] = field(default_factory=dict[str, bytes])

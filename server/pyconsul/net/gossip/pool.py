@@ -96,9 +96,7 @@ class GossipPool:
     # -- lifecycle --------------------------------------------------------
 
     async def start(self) -> None:
-        """Bind the port, load the files and start rejoining; can raise
-        ``StartError``.
-        """
+        """Bind the port, load the files and start rejoining; raises ``StartError``."""
         options = self.options
         self._loop = asyncio.get_running_loop()
         self._keyring = Keyring(
@@ -202,9 +200,7 @@ class GossipPool:
         return joined
 
     async def join_one(self, target: JoinTarget, *, ignore_old: bool = False) -> str:
-        """Join one host with a push/pull exchange; return the error, or "" on
-        success.
-        """
+        """Join one host with a push/pull exchange; return the error or ""."""
         if self._stopped:
             raise ConsulError("gossip pool is shut down")
         done: asyncio.Future[str] = self._loop.create_future()

@@ -48,9 +48,7 @@ NO_AREAS = "the server has no network areas"
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The handshake that identifies an area by the dialer's and the peer's
-    datacenters.
-    """
+    """The handshake that identifies an area by its two datacenters."""
 
     from_: str = msgspec.field(name="From")
     to: str = msgspec.field(name="To")
@@ -91,9 +89,7 @@ def refuse(writer: asyncio.StreamWriter, reason: str) -> None:
 
 
 class RpcPort:
-    """The ``GossipTransport`` of a network area; ``accept`` serves inbound
-    connections.
-    """
+    """The ``GossipTransport`` of a network area, over the servers' RPC port."""
 
     def __init__(
         self, datacenter: str, peer: str, port: int, tls: OutgoingTls | None = None
@@ -155,9 +151,7 @@ class RpcPort:
     async def connect(
         self, host: str, port: int, *, packets: bool = False
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Dial a server and do the handshake; raise ``StreamError`` if it is
-        rejected.
-        """
+        """Dial a server and do the handshake; raises ``StreamError``."""
         async with asyncio.timeout(DIAL_S):
             reader, writer = await connect_streams(host, port, self._tls)
             try:
@@ -239,9 +233,7 @@ class _Link:
 
 
 def _set_user_timeout(writer: asyncio.StreamWriter) -> None:
-    """Set ``TCP_USER_TIMEOUT``, if available, so that a broken link is detected
-    early.
-    """
+    """Set ``TCP_USER_TIMEOUT``, if available, to detect a broken link early."""
     option = getattr(socket, "TCP_USER_TIMEOUT", None)
     if option is not None:
         connection = writer.get_extra_info("socket")

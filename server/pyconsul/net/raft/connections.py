@@ -80,9 +80,7 @@ class Owner(Protocol):
         ...
 
     def mark(self, connection: Link | InboundConnection) -> None:
-        """Schedule a connection to be flushed after the current event loop
-        iteration.
-        """
+        """Schedule a connection to be flushed after this event loop iteration."""
         ...
 
     def deliver(self, message: Message, address: str) -> None:
@@ -114,14 +112,10 @@ class Link:
         self._not_before = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._dropped_pre_votes = 0
-        """The number of consecutive pre-votes at which the peer closed the
-        connection.
-        """
+        """The number of consecutive pre-votes that the peer has dropped."""
 
     def send(self, message: Message) -> None:
-        """Queue a request for sending; drop it during backoff or if the queue is
-        full.
-        """
+        """Queue a request; drop it during backoff or if the queue is full."""
         now = self.used_at = self._loop.time()
         self._peer = message.target
         connection = self._connection

@@ -159,9 +159,7 @@ class RaftDriver(RaftPump):
         return future
 
     def verify_leader(self) -> asyncio.Future[None]:
-        """Return a future that resolves once leadership is confirmed and reads are
-        current.
-        """
+        """Return a future that resolves once consistent reads can be served."""
         future: asyncio.Future[None] = self._loop.create_future()
         core = self.core
         if self._failed is not None:
@@ -218,9 +216,7 @@ class RaftDriver(RaftPump):
         )
 
     def demote(self, server_id: str) -> asyncio.Future[object]:
-        """Make a member a non-voter; fails with ``ConsulError`` if it is not a
-        member.
-        """
+        """Demote a server; fails with ``ConsulError`` if it is not a member."""
         return self.change_membership(
             lambda c: c.with_server(
                 Peer(
@@ -260,9 +256,7 @@ class RaftDriver(RaftPump):
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this server is the leader or has had leader contact since it
-        started.
-        """
+        """Whether this server is the leader or has had leader contact since startup."""
         core = self.core
         return core is not None and (
             core.leadership is not None or core.last_leader_contact is not None
@@ -277,9 +271,7 @@ class RaftDriver(RaftPump):
         return 0 if self.core is None else self.core.state_index()
 
     def transfer_leadership(self, target: str = "") -> str:
-        """Transfer leadership to a voter and return its ID; can raise
-        ``ConsulError``.
-        """
+        """Transfer leadership to a voter and return its ID; raises ``ConsulError``."""
         core = self.core
         if core is None:
             raise NoLeaderError
@@ -314,9 +306,7 @@ class RaftDriver(RaftPump):
         return self.core.configuration if self.core else Configuration()
 
     def has_lease(self) -> bool:
-        """Return whether this server holds the leader lease and can serve default
-        reads.
-        """
+        """Return whether this server holds the leader lease for default reads."""
         core = self.core
         return self.is_leader and core is not None and core.has_lease(self._clock())
 

@@ -45,14 +45,10 @@ class Batch:
         self.extensions: list[bytes] = []
         self.futures = futures
         self._ends: list[int] = []
-        """After splitting, the position in ``commands`` of each command's last
-        chunk.
-        """
+        """The position in ``commands`` of each command's last chunk."""
 
     def cut(self, first: int) -> None:
-        """Split large commands into chunks; ``first`` is the batch's first log
-        index.
-        """
+        """Split large commands into chunks; ``first`` is the first log index."""
         whole: list[bytes] = self.commands
         parts: list[bytes] = []
         for command in whole:
@@ -92,9 +88,7 @@ class PendingFutures:
         self.proposed: dict[int, asyncio.Future[object]] = {}
         """The futures of proposed entries that are not yet applied, by log index."""
         self.on_commit: Callable[[float], None] | None = None
-        """Called with the milliseconds from proposing a batch to applying its first
-        entry.
-        """
+        """Called with the milliseconds that each batch took until it was applied."""
         self._flushed: deque[tuple[int, float]] = deque(maxlen=FLUSHED_MAX)
         self._reads: dict[int, asyncio.Future[None]] = {}
         self._confirmed: list[tuple[int, asyncio.Future[None]]] = []
@@ -128,9 +122,7 @@ class PendingFutures:
     def add_read(
         self, future: asyncio.Future[None], request: Callable[[int], None]
     ) -> None:
-        """Register a read that waits for a quorum; ``request`` starts it in the
-        core.
-        """
+        """Register a read that waits for a quorum; ``request`` starts it."""
         self._read_context += 1
         request(self._read_context)
         self._reads[self._read_context] = future
@@ -166,9 +158,7 @@ class PendingFutures:
         self.proposed.update(kept)
 
     def fail_all(self, error: ConsulError, unsent_error: ConsulError) -> None:
-        """Fail proposals with ``error``, and queued commands and reads with
-        ``unsent_error``.
-        """
+        """Fail proposals with ``error``, and unsent work with ``unsent_error``."""
         unsent: _Futures = [
             *self.batch_futures,
             *self._reads.values(),

@@ -87,9 +87,7 @@ class RaftPump:
         self.on_leader_known: list[Callable[[str], None]] = []
         """Called with the new leader's address, or "", whenever the leader changes."""
         self.is_leader = False
-        """Whether this server is the leader and has applied all earlier terms'
-        entries.
-        """
+        """Whether this server is the leader and has applied all earlier terms."""
         self.store = store
         self.fsm = fsm
         self.node_id = node_id
@@ -130,9 +128,7 @@ class RaftPump:
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
     ) -> None:
-        """Call ``start`` with a completion callback and wait for the store to call
-        it.
-        """
+        """Call ``start`` with a completion callback and wait for the store."""
         done: asyncio.Future[OSError | None] = self._loop.create_future()
         start(partial(self._call_on_loop, succeed, done))
         if (error := await done) is not None:
@@ -329,9 +325,7 @@ class RaftPump:
         _resolve_all(results)
 
     def _stop_before(self, entry: Entry, error: UnknownCommandError) -> None:
-        """Stop Raft before an unknown entry, because skipping it would fork the
-        state.
-        """
+        """Stop Raft before an unknown entry, since skipping it would fork state."""
         text = (
             f"raft: this version of pyconsul does not know log entry {entry.index}: "
             f"{error}; start a newer version with this data directory"
@@ -377,9 +371,7 @@ class RaftPump:
                 _log.exception("raft: a leader callback failed")
 
     def drop_waiting(self, error: ConsulError) -> None:
-        """Fail pending proposals with ``error``, and queued commands as not
-        proposed.
-        """
+        """Fail proposals with ``error``, and queued commands as not proposed."""
         self.waiting.fail_all(error, self._failed or NoLeaderError())
 
     def state_replaced(self) -> None:
@@ -498,9 +490,7 @@ class RaftPump:
 
 
 def _resolve_all(results: list[tuple[asyncio.Future[object], object]]) -> None:
-    """Resolve the futures of applied entries; their callbacks can propose
-    immediately.
-    """
+    """Resolve the futures of applied entries; callbacks can propose immediately."""
     for future, result in results:
         if isinstance(result, ConsulError):
             fail(future, result)

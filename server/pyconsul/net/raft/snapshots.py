@@ -62,9 +62,7 @@ class Fsm(Protocol):
 
 @runtime_checkable
 class ChunkedFsm(Protocol):
-    """A state machine that supports large commands that the leader split into
-    chunks.
-    """
+    """A state machine that supports large commands split into chunks."""
 
     def apply_chunk(
         self, index: int, term: int, data: bytes, extensions: bytes, /
@@ -122,9 +120,7 @@ class Host(Protocol):
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
     ) -> None:
-        """Start a store operation and wait until it is durable; can raise
-        ``OSError``.
-        """
+        """Run a store operation until it is durable; raises ``OSError``."""
         ...
 
     def barrier(self) -> asyncio.Future[object]:
@@ -198,9 +194,7 @@ class RaftSnapshots:
     # --- local snapshots ---
 
     def maybe_take(self, core: Raft) -> None:
-        """Start a snapshot if the applied entries or bytes have reached the
-        threshold.
-        """
+        """Start a snapshot if the applied entries or bytes reach the threshold."""
         limits = self.limits
         if self._taking is not None or core.held:
             return

@@ -187,9 +187,7 @@ class RaftTransport:
     # --- used by Link and InboundConnection ---
 
     def mark(self, connection: Link | InboundConnection) -> None:
-        """Schedule a connection to be flushed after the current event loop
-        iteration.
-        """
+        """Schedule a connection to be flushed after this event loop iteration."""
         if not self._dirty:
             asyncio.get_running_loop().call_soon(self._flush)
         self._dirty.append(connection)

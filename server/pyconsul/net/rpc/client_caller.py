@@ -74,9 +74,7 @@ class ClientCaller:
         self._stopped = False
         self.servers = ServerList(random)
         self.on_server: list[Callable[[], None]] = []
-        """Callbacks run when a server is added, so that waiting operations can
-        retry.
-        """
+        """Callbacks run when a server is added, so that waiters can retry."""
         self.routed = ForwardedCalls(
             _ServerTarget(self), random, hold_s, self.times, datacenter
         )
@@ -115,9 +113,7 @@ class ClientCaller:
             callback()
 
     def remove_server(self, name: str) -> None:
-        """Remove a server that failed or left, and retry its calls on another
-        server.
-        """
+        """Remove a server that failed or left, and retry its calls elsewhere."""
         address = self.servers.remove(name)
         if address:
             self.routed.leave(address)
@@ -151,9 +147,7 @@ class ClientCaller:
             self._pinging = asyncio.get_running_loop().create_task(self.rebalance())
 
     async def rebalance(self) -> None:
-        """Shuffle the servers and move the first that responds to a ping to the
-        front.
-        """
+        """Shuffle the servers and move the first responsive server to the front."""
         order = self.servers.shuffle()
         healthy = ""
         for address in order:
@@ -195,9 +189,7 @@ class _ServerTarget:
         self._caller = caller
 
     def send(self, call: ForwardedCall) -> Future[Reply] | None:
-        """Send a call to the first server; a retried call waits if there is no
-        server.
-        """
+        """Send a call to the first server; a retried call waits if none is known."""
         address = call.address = self._caller.servers.first
         if not address:
             if not call.tries:

@@ -140,9 +140,7 @@ class ServerLink(YamuxLink):
 
 
 class SingleLink(asyncio.Protocol):
-    """An inbound RPC connection without multiplexing, served by one
-    ``RpcDispatcher``.
-    """
+    """An inbound RPC connection without multiplexing."""
 
     def __init__(
         self, server: RpcServer, transport: asyncio.Transport, service: Service
@@ -226,9 +224,7 @@ class CountedStreams(asyncio.StreamReaderProtocol):
 
 
 class SnapshotStart(asyncio.Protocol):
-    """Reads the request of a snapshot connection, then passes the stream to the
-    hook.
-    """
+    """Reads the request of a snapshot connection, then starts the hook."""
 
     def __init__(
         self, server: RpcServer, transport: asyncio.Transport, hook: SnapshotHook

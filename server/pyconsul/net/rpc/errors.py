@@ -65,9 +65,7 @@ _BAD_REQUEST = (
 
 
 class RpcConnectionError(ConsulError):
-    """An RPC failed with a connection error. If ``sent``, it might have been
-    executed.
-    """
+    """An RPC failed with a connection error. If ``sent``, it might have run."""
 
     def __init__(self, text: str, *, sent: bool) -> None:
         super().__init__(text)

@@ -43,9 +43,7 @@ class RpcMethod(Protocol):
         ...
 
     def absent_reply(self, error: str, /) -> Reply | None:
-        """Return the empty reply for a "not found" error, or ``None`` for other
-        errors.
-        """
+        """Return the empty reply for a "not found" error, otherwise ``None``."""
         ...
 
 

@@ -20,9 +20,7 @@ _READ = 1 << 16
 async def call_without_certificate(
     address: str, tls: OutgoingTls, method: str, args: Any
 ) -> Reply:
-    """Call a method in ``server.NEWCOMERS`` over TLS; raise ``ConsulError`` on
-    failure.
-    """
+    """Call a method in ``server.NEWCOMERS`` over TLS; raises ``ConsulError``."""
     # Imported here because the table is large and most agents never need this call.
     from pyconsul.net.rpc.codec.methods import METHODS
 

@@ -304,9 +304,7 @@ class _ClientLink(YamuxLink):
             self.schedule_flush()
 
     def _begin(self, call: _Call) -> bool:
-        """Send a call on an idle or new stream; return ``False`` if none is
-        available.
-        """
+        """Send a call on an idle or new stream; return ``False`` if there is none."""
         session = self.session
         if self._idle:
             ident = self._idle.pop()

@@ -110,9 +110,7 @@ class RpcServer:
         raft_names: Sequence[str] = (),
         methods: Methods | None = None,
     ) -> None:
-        """Create the server. Raft peers on TLS need a certificate for a ``raft_names``
-        name.
-        """
+        """Raft peers using TLS need a certificate for a name in ``raft_names``."""
         self._caller = caller
         self.limits = limits or RpcServerLimits()
         methods = known_methods() if methods is None else methods
@@ -268,9 +266,7 @@ class RpcServer:
             transport.close()
 
     def _rejection_reason(self, transport: asyncio.Transport, tag: int) -> str:
-        """Return why a connection violates the TLS requirements, or "" if it does
-        not.
-        """
+        """Return why a connection violates the TLS requirements, or ""."""
         if not _is_tls(transport):
             wanted = self._tls is not None and self._tls.verify_incoming
             if wanted and tag not in (TAG_TLS, TAG_NEWCOMER):
@@ -321,9 +317,7 @@ class RpcServer:
     def open_streams(
         self, transport: asyncio.Transport, rest: bytes
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Wrap a connection in asyncio streams; ``rest`` holds the bytes already
-        read.
-        """
+        """Wrap a connection in asyncio streams; ``rest`` was already read."""
         reader = asyncio.StreamReader(limit=READER_LIMIT, loop=self.loop)
         protocol = CountedStreams(self, transport, reader)
         transport.set_protocol(protocol)

@@ -66,9 +66,7 @@ class ServerList:
         return address
 
     def fail(self, address: str) -> None:
-        """Move a server to the end after a failed call, if it is currently the
-        first.
-        """
+        """Move a server to the end after a failed call, if it is the first."""
         if len(self._order) > 1 and self._order[0] == address:
             self._order.append(self._order.pop(0))
 
@@ -79,9 +77,7 @@ class ServerList:
             self._order.append(address)
 
     def shuffle(self) -> list[str]:
-        """Start a rebalance: return the addresses in the order in which to ping
-        them.
-        """
+        """Start a rebalance: return the addresses in ping order."""
         order = list(self._order)
         self._random.shuffle(order)
         return order

@@ -85,9 +85,7 @@ class WanCaller:
         return self._routed.start(method, args)
 
     def address_in(self, datacenter: str) -> str:
-        """Return a server address in a datacenter, preferring responsive ones, or
-        "".
-        """
+        """Return the most responsive server's address in a datacenter, or ""."""
         servers = self._servers.get(datacenter)
         if servers is None:
             return ""

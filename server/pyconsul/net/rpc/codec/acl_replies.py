@@ -35,9 +35,7 @@ from pyconsul.types.gomsgpack import from_plain, to_plain
 
 
 def _optional_record(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the format of a reply with an optional record and the ``QueryMeta``
-    fields.
-    """
+    """Return the format of a reply with an optional record and ``QueryMeta``."""
     return indexed(
         member,
         lambda value: None if value is None else to_plain(value),

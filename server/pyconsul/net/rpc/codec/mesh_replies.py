@@ -197,9 +197,7 @@ _TIMES = frozenset(
 
 
 def _with_times(plain: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a copy of ``plain`` with ``change`` applied to each certificate
-    timestamp.
-    """
+    """Return a copy of ``plain`` with ``change`` applied to certificate times."""
     if isinstance(plain, dict):
         return {
             name: change(value) if name in _TIMES else _with_times(value, change)

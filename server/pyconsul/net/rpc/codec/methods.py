@@ -39,9 +39,7 @@ class RpcMethod:
     many: str = ""
 
     def absent_reply(self, error: str) -> Reply | None:
-        """Return the empty reply for a "not found" error, or ``None`` for other
-        errors.
-        """
+        """Return the empty reply for a "not found" error, otherwise ``None``."""
         if self.absent is None or QUERY_NOT_FOUND not in error:
             return None
         return Reply(self.absent(), 1)

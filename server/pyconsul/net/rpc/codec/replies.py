@@ -87,9 +87,7 @@ from pyconsul.types.records import HealthCheck, Node, Session
 
 
 _CONDITIONAL_OPS = frozenset(("cas", "lock", "unlock", "delete-cas"))
-"""KV operations whose result is meaningful. Other operations return false on the
-wire.
-"""
+"""KV operations whose result is meaningful; others return false on the wire."""
 
 
 def _applied_to_plain(reply: Reply, args: Any) -> bool:

@@ -67,9 +67,7 @@ def with_meta(reply: Reply, **members: Any) -> Plain:
 
 
 def replied(value: Any, plain: Plain, args: Any) -> Reply:
-    """Build a ``Reply`` from a value, its ``QueryMeta`` and the request's
-    consistency.
-    """
+    """Build a ``Reply`` from a value, its ``QueryMeta`` and the request."""
     get = plain.get
     reply = Reply(value, as_uint(get("Index"), "Index"))
     if get("KnownLeader") is not True:
@@ -116,9 +114,7 @@ def indexed(
 
 
 def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the format of a reply whose ``member`` lists ``Row`` objects of
-    ``kind``.
-    """
+    """Return the format of a reply whose ``member`` lists rows of ``kind``."""
     return indexed(
         member,
         lambda value: plain_rows(value, to_plain),
