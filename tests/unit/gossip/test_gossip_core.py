@@ -68,8 +68,8 @@ def test_join_to_nobody_fails() -> None:
     one.join(("fe80::1", 1), net.now)
     net.run(LAN.tcp_timeout + 1)
     assert net.joined == [
-        "Failed to join 10.9.9.9:1: no answer (node 'ghost')",
-        "Failed to join [fe80::1]:1: no answer",
+        "Failed to join 10.9.9.9:1: no response (node 'ghost')",
+        "Failed to join [fe80::1]:1: no response",
     ]
 
 

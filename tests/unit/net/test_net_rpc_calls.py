@@ -26,7 +26,7 @@ def only_link(rpc: Loopback) -> Any:
 
 def conversations(rpc: Loopback) -> dict[int, Any]:
     (link,) = rpc.server._links  # pyright: ignore[reportPrivateUsage]
-    return link._conversations  # pyright: ignore[reportPrivateUsage]
+    return link._dispatchers  # pyright: ignore[reportPrivateUsage]
 
 
 def test_replies_and_values() -> None:
