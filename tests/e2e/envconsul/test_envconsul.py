@@ -147,7 +147,7 @@ def test_a_reload_reads_the_settings_again(
     tool.until("start A=1")
     path.write_text("prefix {")
     tool.process.send_signal(signal.SIGHUP)
-    tool.said("the settings stay")
+    tool.said("keeping the previous settings")
     path.write_text('prefix { path = "two" }')
     tool.process.send_signal(signal.SIGHUP)
     tool.until("start A=2")

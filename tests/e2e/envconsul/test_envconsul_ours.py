@@ -40,7 +40,7 @@ def test_a_start_without_consul_and_without_a_cache(
     agent.stop()
     tool = start("-prefix=app", "-start-without-consul", "sh", "-c", LOOP)
     tool.until("A= B=")
-    tool.said("going on with no variables")
+    tool.said("continuing with no variables")
     # The views do the rest: the child gets what it lacks once Consul is there.
     agent.start()
     put(agent, app__A="2")
@@ -57,7 +57,7 @@ def test_a_start_without_consul_and_without_a_cache(
     agent.stop()
     tool = start(config, "-once", *echo)
     assert (tool.wait(), tool.text()) == (0, "A=2\n")
-    assert "going on with the 1 variables kept" in tool.err.read_text()
+    assert "continuing with 1 cached variables" in tool.err.read_text()
     tool = start(config, "-required=NO", "-missing-timeout=1ms", *echo)
     assert tool.wait() == 14
     assert "required and missing: NO" in tool.err.read_text()
@@ -72,7 +72,7 @@ def test_tries_that_were_asked_for_come_before_the_cache(start: Start) -> None:
     with serving(Stub(failures=9)) as server:
         tool = start(*flags, ENV, port=server.server_port)
         assert shown(tool)["A"] == "x"
-        assert "going on with the 1 variables kept" in tool.err.read_text()
+        assert "continuing with 1 cached variables" in tool.err.read_text()
     with serving(Stub(failures=9)) as server:
         tool = start(*flags, *tries, ENV, port=server.server_port)
         assert shown(tool)["A"] == "x"
@@ -106,7 +106,7 @@ def test_a_cache_others_may_write_is_not_used(
     (tmp_path / "cache").chmod(0o666)
     tool = start(*way, ENV, port=1)
     assert tool.wait() == 14
-    assert "others may write it" in tool.err.read_text()
+    assert "writable by other users" in tool.err.read_text()
 
 
 def test_leaves_of_json(agent: Any, start: Start, tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_printed_for_others(
         return
     # A name that would be a command to who reads the file is not in it.
     assert "pwned" not in text
-    assert "is no name in a" in tool.err.read_text()
+    assert "is not a valid name in a" in tool.err.read_text()
     script = 'set -a; . ./vars; printf \'%s|%s|%s\' "$A" "$B" "$C"'
     if form == "systemd":
         text = text.replace("\\$", "$")
@@ -225,7 +225,7 @@ def test_a_reload_that_changes_nothing(
     tool = start(config, *watched, "sh", "-c", LOOP)
     tool.until("start")
     tool.process.send_signal(signal.SIGHUP)
-    tool.said("nothing is new for the child")
+    tool.said("environment are unchanged")
     put(agent, app__A="2")
     tool.until("A=2")
     write(
@@ -241,7 +241,7 @@ def test_a_reload_that_changes_nothing(
     tool = start("-on-reload=changed", "-prefix=app", *watched, "sh", "-c", LOOP)
     tool.until("start")
     tool.process.send_signal(signal.SIGHUP)
-    tool.said("nothing is new for the child")
+    tool.said("environment are unchanged")
     assert tool.end() == 12
     assert tool.text().count("start") == 1
 

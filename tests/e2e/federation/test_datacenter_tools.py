@@ -169,7 +169,7 @@ def test_a_watch_for_events_of_another_datacenter_says_where_they_are(
     here: Node, there: Node, begin: Callable[..., Path]
 ) -> None:
     words = ("watch", "-datacenter=dc2", "-output=jsonl", "-type=event")
-    until_in("choose it by -http-addr", begin(here, "pyconsul", *words))
+    until_in("select an agent with -http-addr", begin(here, "pyconsul", *words))
 
 
 def test_a_command_runs_on_the_agents_of_the_other_datacenter(

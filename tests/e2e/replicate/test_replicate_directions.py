@@ -69,7 +69,7 @@ def test_conflicts(world: World, tmp_path: Path, policy: str, as_flag: bool) -> 
     done = run(*once)
     if policy == "refuse":
         assert done.returncode == 14
-        assert "1 keys changed at both sides and were left alone" in done.stderr
+        assert "1 keys changed at both sides and were skipped" in done.stderr
         assert f"! {tree}a (changed at both sides)" in seen.stdout
         assert world.one.pairs(f"{tree}a") == {"": "left"}
         assert world.two.pairs(f"{tree}a") == {"": "right"}

@@ -248,7 +248,7 @@ def test_retries(tmp_path: Path) -> None:
         done = run(*once, *flags)
         assert done.returncode == 14, flags
         pauses = [
-            float(text) for text in re.findall(r"again in ([\d.]+) s", done.stderr)
+            float(text) for text in re.findall(r"retrying in ([\d.]+) s", done.stderr)
         ]
         assert len(pauses) == times, (flags, done.stderr)
         assert max(pauses, default=0.0) < 0.1

@@ -134,7 +134,7 @@ def test_haproxy_follows_health_and_kv_under_traffic(scene: object) -> None:
         mark = s.mark()
         s.put("kv/haproxy/timeouts/server", "soon")
         s.until(
-            "the check refuses it", lambda: "stays as it is" in s.log_of("template")
+            "the check refuses it", lambda: "was not updated" in s.log_of("template")
         )
         assert s.config.read_text() == mark.text
 

@@ -105,7 +105,7 @@ def test_what_is_right_already_is_left_alone(
     (tmp_path / "live").mkdir()
     done = run(tmp_path, write(tmp_path, block, A), "-once", **address)
     assert done.returncode == 14
-    assert "live: is there and no link; move it away once" in done.stderr
+    assert "live: exists and is not a symbolic link; move it away first" in done.stderr
     done = run(
         tmp_path, write(tmp_path, {"path": "x/live"}, A, destination_root="y"),
         "-once", **address,
@@ -127,7 +127,7 @@ def test_a_check_and_a_command_belong_to_the_set(
     one = start(write(tmp_path, block, A, B))
     one.said(f"ran {tmp_path}/live\n{tmp_path}/live/a {tmp_path}/live/d/b")
     agent.put("/v1/kv/a", b"bad")
-    one.said("stays as it is: check")
+    one.said("was not updated: check")
     assert both(tmp_path) == ("0", "0!")
     agent.put("/v1/kv/a", b"good")
     one.wrote("live/a", "good")
@@ -138,7 +138,7 @@ def test_a_check_and_a_command_belong_to_the_set(
     address = {"CONSUL_HTTP_ADDR": f"127.0.0.1:{agent.ports['http']}"}
     done = run(tmp_path, "-config=c.json", "-once", **address)
     assert done.returncode == 14
-    assert "live stays as it is: check" in done.stderr
+    assert "live was not updated: check" in done.stderr
     assert both(tmp_path) == ("good", "good!")
 
 
@@ -191,7 +191,7 @@ def test_many_files_from_one_template_and_from_a_folder(
     until("x is gone", lambda: os.listdir(tmp_path / "live/items") == ["y.conf"])
     assert (tmp_path / "live/top.conf").read_text() == "top 0"
     agent.request("DELETE", "/v1/kv/items/y")
-    one.said("there is no item")
+    one.said("there are no items")
     agent.put("/v1/kv/a", b"1")
     one.wrote("live/top.conf", "top 1")
     assert os.listdir(tmp_path / "live/items") == ["y.conf"]
@@ -247,7 +247,7 @@ def test_a_refused_text_keeps_the_set(
     agent.put("/v1/kv/lines", b"1\n")
     one.said("1 lines instead of 4 are less than min_ratio")
     agent.put("/v1/kv/a", b"")
-    one.said("live/a stays as it is: the new text is empty")
+    one.said("live/a was not updated: the new text is empty")
     agent.put("/v1/kv/a", b"1")
     one.wrote("live/a", "1")
     assert (tmp_path / "live/lines").read_text() == "1\n2\n3\n4\n"
@@ -277,7 +277,7 @@ def test_a_list_that_ends_of_a_sudden_ends_no_daemon(
     one = start("-config=c.json")
     one.wrote("made/x", "x")
     agent.put("/v1/kv/names", b"[]")
-    one.said("there is no item any more; the files stay as they are")
+    one.said("there are no items left; the files were not updated")
     agent.put("/v1/kv/names", b'["x", "y"]')
     one.wrote("made/y", "y")
     assert one.end() == 0

@@ -301,7 +301,7 @@ def test_what_haproxy_refuses_is_a_reload(make: Make, start: Start) -> None:
     worker = scene.worker()
     scene.register("a", scene.backend("a", "a2"))
     one.said("Permission denied")
-    one.said("it is reloaded")
+    one.said("falling back to a reload")
     until("the reload", lambda: reloads(scene) == 1)
     until("the new address", lambda: scene.answers() == {"a2", "b"})
     assert scene.worker() != worker
@@ -314,7 +314,7 @@ def test_what_it_does_not_run_is_a_reload(make: Make, start: Start) -> None:
     # By hand: HAProxy is not what the file says any more.
     scene.command("set server web/b addr 127.0.0.1 port 9")
     scene.register("a", scene.backend("a", "a2"))
-    one.said("it does not run the servers of web")
+    one.said("HAProxy does not run the expected servers of web")
     until("all is right again", lambda: scene.answers() == {"a2", "b"})
     assert reloads(scene) == 1
 

@@ -55,7 +55,7 @@ def test_a_key_may_be_absent_for_a_time(tmp_path: Path, agent: RunningAgent) -> 
     start = next(starting)
     one = start("-config=c.json")
     assert one.process.wait(30) == 14
-    assert "key soon is absent for 1s" in one.text()
+    assert "key soon has been missing for 1s" in one.text()
     block["contents"] = "{{ key('soon', timeout='1h') }}"
     config.write_text(json.dumps({"template": [block]}))
     one = start("-config=c.json")

@@ -62,7 +62,7 @@ def test_a_changed_configuration_is_read_again(tmp_path: Path, start: Start) -> 
         one.wrote("two", "1")
         # A wrong one changes nothing, and the next is read.
         (tmp_path / "c.json").write_text("{")
-        one.said("the old configuration stays in use")
+        one.said("keeping the previous configuration")
         write(tmp_path, {**ONE, "destination": "three"}, **keys)
         one.wrote("three", "1")
         assert one.end() == 0
@@ -196,7 +196,7 @@ def test_json_of_other_servers(tmp_path: Path, start: Start, web: int) -> None:
     one.wrote("out", "1,2 1")
     # An outage, or what is no JSON, leaves what there was.
     Answers.status = 500
-    one.said("queries fail, files stay as they are")
+    one.said("queries are failing, output files are not updated")
     Answers.status, Answers.body = 200, b"<html>"
     one_more = len(Answers.asked) + 2
     until("it is asked", lambda: len(Answers.asked) >= one_more)
@@ -213,7 +213,7 @@ def test_wrong_urls(tmp_path: Path) -> None:
     for url, words in (
         ("file:///etc/passwd", "is not http:// or https://"),
         ("unix:///x", "is not http:// or https://"),
-        ("http://", "names no host"),
+        ("http://", "has no host"),
         ("http://a:b/", "invalid port"),
         ("http://a/x y", "%-encoded"),
     ):

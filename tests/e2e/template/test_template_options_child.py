@@ -155,7 +155,7 @@ def test_splay_and_a_time_limit(
     block = {"command": ["sh", "child.sh"], "timeout": "200ms"}
     one = start(write(tmp_path, ONE, exec=block))
     assert one.process.wait(30) == 14
-    assert "the child ran for 0.2s" in one.text()
+    assert "the child exceeded its timeout of 0.2s" in one.text()
 
 
 def test_the_environment_of_a_child(tmp_path: Path, start: Start) -> None:

@@ -45,7 +45,7 @@ def test_signals_and_the_pid_file(tmp_path: Path, start: Start) -> None:
     # A wrong configuration leaves the old one in use.
     (tmp_path / "c.json").write_text('{"no_such_key": 1}')
     one.send(signal.SIGUSR1)
-    one.said("the old configuration stays in use")
+    one.said("keeping the previous configuration")
     assert "no_such_key" in one.text()
     assert one.end(signal.SIGUSR2) == 0
     assert not (tmp_path / "pid").exists()
@@ -226,7 +226,7 @@ def test_errors_end_the_daemon_or_not(
         one = start(write(tmp_path, {**wrong, **own}, **keys), *flags)
         one.wrote("out", "1")
         agent.put("/v1/kv/a", b"0")
-        one.said("the old output stays")
+        one.said("keeping the previous output")
         agent.put("/v1/kv/a", b"-1")
         one.wrote("out", "-1")
         assert one.end() == 0
@@ -255,7 +255,7 @@ def test_a_failed_command_of_a_daemon(
         one.wrote("loaded", "1")
         (tmp_path / "loaded").unlink()
         agent.put("/v1/kv/a", b"bad")
-        one.said("is as it was before")
+        one.said("rolled back")
         # The command ran once more, for the service to load the old file.
         one.wrote("loaded", "1")
         assert (tmp_path / "out").read_text() == "1"
@@ -266,7 +266,7 @@ def test_a_failed_command_of_a_daemon(
     one = start(write(tmp_path, block))
     one.wrote("loaded", "2")
     agent.put("/v1/kv/a", b"bad")
-    one.said("again in 1s")
+    one.said("retrying in 1s")
     (tmp_path / "out").write_text("7")
     one.wrote("loaded", "7")
     assert one.end() == 0
@@ -289,7 +289,7 @@ def test_a_changed_template_file(tmp_path: Path, start: Start) -> None:
         (tmp_path / "a.j2").write_text("two")
         one.send(signal.SIGHUP)
         one.wrote("out", "two")
-        assert "the template was read again" not in one.text()
+        assert "the template was reloaded" not in one.text()
         assert one.end() == 0
     one = start(write(tmp_path, block), "-watch-templates", "-status-addr=unix:s")
     (tmp_path / "a.j2").write_text("three")

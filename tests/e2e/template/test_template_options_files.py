@@ -108,13 +108,13 @@ def test_for_each_keeps_to_its_folder_and_believes_no_sudden_end(
         agent.put("/v1/kv/names", json.dumps(["x", "y", bad]).encode())
         status, said = once(tmp_path, agent, config)
         assert status == 14, bad
-        assert "is no file below" in said
+        assert "is not a file under" in said
         assert names(tmp_path / "made") == ["x", "y"]
     agent.put("/v1/kv/names", b'["x", "x"]')
-    assert "two items have the file" in once(tmp_path, agent, config)[1]
+    assert "two items have the same destination" in once(tmp_path, agent, config)[1]
     agent.put("/v1/kv/names", b"[]")
     status, said = once(tmp_path, agent, config)
-    assert (status, "there is no item any more" in said) == (14, True)
+    assert (status, "there are no items left" in said) == (14, True)
     assert names(tmp_path / "made") == ["x", "y"]
     agent.put("/v1/kv/names", b'["y"]')
     assert once(tmp_path, agent, config)[0] == 0
@@ -177,7 +177,7 @@ def test_a_folder_of_templates(
     assert names(tmp_path / "made") == ["a.conf", "sub"]
     (tmp_path / "in/new.j2").write_text("new {{ key('a') }}")
     one.wrote("made/new", "new 1")
-    one.said("templates came or went")
+    one.said("templates were added or removed")
     assert one.end() == 0
     pattern = "made/{{ folder }}/{{ stem }}-x{{ suffix }}"
     config = write(tmp_path, {**block, "destination": pattern})

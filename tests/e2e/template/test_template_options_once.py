@@ -208,7 +208,7 @@ def test_a_command_is_killed_as_told(tmp_path: Path, agent: dict[str, str]) -> N
         }
         done = run(tmp_path, write(tmp_path, block), **agent)
         assert done.returncode == 14
-        assert "no end after 1s" in done.stderr
+        assert "timed out after 1s" in done.stderr
         assert (tmp_path / made).exists()
 
 
@@ -223,7 +223,7 @@ def test_a_failed_command_and_the_file(tmp_path: Path, agent: dict[str, str]) ->
         more = ("-on-command-error=rollback",) if by_flag else ()
         done = run(tmp_path, config, *more, **agent)
         assert done.returncode == 14
-        assert "as it was before" in done.stderr
+        assert "rolled back" in done.stderr
         assert (tmp_path / "out").read_text() == "before"
     config = write(tmp_path, block | {"command": "false"}, on_command_error="log")
     assert run(tmp_path, config, **agent).returncode == 14
@@ -274,7 +274,7 @@ def test_what_needs_no_server(tmp_path: Path) -> None:
     good = run(tmp_path, "check", *nowhere)
     assert (good.returncode, good.stdout) == (
         0,
-        "1 template and the configuration are good\n",
+        "1 template and the configuration are valid\n",
     )
     wrong = run(tmp_path, "check", "-template=b.j2:out", "-template=c.j2:out")
     assert wrong.returncode == 14
@@ -333,7 +333,7 @@ def test_the_shape_of_a_file(tmp_path: Path, agent: dict[str, str]) -> None:
     )
     done = run(tmp_path, config, **agent)
     assert done.returncode == 0, done.stderr
-    assert "empty stays as it is: the new text is empty" in done.stderr
+    assert "empty was not updated: the new text is empty" in done.stderr
     assert (tmp_path / "empty").read_text() == "1\n2\n3\n4\n"
     assert (tmp_path / "blank").read_text() == "\n"
     assert (tmp_path / "half").read_text() == "1\n2\n"

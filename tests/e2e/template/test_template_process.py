@@ -123,7 +123,7 @@ def test_nginx_follows_kv_and_keeps_its_file_when_the_check_fails(
     until("the new text", lambda: fetch(url) == "two")
     good = conf.read_text()
     agent.put("/v1/kv/site/code", b"not a code")
-    until("the refusal", lambda: template.said("stays as it is"))
+    until("the refusal", lambda: template.said("was not updated"))
     assert conf.read_text() == good
     # A worker with the file before may still answer for a moment.
     until("the old file in use", lambda: fetch(url) == "two")
@@ -185,7 +185,7 @@ def test_the_status_and_a_changed_template(
     source.write_text("two {{ key('a') }}")
     until("the new template", lambda: out.read_text() == "two 1")
     source.write_text("{{ broken")
-    until("the refusal", lambda: template.said("the old template stays"))
+    until("the refusal", lambda: template.said("keeping the previous template"))
     agent.put("/v1/kv/a", b"2")
     until("the old one goes on", lambda: out.read_text() == "two 2")
 

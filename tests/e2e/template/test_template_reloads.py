@@ -210,7 +210,7 @@ def test_wrong_blocks(tmp_path: Path) -> None:
     for healthy, words in (
         ({}, "give either service or check"),
         ({"service": "a", "check": "b"}, "give either service or check"),
-        ({"service": "a", "timeout": "1s"}, "timeout is not over stable"),
+        ({"service": "a", "timeout": "1s"}, "timeout must be greater than stable"),
         ({"name": "a"}, "unknown field `name`"),
     ):
         done = run(tmp_path, write(tmp_path, block("a", healthy=healthy)))

@@ -183,7 +183,7 @@ def test_a_value_is_in_no_log(
             **address,
         )
         assert done.returncode == 14
-        assert "its text is not shown" in done.stderr, done.stderr
+        assert "the message is hidden" in done.stderr, done.stderr
         assert SECRET not in done.stderr
     go = {"contents": "{{ key `secret` | parseInt }}", "syntax": "gotemplate"}
     variables["PASSWORD"] = go
@@ -217,8 +217,11 @@ def test_what_a_variable_may_be(
     agent.put("/v1/kv/long", b"x" * 140_000)
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"contents": "{{ file('out') }}", "sandbox_path": "box"}, "outside"),
-        ({"contents": "{{ env('HOME') }}", "function_denylist": ["env"]}, "not shown"),
-        ({"contents": "{{ {}.x }}", "error_on_missing_key": True}, "not shown"),
+        (
+            {"contents": "{{ env('HOME') }}", "function_denylist": ["env"]},
+            "message is hidden",
+        ),
+        ({"contents": "{{ {}.x }}", "error_on_missing_key": True}, "message is hidden"),
         ({"contents": "{{ key('bytes') }}"}, "has a NUL byte"),
         ({"contents": "{{ key('long') }}"}, "over 131071 bytes"),
         ({"contents": " \n", "on_empty": "fail"}, "the new text is empty"),
@@ -242,11 +245,11 @@ def test_a_wrong_value_leaves_the_child_alone(
     one = start(write(tmp_path, env_template=variables, exec=child("echo as $A $B")))
     one.said("as 1 7")
     agent.put("/v1/kv/a", b"")
-    one.said("$A stays as it is: the new text is empty")
+    one.said("$A was not updated: the new text is empty")
     agent.put("/v1/kv/b", b"seven")
-    one.said("its text is not shown, for it may have a part of the value (key b)")
+    one.said("the message is hidden because it might contain part of the value (key b)")
     one.process.send_signal(signal.SIGHUP)
-    one.said("configuration read again")
+    one.said("configuration reloaded")
     agent.put("/v1/kv/b", b"8")
     one.said("as 1 8")
     assert one.text().count("as 1") == 2
@@ -262,7 +265,7 @@ def test_a_wrong_value_leaves_the_child_alone(
                 "env_template": {"A-B": {"contents": "1"}},
                 "exec": {"command": ["true"]},
             },
-            "'A-B' is no name of a variable",
+            "'A-B' is not a valid variable name",
         ),
         (
             {

@@ -54,7 +54,7 @@ def test_a_cache_that_others_may_write_is_not_believed(tmp_path: Path) -> None:
     cache = Cache(str(tmp_path / "cache"))
     cache.keep(VARIABLES)
     os.chmod(cache.path, 0o620)
-    with pytest.raises(ValueError, match="others may write"):
+    with pytest.raises(ValueError, match="writable by other users"):
         cache.read()
     folder = Cache(str(tmp_path))
     with pytest.raises(ValueError, match=r"regular|directory"):

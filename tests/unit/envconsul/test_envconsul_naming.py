@@ -220,7 +220,7 @@ def test_formats_belong_to_the_service_before_them() -> None:
     ("argv", "words"),
     [
         (["-prefix=a"], "no command"),
-        (["true"], "nothing to take variables from"),
+        (["true"], "no source of variables"),
         (["-secret=a", "true"], "Vault is not supported"),
         (["-prefix=a", "-on-change=jump", "true"], "invalid on_change"),
         (["-prefix=a", "-on-change=signal:NO", "true"], "invalid signal"),

@@ -103,7 +103,7 @@ def test_another_cluster_of_the_same_name_deletes_nothing() -> None:
         for _ in range(2):
             job = make_job(other, destination)
             await job.check()
-            with pytest.raises(RefusedError, match="another cluster"):
+            with pytest.raises(RefusedError, match="different cluster"):
                 await job.once()
             assert destination.values("app/") == {"app/a": "new", "app/b": "2"}
         rules = Rules(own="status", allow_mass_delete=True)

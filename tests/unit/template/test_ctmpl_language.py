@@ -208,7 +208,7 @@ def test_renders(template: str, text: str | None) -> None:
         ('{{(node "nosuch").Node.Node}}', 1, "nil pointer evaluating"),
         ('{{define "r"}}{{template "r"}}{{end}}{{template "r"}}', 1, "maximum template depth"),
         ('{{define "r"}}{{executeTemplate "r"}}{{end}}{{template "r"}}', 1, "maximum"),
-        ("{{range 10000000000}}{{end}}", 1, "turns of loops"),
+        ("{{range 10000000000}}{{end}}", 1, "loop iterations"),
         ('{{scratch.Set "a"}}', 1, "want 2 got 1"),
         ('{{scratch.Nope "a"}}', 1, "can't evaluate field Nope"),
         ('{{secret "a"}}', 1, "needs Vault"),

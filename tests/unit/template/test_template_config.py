@@ -149,9 +149,9 @@ def test_an_empty_command_is_none() -> None:
     ("argv", "timeout_s", "text"),
     [
         (("/bin/sh", "-c", "exit 3"), 30.0, "exit status 3"),
-        (("/bin/sh", "-c", "kill -TERM $$"), 30.0, "ended by SIGTERM"),
+        (("/bin/sh", "-c", "kill -TERM $$"), 30.0, "terminated by SIGTERM"),
         (("/no/such/program",), 30.0, "no such file"),
-        (("sleep", "600"), 0.05, "no end after 0.05s, killed"),
+        (("sleep", "600"), 0.05, "timed out after 0.05s, killed"),
     ],
 )
 @pytest.mark.anyio

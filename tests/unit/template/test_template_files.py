@@ -63,7 +63,7 @@ def test_what_cannot_be_meant_is_warned_of(tmp_path: Path) -> None:
         "template[0]: perms = 600 is a decimal number, which is 1130 in octal; "
         'write "0600"'
     )
-    assert second == f"template[1]: template[0] writes {Path('a').absolute()}, too"
+    assert second == f"template[1]: template[0] also writes {Path('a').absolute()}"
     (tmp_path / "c.yaml").write_text(
         "template: {contents: x, destination: a, perms: 644}"
     )

@@ -45,8 +45,8 @@ def test_csv(words: tuple[str, ...], expected: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        ((), "want a text"),
-        (("ab", "x"), "'ab' is no delimiter"),
+        ((), "missing the text argument"),
+        (("ab", "x"), "'ab' is not a valid delimiter"),
         (("header", "a,a\n1,2"), "the same name"),
         (("header", "a\n1,2"), "row 2 has over 1 fields"),
         (('"a"b,c',), "expected after"),
@@ -136,7 +136,10 @@ def test_ipaddr(value: Any, query: str | int, expected: Any) -> None:
     ("text", "words"),
     [
         ("{{ 'x' | ipaddr('nonsense') }}", "None"),
-        ("{{ '::1' | ipaddr('nonsense') }}", "'nonsense' is no query"),
+        (
+            "{{ '::1' | ipaddr('nonsense') }}",
+            "'nonsense' is neither a query nor a network",
+        ),
         ("{{ 'x' | regex_replace('(', '') }}", "regex_replace: "),
         ("{{ 'x' | regex_search('x', '\\\\9') }}", "regex_search: no such group"),
         ("{{ '!' | b64decode }}", "base64_decode: "),
@@ -268,7 +271,7 @@ def test_order_by_fields_in_both_languages() -> None:
     for call, words in (
         ("sort_by('x', service('web'))", "no x in a Instance"),
         ("sort_by('node.x', service('web'))", "no x in a str"),
-        ("sort_by('x', 'text')", "a str is no list"),
+        ("sort_by('x', 'text')", "a str is not a list"),
     ):
         with pytest.raises(TemplateError, match=words):
             jinja(f"{{{{ {call} }}}}", views)

@@ -228,7 +228,7 @@ def test_what_it_runs_is_compared_with_what_it_should() -> None:
         ("c", running("10.0.0.3", weight=2), "web/c has weight 2"),
     ):
         assert differences(backend, {**good, name: wrong}) == [words]
-    assert differences(backend, {"a": good["a"]}) == ["web/c is not there"]
+    assert differences(backend, {"a": good["a"]}) == ["web/c is missing"]
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ class FakeSocket:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         line = (await reader.readline()).decode()
-        if not line:  # Whoever asked has given up.
+        if not line:  # Whoever asked has gave up.
             writer.close()
             return
         first, _, line = line.strip().partition(";")
@@ -301,8 +301,8 @@ async def test_the_socket_is_asked_before_and_after(path: Path) -> None:
     ("states", "words"),
     [
         ([ROWS, ROWS], "web/a has weight 5"),
-        ([ROWS], "no answer"),
-        (["web a 10.0.0.1 80 5 0 6"], "does not run the servers of web"),
+        ([ROWS], "no response"),
+        (["web a 10.0.0.1 80 5 0 6"], "does not run the expected servers of web"),
     ],
 )
 async def test_what_was_not_done_is_an_error(
@@ -338,7 +338,7 @@ async def test_a_change_may_not_be_told_to_a_process_that_goes(path: Path) -> No
     fake = FakeSocket([ROWS, ROWS.replace(" 5 ", " 6 ")])
     fake.workers = ["1", "1", "2"]
     async with listening(path, fake):
-        with pytest.raises(HaproxyError, match="reloaded meanwhile"):
+        with pytest.raises(HaproxyError, match="reloaded during the update"):
             await Haproxy(str(path)).apply(update(NEW))
 
 

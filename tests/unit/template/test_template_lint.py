@@ -80,7 +80,7 @@ def test_what_stays_right(text: str, expected: str, views: FakeViews) -> None:
 def test_no_address_in_memory_is_written(views: FakeViews) -> None:
     text = "{{ service('web') | map(attribute='id') }}"
     assert "add | list" in error_of(text, views)
-    assert "has no text" in error_of("{{ scratch }}", views)
+    assert "cannot print a Scratch" in error_of("{{ scratch }}", views)
 
 
 def test_a_field_that_is_not_there(views: FakeViews) -> None:

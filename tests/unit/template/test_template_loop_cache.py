@@ -184,7 +184,7 @@ def test_turns_of_kept_loops_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(go, "TURNS_MAX", 15)
     assert site.text() == "." * 12
     monkeypatch.setattr(go, "TURNS_MAX", 14)
-    with pytest.raises(TemplateError, match="turns of loops"):
+    with pytest.raises(TemplateError, match="loop iterations"):
         site.text()
 
 

@@ -182,7 +182,7 @@ def test_check_names_every_problem_with_line_and_hint(
     wrong.write_text("ok\n{{ servce('web') }}\n")
     go.write_text('{{ range service "web" }}{{ end }}')
     assert cli.run(["check", f"-template={good}:x"]) == 0
-    assert "good" in capsys.readouterr().out
+    assert "are valid" in capsys.readouterr().out
     assert cli.run(["check", f"-template={wrong}:x", f"-template={go}:y"]) == 14
     error = capsys.readouterr().err
     assert f"{wrong}:2: 'servce' is undefined (did you mean service?)" in error

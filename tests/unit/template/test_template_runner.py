@@ -180,7 +180,7 @@ async def test_a_failed_command_does_not_end_the_daemon(
 async def test_a_failed_check_keeps_the_old_file(bench: Bench) -> None:
     (bench.folder / "out").write_text("good")
     block = bench.block("bad", check=["grep", "-q", "good", "{{ path }}"])
-    with pytest.raises(RunError, match=r"out stays as it is: check grep"):
+    with pytest.raises(RunError, match=r"out was not updated: check grep"):
         await bench.start(block, once=True).run()
     assert bench.out() == "good"
     assert [path.name for path in bench.folder.iterdir()] == ["out"]
@@ -237,7 +237,7 @@ async def test_a_value_of_another_shape_keeps_the_old_file(
             task = group.create_task(runner.run())
             await bench.until(lambda name=name: (bench.folder / name).exists())
             bench.set("j", '{"n": "text"}')
-            await bench.until(lambda: "the old output stays" in caplog.text)
+            await bench.until(lambda: "keeping the previous output" in caplog.text)
             assert bench.out(name) == "2"
             caplog.clear()
             task.cancel()
@@ -263,7 +263,7 @@ async def test_a_value_that_does_not_parse_keeps_the_old_file(
         bench.set("app/size", '{"n": 2')
         await bench.until(2)
         assert bench.out() == "1"
-        assert "(key app/size); the old output stays" in caplog.text
+        assert "(key app/size); keeping the previous output" in caplog.text
         bench.set("app/size", '{"n": 3}')
         await bench.until(lambda: bench.out() == "3")
         task.cancel()
@@ -386,7 +386,7 @@ async def test_once_gives_up_in_time_and_names_what_it_waits_for(
 async def test_the_missing_timeout_ends_a_daemon(bench: Bench) -> None:
     bench.set("a", None)
     runner = bench.start(bench.block("{{ key('a') }}"), missing_timeout=0.01)
-    with pytest.raises(RunError, match=r"given up after 0\.01s.* key a"):
+    with pytest.raises(RunError, match=r"gave up after 0\.01s.* key a"):
         await runner.run()
 
 
@@ -453,6 +453,7 @@ async def test_an_outage_is_told_once_and_its_end_too(
         await bench.until(lambda: len(caplog.messages) == 2)
         task.cancel()
     assert caplog.messages == [
-        "2 of 2 queries fail, files stay as they are; for one: refused",
-        "all queries are answered again",
+        "2 of 2 queries are failing, output files are not updated; "
+        "first error: refused",
+        "all queries succeed again",
     ]

@@ -152,18 +152,18 @@ def template(**keys: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("block", "more", "words"),
     [
-        ({"path": "l"}, {"command": "x"}, "command is not for a template of an"),
-        ({"path": "l"}, {"backup": True}, "backup is not for a template of an"),
-        ({"path": "l"}, {"run_at_start": "always"}, "run_at_start is not for"),
-        ({"path": "l"}, {"symlinks": "replace"}, "symlinks is not for"),
-        ({"path": "l"}, {"healthy": {"service": "x"}}, "healthy is not for"),
+        ({"path": "l"}, {"command": "x"}, "command is not allowed in a template of an"),
+        ({"path": "l"}, {"backup": True}, "backup is not allowed in a template of an"),
+        ({"path": "l"}, {"run_at_start": "always"}, "run_at_start is not allowed"),
+        ({"path": "l"}, {"symlinks": "replace"}, "symlinks is not allowed"),
+        ({"path": "l"}, {"healthy": {"service": "x"}}, "healthy is not allowed"),
         ({"path": "l"}, {"destination": "/etc/f"}, "is not relative to"),
         ({"path": "l"}, {"destination": "../f"}, "is not relative to"),
         ({"path": "l"}, {"destination": ""}, "destination is missing"),
         ({"path": "l"}, {"atomic_dir": "t"}, "there is no atomic_dir 't'"),
-        ({"path": ""}, {}, "names no link"),
-        ({"path": "/"}, {}, "names no link"),
-        ({"path": "l/../m"}, {}, "names no link"),
+        ({"path": ""}, {}, "is not a valid link path"),
+        ({"path": "/"}, {}, "is not a valid link path"),
+        ({"path": "l/../m"}, {}, "is not a valid link path"),
         ({"path": "l", "keep": -1}, {}, "keep -1 is not from 0 to 1000"),
         ({"path": "l", "perms": "0999"}, {}, "perms: "),
         ({"path": "l", "perms": "70000"}, {}, "perms"),
@@ -184,7 +184,7 @@ def test_sets_have_members_and_paths_of_their_own() -> None:
             template=[{"contents": "x", "destination": "f"}],
         )
     both = {"s": {"path": "l"}, "t": {"path": "./l"}}
-    with pytest.raises(ConfigError, match="two have the same path"):
+    with pytest.raises(ConfigError, match="two blocks have the same path"):
         settings(atomic_dir=both, template=[template(), template(atomic_dir="t")])
 
 
@@ -258,7 +258,7 @@ def test_old_sets_are_removed_and_nothing_else(tmp_path: Path) -> None:
 
 def test_what_is_no_link_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "l").mkdir()
-    with pytest.raises(OutputError, match="no link; move it away once"):
+    with pytest.raises(OutputError, match="not a symbolic link; move it away first"):
         swapping.live_files(tmp_path / "l")
     with pytest.raises(OutputError, match="outside of"):
         swapping.prepare(tmp_path / "m", {}, None, root=tmp_path / "l")

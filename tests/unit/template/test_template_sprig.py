@@ -238,16 +238,16 @@ def test_every_function_is_there_in_both_languages() -> None:
 @pytest.mark.parametrize(
     ("call", "words"),
     [
-        ("genCA()", "sprig_genCA makes keys or random values"),
+        ("genCA()", "sprig_genCA generates keys or random values"),
         ("uuidv4()", "which is not supported"),
-        ("chunk(0, [1])", "above 0"),
+        ("chunk(0, [1])", "greater than 0"),
         ("slice([1], 2)", "out of range"),
         ("divf(1, 0)", "division by 0"),
-        ("mustToDate('2006', 'x')", "is no time"),
+        ("mustToDate('2006', 'x')", "does not match the time layout"),
         ("seq(1000000)", "over 100000"),
         ("upper(1)", "expected string; got int"),
         ("trunc(1)", "wrong number of args for sprig_trunc: want 2 got 1"),
-        ("first({})", "is no list"),
+        ("first({})", "is not a list"),
     ],
 )
 def test_a_wrong_use_is_an_error_that_names_the_function(call: str, words: str) -> None:

@@ -189,7 +189,7 @@ def test_nobody_answers(agent, capfd):
     [
         ("-service=nope", "No live node matches -service=nope."),
         ("-service=web -node=3", "No live node matches -node=3 -service=web."),
-        ("-service=web", "No answer from n1, n2. Agents take commands only when "),
+        ("-service=web", "No response from n1, n2. Agents accept commands only if "),
         ("-node=x", "No live node matches -node=x."),
     ],
 )
@@ -211,8 +211,8 @@ def test_nodes_that_do_not_answer_are_named(agent, capfd):
     answer(agent, n10__ack=b"", n10__exit=b"0")
     out = run(capfd, "-verbose", "-wait-repl=0", "-wait=300ms", "true")[1]
     reason = out.splitlines()[-2]
-    assert reason.startswith("No answer from n11, ")
-    assert ", n20 and 9 more. Agents take commands only when " in reason
+    assert reason.startswith("No response from n11, ")
+    assert ", n20 and 9 more. Agents accept commands only if " in reason
 
 
 def test_another_datacenter(agent, capfd):

@@ -91,7 +91,7 @@ def test_both_forms_are_read(tmp_path: Path) -> None:
         ),
         (
             'watches { type = "nodes", args = ["a"], token = "a\\nb" }',
-            "{}: the token holds characters a header cannot carry",
+            "{}: the token contains characters that are invalid in an HTTP header",
         ),
         (
             'watches { type = "nodes", handler_type = "http"\n'

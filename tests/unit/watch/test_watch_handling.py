@@ -14,14 +14,20 @@ HELD = "echo run $CONSUL_INDEX; while [ ! -e $OUT/go ]; do sleep 0.05; done"
     ("words", "text"),
     [
         ("-type=key -key=a -output=xml", 'invalid value "xml" for flag -output: must'),
-        ("-type=key -key=a -output=json -format=jsonl", "-output and -format are the"),
+        (
+            "-type=key -key=a -output=json -format=jsonl",
+            "-output and -format are aliases",
+        ),
         ("-type=key -key=a -output=table cat", "With -output=table changes are print"),
         ("-file=w.hcl -output=yaml", "-output=yaml is for one watch, not for -file"),
         ("-type=key -key=a -diff", "-diff needs a command, or -output=jsonl"),
         ("-type=event -state-file=s", "-state-file needs a command, or -output=jsonl"),
-        ("-type=key -key=a -state-file=s cat", "-state-file keeps events: it is for"),
+        ("-type=key -key=a -state-file=s cat", "-state-file requires -type=event"),
         ("-type=key -key=a -parallel=no cat", 'invalid value "no" for flag -parallel'),
-        ("-type=key -key=a -parallel=queue -debounce=1s cat", "-debounce joins chang"),
+        (
+            "-type=key -key=a -parallel=queue -debounce=1s cat",
+            "-debounce cannot be combined",
+        ),
         ("-query=a -poll-interval=0 cat", "-poll-interval must be positive"),
         ("-type=query", "Must specify a single query to watch"),
         ("-query=a -type=nodes", "Invalid parameters: [query]"),

@@ -34,9 +34,18 @@ from watch_process import (
         ("-type=key -key=a -http-handler=http://h cat", "Only one watch handler"),
         ("-type=key -key=a -http-handler=hooks/x", "an HTTP handler needs a URL"),
         ("-type=key -key=a -once -skip-first cat", "-once and -skip-first together"),
-        ("-file=w.hcl -type=nodes", "The watches are those of -file: -type is too"),
-        ("-file=w.hcl -key=a -tag=b", "The watches are those of -file: -key, -tag is"),
-        ("-file=w.hcl cat", "The watches are those of -file: a command is too much"),
+        (
+            "-file=w.hcl -type=nodes",
+            "-file defines the watches and cannot be combined with -type",
+        ),
+        (
+            "-file=w.hcl -key=a -tag=b",
+            "-file defines the watches and cannot be combined with -key, -tag",
+        ),
+        (
+            "-file=w.hcl cat",
+            "-file defines the watches and cannot be combined with a command",
+        ),
         ("-file=/does/not/exist.hcl", "/does/not/exist.hcl: no such file or direc"),
     ],
 )
@@ -418,7 +427,7 @@ def test_several_watches_and_their_reload(agent, tmp_path):
         # What cannot be read changes nothing.
         path.write_text("watches {")
         command.reload()
-        assert "the watches go on as they were" in command.err.read_text()
+        assert "keeping the previous watches" in command.err.read_text()
         put(agent, 1, 6, "b")
         command.until("b 6\n")
         # One goes on, one ends, one begins.

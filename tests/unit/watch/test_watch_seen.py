@@ -66,7 +66,7 @@ def test_two_processes_do_not_share_it(tmp_path: Path) -> None:
 def test_a_file_of_something_else_is_left_alone(tmp_path: Path, text: str) -> None:
     path = tmp_path / "seen"
     path.write_text(text)
-    with pytest.raises(SettingsError, match="no file of events seen"):
+    with pytest.raises(SettingsError, match="not a valid state file"):
         SeenFile(str(path))
     assert path.read_text() == text
     with pytest.raises(SettingsError, match="no such file"):

@@ -1,1 +1,1 @@
-"""envconsul: a child whose environment comes from Consul."""
+"""envconsul: run a command with environment variables from Consul."""

@@ -1,7 +1,8 @@
-"""The last variables on disk, for a start while Consul does not answer.
+"""An on-disk cache of the last variables, for starting while Consul is unreachable.
 
-The file is JSON, mode 0600. With a key (AES-256-GCM) its content is sealed, so
-that a copied disk or backup shows nothing. Imported only when there is a cache.
+The file is JSON with mode 0600. With a key, its content is encrypted (AES-256-GCM), so
+that a copied disk or backup reveals nothing. This module is imported only if a cache is
+configured.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     Variables = dict[bytes, bytes]
 
 MAX_CACHE = Limit(64 * 1024 * 1024, "envconsul_cache_bytes")
-"""The file of `-start-without-consul`; a larger one is not believed."""
+"""Bytes in the cache file of `-start-without-consul`; a larger file is ignored."""
 MAX_KEY_FILE = 4096
 KEY_SIZE = 32
 NONCE_SIZE = 12
@@ -33,9 +34,9 @@ _PURPOSE = b"pyconsul envconsul cache 1"
 
 
 class Cache:
-    """The file of a run; ``key_file`` holds 32 bytes in base64, or is ``""``.
+    """The variable cache file; ``key_file`` holds a base64 32-byte key, or is ``""``.
 
-    Raises ValueError for a key file that cannot be used.
+    Raises ValueError if the key file cannot be used.
     """
 
     def __init__(self, path: str, key_file: str = "") -> None:
@@ -43,24 +44,24 @@ class Cache:
         self._key = _read_key(key_file) if key_file else b""
 
     def keep(self, variables: Mapping[bytes, bytes]) -> None:
-        """Replace the file; raises OSError."""
+        """Replace the cache with ``variables``; raises OSError."""
         pairs = {
             os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()
         }
         content: dict[str, object] = {"version": 1, "variables": pairs}
         if self._key:
-            sealed = _seal(self._key, json.dumps(pairs).encode())
+            sealed = _encrypt(self._key, json.dumps(pairs).encode())
             content = {"version": 1, "sealed": sealed}
-        folder = os.path.dirname(self.path)
-        if folder and not os.path.isdir(folder):
-            os.makedirs(folder, 0o700, exist_ok=True)
+        directory = os.path.dirname(self.path)
+        if directory and not os.path.isdir(directory):
+            os.makedirs(directory, 0o700, exist_ok=True)
         write_private(self.path, json.dumps(content).encode())
 
     def read(self) -> Variables | None:
-        """Return what is kept, ``None`` when there is no file.
+        """Return the cached variables, or ``None`` if the file does not exist.
 
-        Raises ValueError when the file cannot be used, for one that others may
-        write, too: they would choose our child's environment.
+        Raises ValueError if the file cannot be used. That includes a file that other
+        users can write, because they could control the child's environment.
         """
         try:
             with open(self.path, "rb") as file:
@@ -73,12 +74,12 @@ class Cache:
         try:
             found = json.loads(data)
             if found["version"] != 1:
-                raise ValueError("of another version")
+                raise ValueError("unsupported cache version")
             if bool(self._key) != ("sealed" in found):
                 raise ValueError("sealed" if "sealed" in found else "not sealed")
             pairs: dict[str, str] = found.get("variables", {})
             if self._key:
-                pairs = json.loads(_open(self._key, found["sealed"]))
+                pairs = json.loads(_decrypt(self._key, found["sealed"]))
             return {
                 os.fsencode(name): os.fsencode(value) for name, value in pairs.items()
             }
@@ -89,30 +90,30 @@ class Cache:
 def default_path(
     environ: Mapping[str, str], url: str, sources: Sequence[Source]
 ) -> str:
-    """Return a place of the agent and the sources in the user's state folder.
+    """Return a cache path in the user's state directory, unique to agent and sources.
 
-    Source: systemd.exec (``STATE_DIRECTORY``), XDG base directories. Raises
-    ValueError when the environment names no folder.
+    Source: systemd.exec (``STATE_DIRECTORY``), XDG base directories. Raises ValueError
+    if the environment defines no such directory.
     """
     from hashlib import sha256
 
-    folder = environ.get("STATE_DIRECTORY", "").partition(":")[0]
-    if not folder:
-        folder = environ.get("XDG_STATE_HOME", "")
-        if not folder and environ.get("HOME"):
-            folder = os.path.join(environ["HOME"], ".local", "state")
-        if not folder:
-            raise ValueError("no folder for the cache: give -cache FILE")
-        folder = os.path.join(folder, "envconsul")
+    directory = environ.get("STATE_DIRECTORY", "").partition(":")[0]
+    if not directory:
+        directory = environ.get("XDG_STATE_HOME", "")
+        if not directory and environ.get("HOME"):
+            directory = os.path.join(environ["HOME"], ".local", "state")
+        if not directory:
+            raise ValueError("no directory for the cache: set -cache FILE")
+        directory = os.path.join(directory, "envconsul")
     what = json.dumps([url, [source.question for source in sources]])
-    return os.path.join(folder, sha256(what.encode()).hexdigest()[:32] + ".json")
+    return os.path.join(directory, sha256(what.encode()).hexdigest()[:32] + ".json")
 
 
 def _check_owner(found: os.stat_result) -> None:
     if not stat.S_ISREG(found.st_mode):
         raise ValueError("not a regular file")
     if found.st_uid not in (0, os.geteuid()) or found.st_mode & 0o022:
-        raise ValueError("others may write it")
+        raise ValueError("writable by other users")
 
 
 def _read_key(path: str) -> bytes:
@@ -131,7 +132,7 @@ def _read_key(path: str) -> bytes:
     return key
 
 
-def _seal(key: bytes, data: bytes) -> str:
+def _encrypt(key: bytes, data: bytes) -> str:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     nonce = os.urandom(NONCE_SIZE)
@@ -139,7 +140,7 @@ def _seal(key: bytes, data: bytes) -> str:
     return b2a_base64(sealed, newline=False).decode()
 
 
-def _open(key: bytes, sealed: str) -> bytes:
+def _decrypt(key: bytes, sealed: str) -> bytes:
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -147,4 +148,4 @@ def _open(key: bytes, sealed: str) -> bytes:
     try:
         return AESGCM(key).decrypt(data[:NONCE_SIZE], data[NONCE_SIZE:], _PURPOSE)
     except (InvalidTag, ValueError) as error:
-        raise ValueError("sealed with another key, or changed") from error
+        raise ValueError("encrypted with another key, or modified") from error

@@ -1,4 +1,4 @@
-"""``envconsul``: the command line."""
+"""The command-line entry point of ``envconsul``."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ USAGE = """\
 Usage: envconsul [options] [command...]
        envconsul status -http-addr=ADDRESS
 
-  Starts a command with keys and services of Consul as environment variables,
-  and starts it again when they change. As the first word, status shows what the
-  instance at -http-addr does."""
+  Runs a command with Consul keys and services as environment variables, and
+  restarts it when they change. The status subcommand shows the state of the
+  instance that serves -http-addr."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -65,7 +65,7 @@ def _show_status(line: CommandLine) -> int:
     from .status import fetch
 
     if line.format not in ("", "json"):
-        raise FlagError(f"status: -format {line.format}: there is only json")
+        raise FlagError(f"status: -format {line.format}: only json is supported")
     show = as_json if line.format else fetch
     print(show(line.status_address(dict(os.environ))), end="")
     return exits.OK
@@ -94,7 +94,7 @@ ENVCONSUL = Tool(
     _run,
     FLAGS,
     version="envconsul (pyconsul) {}",
-    verbs={"status": "Show what a running instance does."},
+    verbs={"status": "Show the status of a running instance."},
     runs_command=True,
 )
 

@@ -1,6 +1,6 @@
-"""The settings of envconsul: files, environment and flags as one checked value.
+"""Merge and validate envconsul's settings from files, the environment and flags.
 
-Source: envconsul's flags and keys, observed; those of ours are in the docs.
+Source: envconsul's observed flags and keys. The manual describes the extensions.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ VAULT = (
 
 
 class PrefixBlock(Block):
-    """``prefix``: keys below a path."""
+    """A ``prefix`` block, which turns the keys under a KV path into variables."""
 
     path = maybe(text)
     format = field(text, "")
@@ -65,7 +65,7 @@ class PrefixBlock(Block):
 
 
 class KeyBlock(Block):
-    """``key``: a single one."""
+    """A ``key`` block, which turns a single key into a variable."""
 
     name = field(text, "")
     path = maybe(text)
@@ -73,7 +73,7 @@ class KeyBlock(Block):
 
 
 class ServiceBlock(Block):
-    """``service``: its instances, and the names of their variables."""
+    """A ``service`` block: a service query and the name formats of its variables."""
 
     query = maybe(text)
     format_id = field(text, "")
@@ -84,14 +84,16 @@ class ServiceBlock(Block):
 
 
 class SecretKeyBlock(Block):
-    """``secret { key }``, Vault's."""
+    """A ``key`` block inside a Vault ``secret`` block, which is not supported."""
 
     name = field(text, "")
     format = field(text, "")
 
 
 class SecretBlock(Block):
-    """``secret``, Vault's."""
+    """A Vault ``secret`` block, which is parsed only to report that it is
+    unsupported.
+    """
 
     path = field(text, "")
     format = field(text, "")
@@ -103,12 +105,12 @@ class Settings(common.Common, group="Command Options"):
     """All keys of a settings file."""
 
     cache = field(
-        text, "", "File (mode 0600) with the last variables, for a start while Consul "
-        "does not answer.", offers="files")  # fmt: skip
+        text, "", "File (mode 0600) that caches the last variables, for starting while "
+"Consul is unreachable.", offers="files")  # fmt: skip
     cache_key_file = field(
         text,
         "",
-        "File with 32 bytes in base64: seal the cache with it.",
+        "File with a base64-encoded 32-byte key that encrypts the cache.",
         offers="files",
     )
     exec = maybe_one(common.Child, group=common.EXEC)
@@ -117,62 +119,86 @@ class Settings(common.Common, group="Command Options"):
     )
     key = many(KeyBlock)
     missing_timeout = maybe(
-        duration, "How long to wait for them; then exit 14.", group=OPTIONS
+        duration,
+        "How long to wait for the -required variables before exiting with status 14.",
+        group=OPTIONS,
     )
-    notify = field(boolean, False, "Tell systemd that the child runs (Type=notify).")
+    notify = field(
+        boolean, False, "Notify systemd when the child is running (Type=notify)."
+    )
     no_prefix = maybe(
         boolean,
-        "With =false, put the path before the names of its keys.",
+        "Set to false to prepend the KV path to variable names.",
         group=OPTIONS,
     )
     on_change = field(
-        text, "restart", "restart, signal:NAME, command:TEXT, exit or none."
+        text,
+        "restart",
+        "Action when variables change: restart, signal:NAME, command:TEXT, exit "
+        "or none.",
     )
     on_reload = field(
         ON_RELOAD, "restart",
-        "restart, or changed: keep the child if a reload changes nothing for it.",
+        "When a settings reload restarts the child: always (restart), or only if its "
+"command or environment changed (changed).",
     )  # fmt: skip
     once = field(boolean, False, "Do not watch for changes.")
     prefix = many(PrefixBlock)
     pristine = field(
-        boolean, False, "Do not pass our own environment on.", group=OPTIONS
+        boolean,
+        False,
+        "Do not pass envconsul's own environment to the child.",
+        group=OPTIONS,
     )
     required = field(
         strings, [], "Variable to wait for before the first start.", group=OPTIONS
     )
     restart_hold = field(
-        duration, "5s", "Time a new child has to become ready before the next restarts."
+        duration,
+        "5s",
+        "How long to hold the restart slot after a restart, so the new child can "
+        "become ready.",
     )
     restart_limit = field(
-        number, 1, "How many may restart at a time; all have to give the same."
+        number,
+        1,
+        "Maximum number of instances that restart concurrently; all must use the "
+        "same value.",
     )
     restart_lock = field(
         text,
         "",
-        "Path in KV: of all that name it only -restart-limit restart at a time.",
+        "KV path of a semaphore that allows only -restart-limit instances to restart "
+        "concurrently.",
         offers="keys",
     )
     sanitize = field(
-        boolean, False, "Replace what names may not hold with _.", group=OPTIONS
+        boolean,
+        False,
+        "Replace invalid characters in variable names with underscores.",
+        group=OPTIONS,
     )
     secret = many(SecretBlock)
     service = many(ServiceBlock)
     start_without_consul = field(
         boolean, False,
-        "Start also when Consul does not answer, with the last variables.",
+        "Start with the cached variables if Consul is unreachable.",
     )  # fmt: skip
     tree = maybe(
         TREE,
-        "json: a variable for each leaf of a value that is a JSON object or array.",
+        "Set to json to create one variable per leaf of each JSON object or array "
+        "value.",
         group=OPTIONS,
     )
-    upcase = field(boolean, False, "Write names in upper case.", group=OPTIONS)
+    upcase = field(
+        boolean, False, "Convert variable names to upper case.", group=OPTIONS
+    )
     vault = maybe(refused(VAULT), flag="")
     wait = field(
         common.read_wait, "250ms:2s", "MIN or MIN:MAX: wait for changes to settle."
     )
     with_prefix = maybe(
-        boolean, "Put the path before the names of its keys.", group=OPTIONS
+        boolean, "Prepend the KV path to variable names.", group=OPTIONS
     )
 
 
@@ -180,9 +206,9 @@ SCHEMA = Settings.keys
 
 
 class Config:
-    """Everything a run needs to know, from merged values.
+    """The validated settings of a run, built from the merged values.
 
-    ``direct``: the command is kept as it is, never given to the shell.
+    With ``direct``, the command is an argv and is never passed to a shell.
     """
 
     def __init__(
@@ -214,7 +240,7 @@ class Config:
         self.restart_limit = given.restart_limit
         self.restart_hold = given.restart_hold
         if not self.restart_limit:
-            raise ValueError("restart_limit: at least one has to be let restart")
+            raise ValueError("restart_limit: must be at least 1")
         self.filters = _filters((given.exec or common.Child()).env)
         self.kill_signal = given.kill_signal
         self.kill_signal_given = "kill_signal" in values
@@ -233,7 +259,7 @@ class Config:
 
 
 class CommandLine:
-    """What the command line says; read again at a reload with the files.
+    """The parsed command line, which is merged with the files again on each reload.
 
     Raises FlagError for a ``-service-format-`` flag without a service.
     """
@@ -249,13 +275,13 @@ class CommandLine:
                 self.services[-1][f"format_{part}"] = word
             else:
                 name = f"-service-format-{part}"
-                raise FlagError(f"{name}: comes after a -service-query")
+                raise FlagError(f"{name}: must follow a -service-query")
         self.format = call.text("format")
         self.out = call.text("out")
         self.diff = call.switch("diff")
         self.replace: bool = not call.switch("watch")
         self.prints = bool(self.format) or self.diff
-        """Whether variables are shown, and no command is run."""
+        """Whether the variables are printed instead of running a command."""
 
     def config(self, environ: Mapping[str, str]) -> Config:
         """Return the settings of files, environment and flags.
@@ -263,7 +289,7 @@ class CommandLine:
         Raises ToolError (15).
         """
         try:
-            values = self._layered(environ)
+            values = self._merged_values(environ)
             config = Config(values, environ, direct=bool(self.call.operands))
             if not self.prints and not config.program.argv:
                 raise ToolError(exits.BAD_CONFIG, "no command given to run")
@@ -279,21 +305,22 @@ class CommandLine:
         Raises ToolError (15).
         """
         try:
-            address = str(self._layered(environ).get("http_addr", ""))
+            address = str(self._merged_values(environ).get("http_addr", ""))
         except (ClientError, ValueError) as error:
             raise ToolError(exits.BAD_CONFIG, str(error)) from error
         if not address:
-            raise ToolError(exits.BAD_CONFIG, "status: -http-addr says where to ask")
+            raise ToolError(exits.BAD_CONFIG, "status: -http-addr is required")
         return address
 
-    def _layered(self, environ: Mapping[str, str]) -> Values:
+    def _merged_values(self, environ: Mapping[str, str]) -> Values:
         return common.load(self.call.many("config"), environ, self._values(), SCHEMA)
 
     def _values(self) -> Values:
         call = self.call
         values = call.settings()
         if "no-prefix" in call.given:
-            # Of both flags the newer name wins, of files and flags the flag.
+            # ``-with-prefix`` overrides ``-no-prefix``, and either flag overrides the
+            # files.
             values.setdefault("with_prefix", not call.switch("no-prefix"))
         raw = call.switch("raw-prefix")
         values["prefix"] = [
@@ -310,8 +337,8 @@ class CommandLine:
         return values
 
 
-def _of_service(part: str) -> Kind:
-    """Return the kind of a flag that belongs to the service before it."""
+def _service_flag_kind(part: str) -> Kind:
+    """Return the type of a flag that applies to the preceding ``-service-query``."""
     offers = SERVICE.offers if part == "query" else ()
     return Kind("value", lambda word: (part, word), offers=offers)
 
@@ -320,17 +347,23 @@ FLAGS = [
     *setting_flags(SCHEMA),
     Flag(
         "prefix",
-        "Path of keys to take; later ones win over earlier.",
+        "KV prefix to read variables from; later prefixes override earlier ones.",
         KEY,
         multiple=True,
         group=OPTIONS,
     ),
     Flag("secret", "Vault: not supported.", multiple=True, group=OPTIONS),
-    Flag("key", "Take a single key: NAME=path.", PAIR, multiple=True, group=OPTIONS),
+    Flag(
+        "key",
+        "Read a single key into a variable, as NAME=path.",
+        PAIR,
+        multiple=True,
+        group=OPTIONS,
+    ),
     Flag(
         "service-query",
-        "Service to take, [tag.]name[@dc][~near].",
-        _of_service("query"),
+        "Service to read variables from, as [tag.]name[@dc][~near].",
+        _service_flag_kind("query"),
         multiple=True,
         group=OPTIONS,
         dest="services",
@@ -338,23 +371,34 @@ FLAGS = [
     *(
         Flag(
             f"service-format-{part}",
-            "Name of its variable; the default is {{service}}/{{key}}.",
-            _of_service(part),
+            "Name format of this variable for the preceding -service-query. The "
+            "default is {{service}}/{{key}}.",
+            _service_flag_kind(part),
             multiple=True,
             group=OPTIONS,
             dest="services",
         )
         for part in FIELDS
     ),
-    Flag("raw-prefix", "Let -prefix app match app2/key, too.", BOOL, group=OPTIONS),
-    Flag("watch", "With =false, become the command: no parent stays.", BOOL, True),
+    Flag(
+        "raw-prefix",
+        "Match -prefix as a plain string, so that app also matches app2/key.",
+        BOOL,
+        group=OPTIONS,
+    ),
+    Flag(
+        "watch",
+        "Set to false to exec the command in place of envconsul, without watching.",
+        BOOL,
+        True,
+    ),
     Flag("diff", "Print which variables a run would set or change.", BOOL),
     Flag(
         "format",
         "Print the variables: docker, dotenv, export, json, systemd.",
         Kind("value", one_of(*FORMATS), offers=FORMATS),
     ),
-    Flag("out", "File (mode 0600) to print them to.", FILE),
+    Flag("out", "File (mode 0600) to write the -format output to.", FILE),
 ]
 
 
@@ -372,7 +416,7 @@ def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
     default = _with_path(given, default=False)
     found: list[Source] = [
         Prefix(
-            read_path(_need(item.path, "prefix: path"), environ),
+            read_path(_required(item.path, "prefix: path"), environ),
             format=item.format,
             with_path=_with_path(item, default=default),
             raw=item.raw,
@@ -381,26 +425,27 @@ def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
         for item in given.prefix
     ]
     for item in given.key:
-        path = read_path(_need(item.path, "key: path"), environ)
+        path = read_path(_required(item.path, "key: path"), environ)
         found.append(Key(item.name, path, tree=(item.tree or given.tree) == "json"))
     for item in given.service:
         formats = {name: getattr(item, f"format_{name}") for name in FIELDS}
-        found.append(Service(_need(item.query, "service: query"), formats))
+        found.append(Service(_required(item.query, "service: query"), formats))
     if not found:
         raise ToolError(
-            exits.BAD_CONFIG, "nothing to take variables from: give a -prefix"
+            exits.BAD_CONFIG,
+            "no source of variables: set -prefix, -key or -service-query",
         )
     return found
 
 
 def _with_path(given: Settings | PrefixBlock, *, default: bool) -> bool:
-    """Return what ``with_prefix`` says, else its old opposite ``no_prefix``."""
+    """Return ``with_prefix`` if it is set, or else the negated legacy ``no_prefix``."""
     if given.with_prefix is not None:
         return given.with_prefix
     return default if given.no_prefix is None else not given.no_prefix
 
 
-def _need(value: str | None, key: str) -> str:
+def _required(value: str | None, key: str) -> str:
     if value is None:
         raise FormatError(f"{key} is missing")
     return value

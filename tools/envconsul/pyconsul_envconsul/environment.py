@@ -1,7 +1,8 @@
-"""The child's environment: sources over the parent's, then filters. Pure.
+"""Build the child's environment from the parent's, the sources and filters. No I/O.
 
-Order: parent (unless pristine), sources as given (later wins), then
-``exec.env``: pristine, allowlist, denylist, custom.
+The parent's environment comes first, unless pristine. The sources follow in order, and
+later ones override earlier ones. ``exec.env`` applies last: pristine, allowlist,
+denylist, custom.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ if TYPE_CHECKING:
 
 
 VARIABLE_BYTES_MAX = Limit(128 * 1024 - 1, "envconsul_variable_bytes")
-"""A variable with its name, as Linux takes it; the command starts without it."""
+"""Bytes in one variable, including its name (the Linux limit); a larger variable is
+omitted.
+"""
 
 
 class Filters:
-    """What ``exec.env`` says; patterns are globs of names."""
+    """The ``exec.env`` filters; patterns are globs that match variable names."""
 
     __slots__ = ("allow", "custom", "deny", "pristine")
 
@@ -44,7 +47,7 @@ class Filters:
         self.deny = deny
 
     def __call__(self, variables: Variables) -> Variables:
-        """Return what is left of the variables, and the custom ones."""
+        """Return the variables that pass the filters, plus the custom variables."""
         names = [] if self.pristine else list(variables)
         if self.allow:
             names = [name for name in names if _matches(name, self.allow)]
@@ -58,25 +61,25 @@ class Filters:
 
 
 def encoded(text: str) -> bytes:
-    """Return a text of the command line or the agent as bytes."""
+    """Encode a string as UTF-8, restoring undecodable bytes from surrogates."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def collect(
     sources: Sequence[Source],
-    answers: Mapping[Question, Answer],
+    results: Mapping[Question, Answer],
     *,
     sanitize: bool,
     upcase: bool,
     dropped: Callable[[str], None],
 ) -> Variables:
-    """Return the variables of all sources; ``dropped`` hears of unusable names.
+    """Return the variables of all sources; call ``dropped`` for each invalid variable.
 
-    An environment cannot hold an empty name, one with ``=``, or a NUL.
+    A name must not be empty or contain ``=``, and no name or value can contain NUL.
     """
     found: Variables = {}
     for source in sources:
-        for name, value in source.variables(answers[source.question]):
+        for name, value in source.variables(results[source.question]):
             if upcase:
                 name = name.upper()
             if sanitize:
@@ -92,7 +95,7 @@ def collect(
 
 
 def passable(variables: Variables, dropped: Callable[[str], None]) -> Variables:
-    """Return what a process can be given; one long value would stop its start."""
+    """Drop the variables that are too large, which would prevent the child's start."""
     kept: Variables = {}
     for name, value in variables.items():
         if VARIABLE_BYTES_MAX.is_below(len(name) + 1 + len(value)):

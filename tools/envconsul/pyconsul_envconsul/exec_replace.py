@@ -1,4 +1,4 @@
-"""``-watch=false``: this process becomes the command, no parent stays."""
+"""``-watch=false``: replace this process with the command, leaving no parent."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def exec_command(
     environment: Mapping[bytes, bytes],
     ready: Callable[[], None] | None = None,
 ) -> None:
-    """Replace this process, and call ``ready`` before. Returns never.
+    """Call ``ready`` and replace this process with the command. Never returns.
 
-    Raises ToolError (14) when there is no such program.
+    Raises ToolError (14) if the program cannot be executed.
     """
-    # Found by our own PATH, as a child is: the new one may have none.
-    path = _found(argv[0], os.get_exec_path())
+    # Search envconsul's own PATH, as for a child; the new environment might have none.
+    path = _find_executable(argv[0], os.get_exec_path())
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     if ready is not None:
@@ -36,11 +36,11 @@ def exec_command(
         raise ToolError(exits.FAILED, text) from error
 
 
-def _found(name: str, folders: list[str]) -> str:
+def _find_executable(name: str, directories: list[str]) -> str:
     if "/" in name:
         return name
-    for folder in folders:
-        path = os.path.join(folder, name)
+    for directory in directories:
+        path = os.path.join(directory, name)
         if os.path.isfile(path) and os.access(path, os.X_OK):
             return path
     text = f'exec: "{name}": executable file not found in $PATH'

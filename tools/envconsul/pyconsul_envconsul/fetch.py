@@ -1,7 +1,7 @@
-"""The first answers, asked one after the other without asyncio.
+"""The initial fetch, done with sequential requests and without asyncio.
 
-The start-up budget leaves no room for it; the views of ``watch`` come once the
-child runs. Source: Consul documentation of the KV and catalog API.
+Importing asyncio would exceed the startup time budget, so the views in ``watch`` start
+only once the child runs. Source: Consul documentation of the KV and catalog API.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from .sources import Answer, Question, Source
 
 TIMEOUT = 30.0
-"""Longest silence of the agent, seconds."""
+"""Socket timeout for the agent's response, in seconds."""
 _SAFE = frozenset(
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-._~/"
 )
@@ -41,10 +41,10 @@ def fetch_all(
     journal: ToolLogger,
     waits: Callable[[], None],
 ) -> dict[Question, Answer]:
-    """Return the answer to each distinct question; retries as ``backoff`` says.
+    """Fetch the result of each distinct query, retrying according to ``backoff``.
 
-    ``waits`` is called before each pause after a failure. Raises ToolError (14)
-    when tries are used up.
+    ``waits`` is called before each retry delay. Raises ToolError (14) when the retries
+    are exhausted.
     """
     found: dict[Question, Answer] = {}
     for source in sources:
@@ -67,9 +67,9 @@ def fetch_all(
 
 
 def ask(question: Question, options: Options, max_stale: float) -> Answer:
-    """Return one answer; raises ClientError.
+    """Fetch the result of one query; raises ClientError.
 
-    A stale answer that is too old is asked for again, of the leader.
+    A stale result older than ``max_stale`` is fetched again from the leader.
     """
     status, headers, body = _get(question, options, stale=max_stale > 0)
     if max_stale > 0 and not _fresh(headers, max_stale):
@@ -85,7 +85,7 @@ def ask(question: Question, options: Options, max_stale: float) -> Answer:
             return [(row["Key"], a2b_base64(row["Value"] or "")) for row in rows]
         return rows
     except (ValueError, KeyError, TypeError) as error:
-        raise ProtocolError(f"unexpected answer: {error}") from error
+        raise ProtocolError(f"unexpected response: {error}") from error
 
 
 def target(question: Question, *, stale: bool) -> str:

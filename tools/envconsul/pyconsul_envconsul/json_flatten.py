@@ -1,4 +1,4 @@
-"""``-tree json``: the leaves of a JSON value as keys below its own. Pure."""
+"""``-tree json``: flatten a JSON value into one key per leaf. No I/O."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ if TYPE_CHECKING:
     from typing import Any, TypeAlias
 
     Pairs: TypeAlias = list[tuple[str, bytes]]
-    """Keys with values, or (services) rows in ``Rows``."""
+    """A list of keys with their values."""
 
 
 def flattened(name: str, value: bytes) -> Pairs:
-    """Return one pair a leaf of an object or array, in the document's order.
+    """Return one pair per leaf of a JSON object or array, in document order.
 
-    ``db`` with ``{"hosts": ["a"]}`` gives ``db/hosts/0``. Numbers are as written,
-    booleans ``true`` and ``false``; ``null``, empty objects and empty arrays give
-    nothing. A value that is neither object nor array, or no JSON, is kept whole.
+    ``db`` with ``{"hosts": ["a"]}`` gives ``db/hosts/0``. Numbers keep their spelling,
+    and booleans become ``true`` and ``false``. ``null``, empty objects and empty arrays
+    give no pair. Any other value, including invalid JSON, is returned unchanged.
     """
     if value.lstrip()[:1] not in (b"{", b"["):
         return [(name, value)]
@@ -29,12 +29,12 @@ def flattened(name: str, value: bytes) -> Pairs:
     except (ValueError, RecursionError):
         return [(name, value)]
     found: Pairs = []
-    # Not by recursion: how deep it goes is the writer's choice.
-    waiting: list[tuple[str, Any]] = [(name, root)]
-    while waiting:
-        path, node = waiting.pop()
+    # Iterate rather than recurse, because the nesting depth is untrusted.
+    stack: list[tuple[str, Any]] = [(name, root)]
+    while stack:
+        path, node = stack.pop()
         if isinstance(node, dict | list):
-            waiting += reversed([(f"{path}/{key}", item) for key, item in _items(node)])
+            stack += reversed([(f"{path}/{key}", item) for key, item in _items(node)])
         elif isinstance(node, bool):
             found.append((path, b"true" if node else b"false"))
         elif node is not None:
@@ -49,7 +49,7 @@ def _items(node: Any) -> Iterable[tuple[str | int, Any]]:
 
 
 def _clean(text: str) -> str:
-    """Replace halves of surrogate pairs, which no encoding can carry."""
+    """Replace lone surrogates, which cannot be encoded."""
     return text.encode("utf-8", "replace").decode()
 
 

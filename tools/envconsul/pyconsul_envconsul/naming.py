@@ -1,9 +1,9 @@
-"""From keys to names of variables: formats, sanitizing, upper case.
+"""Derive variable names from keys, with name formats and sanitizing.
 
-A format is text with ``{{ ... }}``: a word (``key``, or ``service`` too, for
-services), then functions after ``|``, with ``"..."`` or `` `...` `` for their
-arguments. Source: envconsul, observed; ``replaceKey`` replaces a name that is
-equal to its first argument.
+A format is text with ``{{ ... }}`` actions. An action has a word (``key`` or, for
+services, also ``service``), followed by functions after ``|``, whose arguments are
+quoted as ``"..."`` or `` `...` ``. Source: envconsul, observed; ``replaceKey`` replaces
+a name that is equal to its first argument.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ _TOKEN = re.compile(
     r"""|"(?P<quoted>(?:[^"\\\n]|\\.)*)"|`(?P<raw>[^`]*)`)"""
 )
 _ESCAPE = re.compile(r"\\(.)")
-_ODD = re.compile(r"[^A-Za-z0-9_]")
+_INVALID_CHARS = re.compile(r"[^A-Za-z0-9_]")
 _OPEN, _CLOSE = "{{", "}}"
 
 
 class FormatError(ValueError):
-    """A format that cannot be read; the text says why."""
+    """A name format or source specification is invalid; the message gives the
+    reason.
+    """
 
 
 def _replace_key(name: str, old: str, new: str) -> str:
@@ -41,11 +43,11 @@ _FUNCTIONS: dict[str, tuple[int, Callable[..., str]]] = {
     "trimPrefix": (1, str.removeprefix),
     "trimSuffix": (1, str.removesuffix),
 }
-"""By name: how many texts it takes, and what it does to a name."""
+"""Maps each format function's name to its argument count and implementation."""
 
 
 class Format:
-    """A format, read; raises FormatError."""
+    """A parsed format for variable names; the constructor raises FormatError."""
 
     def __init__(self, source: str, words: tuple[str, ...] = ("key",)) -> None:
         self._pieces: list[Piece] = []
@@ -62,7 +64,7 @@ class Format:
             self._pieces.append(_action(trimmed, words, source))
 
     def __call__(self, values: Mapping[str, str]) -> str:
-        """Return the name for the values of the words."""
+        """Return the variable name, given the values of ``key`` and ``service``."""
         parts: list[str] = []
         for piece in self._pieces:
             if isinstance(piece, str):
@@ -77,8 +79,8 @@ class Format:
 
 
 def sanitized(name: str) -> str:
-    """Replace each character that no variable may have with ``_``."""
-    return _ODD.sub("_", name)
+    """Replace each character that is invalid in a variable name with ``_``."""
+    return _INVALID_CHARS.sub("_", name)
 
 
 def read_path(path: str, environ: Mapping[str, str]) -> str:
@@ -126,6 +128,8 @@ def _action(
             raise FormatError(f'format "{source}": unknown function {name!r}')
         arguments = [value for kind, value in step[1:] if kind == "text"]
         if len(arguments) != known[0] or len(step) != known[0] + 1:
-            raise FormatError(f'format "{source}": {name} takes {known[0]} texts')
+            raise FormatError(
+                f'format "{source}": {name} takes {known[0]} string arguments'
+            )
         calls.append((name, arguments))
     return first[0][1], calls

@@ -1,4 +1,4 @@
-"""Variables as text, and in files only we may read."""
+"""Format variables for ``-format`` and ``-diff``, and write them to private files."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ if TYPE_CHECKING:
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PLAIN = re.compile(r"(?!=)(?!.*:=)[A-Za-z0-9_./:@%+,=?-]*")
-"""Values that every reader takes without quotes as they are; zsh looks for the
-program after a ``=`` at the beginning."""
+"""Values that need no quotes in any consumer. zsh expands a leading ``=`` to a program
+path, so it is excluded.
+"""
 _NOT_FOR_SYSTEMD = re.compile(
     "[\ufdd0-\ufdef"
     + "".join(chr(p << 16 | 0xFFFE) + chr(p << 16 | 0xFFFF) for p in range(17))
@@ -23,19 +24,19 @@ _NOT_FOR_SYSTEMD = re.compile(
 )
 """Noncharacters of Unicode: systemd.exec(5) forbids them."""
 _ESCAPED = str.maketrans({letter: f"\\{letter}" for letter in '\\"$`'})
-"""What means something between double quotes, to shells and to systemd."""
+"""Escapes the characters that shells and systemd interpret inside double quotes."""
 _DOCKER_LINE_BYTES = 64 * 1024
-"""Docker refuses a file with a longer line."""
+"""Docker rejects a file with a longer line."""
 
 
 def render(
     variables: Mapping[bytes, bytes], form: str, warn: Callable[[str], None]
 ) -> bytes:
-    """Return the variables in one of the formats of ``-format``.
+    """Format the variables in one of the ``-format`` formats.
 
-    All but JSON are read by line: a name that is none there could be a command
-    to whoever reads it. It is left out, and ``warn`` hears of it. So is a value
-    for which the reader would refuse the whole file.
+    All formats except JSON are line-based, where an invalid name could inject a
+    command. Such a variable is omitted and reported to ``warn``. The same applies to a
+    value that would make the consumer reject the whole file.
     """
     pairs = sorted(
         (os.fsdecode(name), os.fsdecode(value)) for name, value in variables.items()
@@ -45,8 +46,8 @@ def render(
     lines: list[str] = []
     for name, value in pairs:
         if not _NAME.fullmatch(name):
-            warn(f"{name!r} is no name in a {form} file; -sanitize makes one")
-        elif reason := _unfit(name, value, form):
+            warn(f"{name!r} is not a valid name in a {form} file; use -sanitize")
+        elif reason := _unsupported_reason(name, value, form):
             warn(f"{name} is left out: {reason}")
         else:
             line = _LINES[form](name, value)
@@ -56,8 +57,8 @@ def render(
     return os.fsencode("".join(lines))
 
 
-def _unfit(name: str, value: str, form: str) -> str:
-    """Return why a file with this value would be refused, or read wrongly."""
+def _unsupported_reason(name: str, value: str, form: str) -> str:
+    """Return why this value cannot be written in the format, or ``""`` if it can."""
     if form == "export":
         return ""
     if not value.isascii():
@@ -67,11 +68,11 @@ def _unfit(name: str, value: str, form: str) -> str:
             return f"its value is not UTF-8, as a {form} file has to be"
     if form == "docker":
         if "\n" in value or value.endswith("\r"):
-            return "docker reads no values of several lines"
+            return "docker does not support multi-line values"
         if len(os.fsencode(f"{name}={value}")) >= _DOCKER_LINE_BYTES:
-            return "docker reads no lines over 64 KiB"
+            return "docker does not support lines over 64 KiB"
     elif _NOT_FOR_SYSTEMD.search(value):
-        return "its value has characters that systemd refuses"
+        return "its value has characters that systemd rejects"
     return ""
 
 
@@ -85,10 +86,10 @@ def _systemd(name: str, value: str) -> str:
 
 
 def _dotenv(name: str, value: str) -> str:
-    """Write a line for shells, systemd and Docker Compose, which differ.
+    """Format a line that shells, systemd and Docker Compose all read correctly.
 
-    ``'`` is literal to all of them, but some take a backslash inside for an escape.
-    Such values go in ``"``, where nothing is left that a shell would run.
+    All of them treat single quotes as literal, but some interpret backslashes inside.
+    Values for which that matters are double-quoted, with all shell expansion escaped.
     """
     if _PLAIN.fullmatch(value):
         return f"{name}={value}\n"
@@ -106,9 +107,9 @@ _LINES = {
 
 
 def difference(before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> str:
-    """Return one line a name that is new (``+``), changed (``~``) or gone (``-``).
+    """Return one line per added (``+``), changed (``~``) or removed (``-``) variable.
 
-    No line shows a value. Names with a line break are shown escaped.
+    Values are never shown. Names with unprintable characters are escaped.
     """
     lines: list[str] = []
     for name in sorted({*before, *after}):
@@ -120,16 +121,16 @@ def difference(before: Mapping[bytes, bytes], after: Mapping[bytes, bytes]) -> s
 
 
 _STREAMS = ("/dev/stdout", "/dev/stderr")
-"""Links, perhaps to files, that stay links."""
+"""Symbolic links that must not be replaced, even if they point to regular files."""
 
 
 def write_private(path: str, data: bytes) -> None:
-    """Replace a file at once, mode 0600; a pipe or device is written to.
+    """Replace a file atomically with mode 0600, or write directly to a pipe or device.
 
     Raises OSError.
     """
     if path in _STREAMS or (os.path.exists(path) and not os.path.isfile(path)):
-        # A rename would take /dev/null from everybody.
+        # A rename would replace a device such as /dev/null for the whole system.
         with open(path, "ab") as file:
             file.write(data)
         return

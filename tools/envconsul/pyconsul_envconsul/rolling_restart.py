@@ -1,8 +1,8 @@
-"""A turn to restart: of many hosts only a few restart their child at a time.
+"""Rolling restarts: limit how many hosts restart their child at the same time.
 
-A place of a semaphore in KV is waited for in a thread of its own; the child runs
-on with its old environment meanwhile. The place is kept until the new child has
-been started, and a while longer, for it to become ready.
+A separate thread waits for a slot in a KV semaphore, while the child keeps running with
+its old environment. The slot is held until the new child has started, and a while
+longer so that it can become ready.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from .config import Config
 
 RETRY = 5.0
-"""Seconds after an error."""
+"""Seconds to wait before retrying after an error."""
 JOIN = 5.0
-"""Seconds to give the place back before we end; its session ends by itself."""
+"""Seconds to wait for the slot's release at exit; otherwise its session expires."""
 
 
 class RestartSlot:
-    """Calls ``on_granted`` once the place is ours, ``on_over`` when it is not.
+    """Acquires a restart slot; calls ``on_granted`` then, and ``on_over`` at the end.
 
-    Both are called in the thread of the turn; after ``stop`` neither is.
+    Both callbacks run in the slot's thread. Neither is called after ``stop``.
     """
 
     def __init__(
@@ -46,22 +46,22 @@ class RestartSlot:
         self._stopped = False
         self._holds = True
         self.granted = False
-        """Whether the place is ours."""
+        """Whether the slot has been acquired."""
         self._thread = threading.Thread(target=self._run, name="turn", daemon=True)
 
     def start(self) -> None:
-        """Begin to wait."""
+        """Start waiting for the slot."""
         self._thread.start()
 
     def finish(self, *, hold: bool = True) -> None:
-        """Give the place back: after the time to hold it, or at once."""
+        """Release the slot after the hold time, or immediately if ``hold`` is false."""
         self._holds = hold
         with self._lock:
             if self._loop is not None and self._done is not None:
                 self._loop.call_soon_threadsafe(self._done.set)
 
     def stop(self) -> None:
-        """Give the place back, or the waiting up; nothing is called afterwards."""
+        """Release the slot or stop waiting for it; no callback runs afterwards."""
         with self._lock:
             self._stopped = True
             if self._loop is not None and self._scope is not None:
@@ -74,7 +74,7 @@ class RestartSlot:
 
             anyio.run(self._main)
         except Exception as error:
-            # Wrong TLS files, say: the child goes on as it is, and is not alone.
+            # For example, invalid TLS files. Log the error and leave the child running.
             self._config.journal.error(f"waiting to restart: {error}")
         with self._lock:
             self._loop = None
@@ -92,9 +92,9 @@ class RestartSlot:
                     return
                 self._done = anyio.Event()
                 self._loop, self._scope = asyncio.get_running_loop(), scope
-            await self._take_turn(self._done)
+            await self._acquire_and_hold(self._done)
 
-    async def _take_turn(self, done: anyio.Event) -> None:
+    async def _acquire_and_hold(self, done: anyio.Event) -> None:
         import anyio
 
         from pyconsul_client.client import Client
@@ -103,11 +103,11 @@ class RestartSlot:
         config = self._config
         async with Client(options=config.options) as client:
             while True:
-                place = client.semaphore(
+                slot = client.semaphore(
                     config.restart_lock, config.restart_limit, name="envconsul"
                 )
                 try:
-                    async with place:
+                    async with slot:
                         self.granted = True
                         self._on_granted()
                         await done.wait()

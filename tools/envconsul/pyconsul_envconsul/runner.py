@@ -1,4 +1,4 @@
-"""One run: first answers, the child, then restarts as answers change."""
+"""Run envconsul: fetch the variables, start the child, and restart it on changes."""
 
 from __future__ import annotations
 
@@ -30,88 +30,93 @@ if TYPE_CHECKING:
     from .watch import Watch
 
 PATIENCE = 10.0
-"""Seconds after which a missing variable is complained about, and again."""
+"""Seconds between warnings about missing variables, and before a crashed watch
+restarts.
+"""
 POLL = 1.0
 _RESTARTS = ("restart", "signal")
 WATCH_DELAY = 0.1
-"""Seconds for the child to begin, or a short one to end, before views are made."""
+"""Seconds before watching starts, so the child can start or a short command can
+finish.
+"""
 
 
 class EarlySignal(BaseException):
-    """A signal while there is no child yet; ``status`` 0 is a reload."""
+    """A signal arrived before the child was started; a ``status`` of 0 means reload."""
 
     def __init__(self, status: int) -> None:
         self.status = status
 
 
 class Runner:
-    """Keeps the child's environment what the settings say."""
+    """Runs the child and keeps its environment in sync with Consul."""
 
     def __init__(self, line: CommandLine, config: Config) -> None:
         self.config = config
         self._line = line
         self._parent: Variables = inherited_environment()
-        self._text: dict[str, str] = dict(os.environ)
+        self._environ: dict[str, str] = dict(os.environ)
         self._variables: Variables = {}
-        self._acted_on: Variables = {}
-        """What the child was started with, or told of."""
+        self._applied: Variables = {}
+        """The variables that the child was started with or last notified of."""
         self._watch: Watch | None = None
-        self._turn: RestartSlot | None = None
+        self._slot: RestartSlot | None = None
         self._supervisor: Supervisor | None = None
         self._first_change: float | None = None
         self._forced = False
         self._given: tuple[list[str], Mapping[bytes, bytes]] = ([], {})
-        """The command and the environment that were last handed out."""
+        """The command and environment that were last given to the supervisor."""
         self._counts = {"changes": 0, "errors": 0, "reloads": 0}
         self._status: StatusServer | None = None
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._notifier: Notifier | None = None
         if config.notify:
             from pyconsul_client.tool.notify import NAMES, Notifier
 
-            self._notifier = Notifier(self._text)
+            self._notifier = Notifier(self._environ)
             if not line.replace:
                 for name in NAMES:
                     self._parent.pop(name, None)
 
     def environment(self) -> Mapping[bytes, bytes]:
-        """Return the child's whole environment."""
-        self._acted_on = self._variables
-        if self._turn is not None and self._turn.granted:
-            self._turn.finish()
+        """Return the child's full environment and record it as applied."""
+        self._applied = self._variables
+        if self._slot is not None and self._slot.granted:
+            self._slot.finish()
         self._given = self._next()
         return self._given[1]
 
     def _next(self) -> tuple[list[str], Variables]:
         """Return the command, and the environment it would be started with."""
-        whole = self._whole(self._variables)
-        return self.config.program.argv, passable(whole, self._tell_once)
+        whole = self._full_environment(self._variables)
+        return self.config.program.argv, passable(whole, self._warn_once)
 
-    def _whole(self, variables: Variables) -> Variables:
+    def _full_environment(self, variables: Variables) -> Variables:
         base = {} if self.config.pristine else self._parent
         return self.config.filters(base | variables)
 
     def printed(self) -> Variables:
-        """Return the variables a child would get from us, fetched once."""
-        self._first()
+        """Fetch once and return the filtered variables from Consul, for ``-format``."""
+        self._fetch_required()
         return self.config.filters(self._variables)
 
     def before_and_after(self) -> tuple[Variables, Variables]:
-        """Return the last environment (ours, if none is kept) and the next one.
+        """Return the previous and the next environment, for ``-diff``.
 
-        Nothing is written. Raises ToolError.
-        """
-        kept = self._cached()
-        before = self._parent if kept is None else self._whole(kept)
-        self._first()
-        return before, self._whole(self._variables)
-
-    def become(self) -> None:
-        """Fetch, then replace this process by the command. Returns never.
-
+        Without a cache, the previous environment is the parent's. Nothing is written.
         Raises ToolError.
         """
-        self._first()
+        kept = self._cached()
+        before = self._parent if kept is None else self._full_environment(kept)
+        self._fetch_required()
+        return before, self._full_environment(self._variables)
+
+    def become(self) -> None:
+        """Fetch the variables and replace this process with the command.
+
+        Never returns. Raises ToolError.
+        """
+        self._fetch_required()
         from .exec_replace import exec_command
 
         argv = self.config.program.argv
@@ -119,28 +124,32 @@ class Runner:
         exec_command(argv, self.environment(), ready)
 
     def run(self) -> int:
-        """Run until the child or a signal ends it; return the exit status."""
+        """Run until the child exits or a signal stops the run; return the exit
+        status.
+        """
         with PidFile(self.config.pid_file):
             while True:
                 try:
-                    self._catch_early()
-                    self._first()
+                    self._install_early_handlers()
+                    self._fetch_required()
                     return self._supervise()
                 except EarlySignal as error:
                     if error.status:
                         return error.status
-                    self._read_again()
+                    self._reload_settings()
                 finally:
                     if self._watch is not None:
                         self._watch.stop()
-                    if self._turn is not None:
-                        self._turn.stop()
+                    if self._slot is not None:
+                        self._slot.stop()
                     if self._status is not None:
                         self._status.stop()
                         self._status = None
 
     def status(self) -> dict[str, object]:
-        """Return what is going on; names of variables, never values."""
+        """Return the ``/status`` document, which has variable names but never
+        values.
+        """
         supervisor = self._supervisor
         core = supervisor.core if supervisor else None
         return {
@@ -156,13 +165,13 @@ class Runner:
         }
 
     def metrics(self) -> list[tuple[str, str, str, float]]:
-        """Return the figures of ``/metrics``."""
+        """Return the metrics for ``/metrics``."""
         counts = self._counts
         core = self._supervisor.core if self._supervisor else None
         return [
-            ("envconsul_changes_total", "counter", "Changed sets of variables.",
+            ("envconsul_changes_total", "counter", "Changes of the variables.",
              counts["changes"]),
-            ("envconsul_errors_total", "counter", "Questions to Consul that failed.",
+            ("envconsul_errors_total", "counter", "Failed requests to Consul.",
              counts["errors"]),
             ("envconsul_reloads_total", "counter", "Reloads of the settings.",
              counts["reloads"]),
@@ -174,8 +183,10 @@ class Runner:
              len(self._variables)),
         ]  # fmt: skip
 
-    def _catch_early(self) -> None:
-        """Let signals end it while there is no child to tell."""
+    def _install_early_handlers(self) -> None:
+        """Install the stop and reload handlers that apply until the child is
+        started.
+        """
 
         def stop(number: int, frame: FrameType | None) -> None:
             ours = number == self.config.kill_signal
@@ -190,10 +201,10 @@ class Runner:
         if self.config.reload_signal:
             signal.signal(self.config.reload_signal, reload)
 
-    def _first(self) -> None:
+    def _fetch_required(self) -> None:
         config = self.config
         started = time.monotonic()
-        complained = started
+        warned_at = started
         while True:
             self._fetch()
             missing = self._missing()
@@ -201,14 +212,14 @@ class Runner:
                 return
             now = time.monotonic()
             names = ", ".join(missing)
-            now_or_never = config.once or self._line.replace or self._line.prints
-            limit = 0.0 if now_or_never else config.missing_timeout
+            cannot_wait = config.once or self._line.replace or self._line.prints
+            limit = 0.0 if cannot_wait else config.missing_timeout
             if config.missing_timeout is not None:
                 limit = config.missing_timeout
             if limit is not None and now - started >= limit:
                 raise ToolError(exits.FAILED, f"required and missing: {names}")
-            if now - complained >= PATIENCE:
-                complained = now
+            if now - warned_at >= PATIENCE:
+                warned_at = now
                 config.journal.warn(f"waiting for: {names}")
             self._begin_status()
             time.sleep(POLL)
@@ -221,10 +232,10 @@ class Runner:
         backoff = common.backoff(config.values)
         tries = schema.get(config.values, "consul.retry.attempts")
         if cached is not None and not tries:
-            # There is something to start with: one try, the views do the rest.
+            # With a fallback available, try only once; the views retry later.
             backoff = common.Backoff(enabled=False)
         try:
-            answers = fetch_all(
+            results = fetch_all(
                 config.sources,
                 config.options,
                 config.max_stale,
@@ -235,21 +246,21 @@ class Runner:
         except ToolError as error:
             if cached is None or error.status == exits.BAD_CONFIG:
                 raise
-            what = f"the {len(cached)} variables kept" if cached else "no variables"
-            self._tell_once(f"{error}; going on with {what}")
+            what = f"{len(cached)} cached variables" if cached else "no variables"
+            self._warn_once(f"{error}; continuing with {what}")
             self._variables = cached
             return
-        self._variables = self._collect(answers)
-        self._keep()
+        self._variables = self._collect(results)
+        self._write_cache()
 
-    def _collect(self, answers: Mapping[Question, Answer]) -> Variables:
+    def _collect(self, results: Mapping[Question, Answer]) -> Variables:
         config = self.config
         return collect(
             config.sources,
-            answers,
+            results,
             sanitize=config.sanitize,
             upcase=config.upcase,
-            dropped=self._tell_once,
+            dropped=self._warn_once,
         )
 
     def _missing(self) -> list[str]:
@@ -259,12 +270,12 @@ class Runner:
             if encoded(name) not in self._variables
         ]
 
-    def _tell_once(self, text: str) -> None:
-        if text not in self._told:
-            self._told.add(text)
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
             self.config.journal.warn(text)
 
-    def _keep(self) -> None:
+    def _write_cache(self) -> None:
         cache = self.config.cache
         if cache is None or self._line.diff:
             return
@@ -279,7 +290,7 @@ class Runner:
         try:
             return cache.read() if cache else None
         except ValueError as error:
-            self._tell_once(f"{cache.path if cache else ''}: not used: {error}")
+            self._warn_once(f"{cache.path if cache else ''}: not used: {error}")
             return None
 
     def _supervise(self) -> int:
@@ -297,7 +308,7 @@ class Runner:
         if self._notifier is not None and self._notifier.active:
             # Timers run after the start of the child.
             supervisor.later("ready", time.monotonic(), self._notifier.ready)
-            supervisor.later("alive", time.monotonic(), self._alive)
+            supervisor.later("alive", time.monotonic(), self._heartbeat)
         if not config.once:
             begin = time.monotonic() + WATCH_DELAY
             supervisor.later("watch", begin, self._begin_watch)
@@ -305,8 +316,10 @@ class Runner:
                 supervisor.later("status", begin, self._begin_status)
         return supervisor.run()
 
-    def _alive(self) -> None:
-        """Give a service manager a sign of life, and again before it is due."""
+    def _heartbeat(self) -> None:
+        """Send a watchdog heartbeat to the service manager and schedule the next
+        one.
+        """
         supervisor, notifier = self._supervisor, self._notifier
         assert supervisor is not None
         assert notifier is not None
@@ -316,7 +329,7 @@ class Runner:
             f"{child}, {count} variables, {supervisor.core.restarts} restarts"
         )
         when = time.monotonic() + notifier.pause_s
-        supervisor.later("alive", when, self._alive)
+        supervisor.later("alive", when, self._heartbeat)
 
     def _wait_for_consul(self) -> None:
         self._counts["errors"] += 1
@@ -328,7 +341,7 @@ class Runner:
         return running and not self._missing()
 
     def _begin_status(self) -> None:
-        """Serve the status, if that is wanted, of a run that may take long."""
+        """Start the status server if it is configured and the run is long-lived."""
         line, address = self._line, self.config.http_addr
         brief = self.config.once or line.prints or line.replace
         if self._status is not None or brief or not address:
@@ -339,7 +352,7 @@ class Runner:
         try:
             self._status.start()
         except ToolError as error:
-            # The child is what matters: it runs on without being looked at.
+            # A failed status server must not stop the child.
             self.config.journal.error(str(error))
 
     def _begin_watch(self) -> None:
@@ -348,8 +361,8 @@ class Runner:
         supervisor = self._supervisor
         assert supervisor is not None
 
-        def on_answers(answers: dict[Question, Answer]) -> None:
-            supervisor.call(lambda: self._answered(watch, answers))
+        def on_results(results: dict[Question, Answer]) -> None:
+            supervisor.call(lambda: self._on_results(watch, results))
 
         def on_crash(reason: str) -> None:
             supervisor.call(lambda: self._crashed(reason))
@@ -357,7 +370,7 @@ class Runner:
         def on_error() -> None:
             self._counts["errors"] += 1
 
-        watch = Watch(self.config, on_answers, on_error, on_crash)
+        watch = Watch(self.config, on_results, on_error, on_crash)
         self._watch = watch
         watch.start()
 
@@ -368,20 +381,20 @@ class Runner:
         when = time.monotonic() + PATIENCE
         supervisor.later("watch", when, self._begin_watch)
 
-    def _answered(self, watch: Watch, answers: dict[Question, Answer]) -> None:
+    def _on_results(self, watch: Watch, results: dict[Question, Answer]) -> None:
         if watch is not self._watch:
             return
         before = self._variables
-        self._variables = self._collect(answers)
+        self._variables = self._collect(results)
         if missing := self._missing():
-            # A child that runs is better than one without what it needs.
+            # Keep the child running rather than restart it without required variables.
             names = ", ".join(missing)
             self.config.journal.warn(f"required and missing: {names}")
             self._variables = before
             return
         if self._variables != before:
             self._counts["changes"] += 1
-            self._keep()
+            self._write_cache()
         if self._forced:
             self._forced = False
             self._reloaded()
@@ -389,11 +402,13 @@ class Runner:
                 self._notifier.ready()
             if self.config.once:
                 watch.stop()
-        elif self._variables != self._acted_on:
+        elif self._variables != self._applied:
             self._settle()
 
     def _settle(self) -> None:
-        """Act ``min`` after the last change, at most ``max`` after the first."""
+        """Schedule the change ``min`` after the last update, at most ``max`` after the
+        first.
+        """
         least, most = self.config.settle
         now = time.monotonic()
         if self._first_change is None:
@@ -405,21 +420,22 @@ class Runner:
 
     def _settled(self) -> None:
         self._first_change = None
-        # Changed back meanwhile, or a child was started with it: nothing to do.
-        if self._variables != self._acted_on:
+        # Do nothing if the change was reverted or a new child already has it.
+        if self._variables != self._applied:
             self._apply()
 
     def _apply(self, *, force: bool = False) -> None:
         supervisor, config = self._supervisor, self.config
         assert supervisor is not None
         if config.on_change == "command" and supervisor.helping and not force:
-            # One command at a time: the newest variables come after this one.
+            # Run one command at a time; the latest variables are applied after it
+            # exits.
             self._settle()
             return
         if config.restart_lock and not force and config.on_change in _RESTARTS:
-            self._ask_for_turn()
+            self._request_slot()
             return
-        self._acted_on = self._variables
+        self._applied = self._variables
         if force or config.on_change in _RESTARTS:
             config.journal.info("the environment changed")
             supervisor.restart(force=force)
@@ -429,65 +445,73 @@ class Runner:
         elif config.on_change == "exit":
             supervisor.stop(exits.OK)
 
-    def _ask_for_turn(self) -> None:
-        """Wait for our turn; what changes until then comes with it."""
-        if self._turn is not None:
+    def _request_slot(self) -> None:
+        """Request a restart slot; changes during the wait join the same restart."""
+        if self._slot is not None:
             return
         from .rolling_restart import RestartSlot
 
         supervisor = self._supervisor
         assert supervisor is not None
-        self.config.journal.info(f"waiting for a turn at {self.config.restart_lock}")
-        self._turn = RestartSlot(
-            self.config,
-            lambda: supervisor.call(self._turn_came),
-            lambda: supervisor.call(self._turn_went),
+        self.config.journal.info(
+            f"waiting for a restart slot at {self.config.restart_lock}"
         )
-        self._turn.start()
+        self._slot = RestartSlot(
+            self.config,
+            lambda: supervisor.call(self._slot_granted),
+            lambda: supervisor.call(self._slot_released),
+        )
+        self._slot.start()
 
-    def _turn_came(self) -> None:
-        supervisor, turn = self._supervisor, self._turn
+    def _slot_granted(self) -> None:
+        supervisor, slot = self._supervisor, self._slot
         assert supervisor is not None
-        if turn is None:
+        if slot is None:
             return
-        if self._variables == self._acted_on:
-            # Changed back meanwhile, or a reload has restarted the child.
-            turn.finish(hold=False)
+        if self._variables == self._applied:
+            # The change was reverted, or a reload has already restarted the child.
+            slot.finish(hold=False)
             return
         self.config.journal.info("the environment changed")
         supervisor.restart()
         if self.config.on_change == "signal":
-            self._acted_on = self._variables
-            turn.finish()
+            self._applied = self._variables
+            slot.finish()
 
-    def _turn_went(self) -> None:
-        self._turn = None
-        if self._variables != self._acted_on:
+    def _slot_released(self) -> None:
+        self._slot = None
+        if self._variables != self._applied:
             self._settle()
 
     def _reloaded(self) -> None:
-        """Restart the child, unless it is to be kept when nothing is new for it."""
+        """Restart the child after a reload, unless ``on_reload`` skips an unchanged
+        child.
+        """
         if self.config.on_reload == "changed" and self._next() == self._given:
-            self._acted_on = self._variables
-            self.config.journal.info("nothing is new for the child")
+            self._applied = self._variables
+            self.config.journal.info(
+                "the child's command and environment are unchanged"
+            )
             return
         self._apply(force=True)
 
-    def _read_again(self) -> bool:
+    def _reload_settings(self) -> bool:
         try:
-            self.config = self._line.config(self._text)
+            self.config = self._line.config(self._environ)
         except ToolError as error:
-            self.config.journal.error(f"the settings stay as they were: {error}")
+            self.config.journal.error(f"keeping the previous settings: {error}")
             return False
         return True
 
     def _reload(self) -> None:
-        """Read the settings again; the child restarts, also when nothing changed."""
+        """Reload the settings and restart the watch, whose first result applies the
+        reload.
+        """
         supervisor = self._supervisor
         assert supervisor is not None
         if self._notifier is not None:
             self._notifier.reloading()
-        if not self._read_again():
+        if not self._reload_settings():
             if self._notifier is not None:
                 self._notifier.ready()
             return

@@ -1,8 +1,7 @@
-"""What variables come from: prefixes, single keys and services.
+"""The sources of variables: KV prefixes, single keys and services.
 
-Each source knows its question to the agent, and turns an answer into pairs of
-name and value, in the order in which they count. Sources with equal questions
-share one answer.
+Each source defines a query to the agent and converts its result to name-value pairs, in
+which later pairs override earlier ones. Sources with equal queries share one result.
 """
 
 from __future__ import annotations
@@ -18,9 +17,11 @@ if TYPE_CHECKING:
     from .json_flatten import Pairs
 
     Question: TypeAlias = tuple[str, tuple[tuple[str, str], ...]]
-    """Path, not yet encoded, and parameters."""
+    """A query to the agent: the unencoded path and the parameters."""
     Answer: TypeAlias = Any
-    """Of a KV question ``Pairs``, of a service's a list of JSON objects."""
+    """A query's result: ``Pairs`` for a KV query, or a list of JSON objects for a
+    service.
+    """
 
 FIELDS = ("id", "name", "address", "tag", "port")
 DEFAULT_SERVICE_FORMAT = "{{service}}/{{key}}"
@@ -36,16 +37,15 @@ class Source:
 
     question: Question
 
-    def variables(self, answer: Answer) -> Pairs:
-        """Return names (not yet sanitized) and values."""
+    def variables(self, result: Answer) -> Pairs:
+        """Convert the query result to variable names (not yet sanitized) and values."""
         raise NotImplementedError
 
 
 class Prefix(Source):
-    """All keys below a path, of whole segments unless ``raw``.
+    """All keys under a path, matched by whole segments unless ``raw`` is set.
 
-    With ``tree`` a value that is a JSON object or array is as many keys as it has
-    leaves.
+    With ``tree``, a JSON object or array value gives one variable per leaf.
     """
 
     def __init__(
@@ -58,27 +58,29 @@ class Prefix(Source):
         tree: bool = False,
     ) -> None:
         path, dc = split_datacenter(path)
-        self._below = path if raw or not path or path.endswith("/") else path + "/"
-        self._front = sanitized(path) + "_" if with_path else ""
+        self._prefix = path if raw or not path or path.endswith("/") else path + "/"
+        self._name_prefix = sanitized(path) + "_" if with_path else ""
         self._format = Format(format) if format else None
         self._tree = tree
-        self.question = (f"/v1/kv/{self._below}", (*_dc(dc), ("recurse", "")))
+        self.question = (f"/v1/kv/{self._prefix}", (*_dc(dc), ("recurse", "")))
 
-    def variables(self, answer: Answer) -> Pairs:
-        """See Source. The key equal to the path itself has no name."""
+    def variables(self, result: Answer) -> Pairs:
+        """Return a variable for each key under the path, but not for the path
+        itself.
+        """
         found: Pairs = []
-        for key, value in answer:
-            name = key.removeprefix(self._below).removeprefix("/")
+        for key, value in result:
+            name = key.removeprefix(self._prefix).removeprefix("/")
             if not name:
                 continue
-            for leaf, text in _leaves(self._front + name, value, tree=self._tree):
+            for leaf, text in _leaves(self._name_prefix + name, value, tree=self._tree):
                 shown = self._format({"key": leaf}) if self._format else leaf
                 found.append((shown, text))
         return found
 
 
 class Key(Source):
-    """One key under a name of its own; ``tree`` as for a prefix."""
+    """A single key with an explicit variable name; ``tree`` flattens a JSON value."""
 
     def __init__(self, name: str, path: str, *, tree: bool = False) -> None:
         path, dc = split_datacenter(path)
@@ -88,16 +90,16 @@ class Key(Source):
         self._tree = tree
         self.question = (f"/v1/kv/{path}", _dc(dc))
 
-    def variables(self, answer: Answer) -> Pairs:
-        """See Source."""
+    def variables(self, result: Answer) -> Pairs:
+        """Return the key's variable, or one variable per JSON leaf with ``tree``."""
         found: Pairs = []
-        for _, value in answer:
+        for _, value in result:
             found += _leaves(self._name, value, tree=self._tree)
         return found
 
 
 class Service(Source):
-    """A service's instances; of several the last one counts."""
+    """A service from the catalog; with several instances, the last one is used."""
 
     def __init__(self, query: str, formats: dict[str, str] | None = None) -> None:
         match = _SERVICE.fullmatch(query)
@@ -116,10 +118,10 @@ class Service(Source):
         path = f"/v1/catalog/service/{self._name}"
         self.question = (path, (*_dc(match["dc"] or ""), *params))
 
-    def variables(self, answer: Answer) -> Pairs:
-        """See Source. Several tags are joined by commas."""
+    def variables(self, result: Answer) -> Pairs:
+        """Return each instance's ID, name, address, comma-separated tags and port."""
         found: Pairs = []
-        for row in answer:
+        for row in result:
             values = {
                 "id": row.get("ServiceID", ""),
                 "name": row.get("ServiceName", ""),
@@ -134,7 +136,7 @@ class Service(Source):
 
 
 def split_datacenter(path: str) -> tuple[str, str]:
-    """Return the parts of ``path[@dc]``, one leading slash dropped."""
+    """Split ``path[@dc]`` into path and datacenter, removing one leading slash."""
     path, at, dc = path.removeprefix("/").partition("@")
     if at and not _DC.fullmatch(dc):
         raise FormatError(f'invalid datacenter "{dc}"')

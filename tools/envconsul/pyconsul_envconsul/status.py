@@ -1,4 +1,4 @@
-"""``envconsul status``: what a running instance says of itself, for people."""
+"""``envconsul status``: print a running instance's status in human-readable form."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def fetch(address: str) -> str:
-    """Return the state of the instance at ``-http-addr``: names, never values.
+    """Fetch and format the status of the instance at ``address``, without any values.
 
-    Raises ToolError (14) where none answers.
+    Raises ToolError (14) if no instance responds.
     """
     found: Any = ask(address)
     try:
@@ -26,7 +26,7 @@ def fetch(address: str) -> str:
 
 
 def overview(status: Mapping[str, Any]) -> str:
-    """Return lines for people of what ``/status`` says."""
+    """Format the ``/status`` document as human-readable lines."""
     child, counts = status["child"], status["counts"]
     runs = f"runs as process {child['pid']}" if child["running"] else "does not run"
     rows = [

@@ -1,8 +1,8 @@
-"""Views of all questions in a thread of its own, begun once the child runs.
+"""Watch all source queries in a separate thread, once the child is running.
 
-asyncio and the client are imported in that thread, off the start path and beside
-the supervisor, which hears signals meanwhile. Views retry for ever: a Consul
-that is away is no reason to end a child that runs.
+asyncio and the client are imported in that thread, so they do not delay startup and the
+supervisor can handle signals during the import. The views retry indefinitely, because
+an unreachable Consul is no reason to stop a running child.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ JOIN = 2.0
 
 
 class Watch:
-    """Calls ``on_answers`` once all have answered, and at each change.
+    """Calls ``on_answers`` once every query has a result, and again on each change.
 
-    All three functions are called in the thread of the views.
+    All three callbacks run in the watch's thread.
     """
 
     def __init__(
@@ -59,11 +59,11 @@ class Watch:
         self._thread = threading.Thread(target=self._run, name="views", daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the watch thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """End; nothing is called afterwards."""
+        """Stop watching; no callback runs afterwards."""
         with self._stop_lock:
             self._stopped = True
             loop, scope = self._loop, self._scope
@@ -78,8 +78,9 @@ class Watch:
 
             anyio.run(self._main)
         except Exception as error:
-            # Wrong TLS files after a reload, say: never silently without views.
-            self._on_crash(f"{type(error).__name__}: {_first(error)}")
+            # For example, invalid TLS files after a reload. Never stop watching
+            # silently.
+            self._on_crash(f"{type(error).__name__}: {_first_error(error)}")
 
     async def _main(self) -> None:
         import asyncio
@@ -110,7 +111,7 @@ class Watch:
                     for query in self._queries:
                         views.get(query)
                     await anyio.sleep_forever()
-        # Under the lock: a stop that found us running must find a loop.
+        # Clear the loop under the lock, so that ``stop`` never uses a closed loop.
         with self._stop_lock:
             self._loop = None
 
@@ -135,7 +136,7 @@ class Watch:
 
 
 def query_of(question: Question) -> Query:
-    """Return the view's query of a question."""
+    """Convert a source's query to the client library's ``Query``."""
     from pyconsul_client.queries import Kind, Query
 
     path, params = question
@@ -146,14 +147,14 @@ def query_of(question: Question) -> Query:
 
 
 def answer_of(query: Query, data: Any) -> Answer:
-    """Return a view's data in the form ``fetch.ask`` gives."""
+    """Convert a view's data to the result format of the ``fetch`` module."""
     if query.path.startswith(KV):
         pairs: list[KVPair] = data or []
         return [(pair.key, pair.raw) for pair in pairs]
     return data or []
 
 
-def _first(error: BaseException) -> BaseException:
+def _first_error(error: BaseException) -> BaseException:
     from typing import cast
 
     while isinstance(error, BaseExceptionGroup):

@@ -1,1 +1,1 @@
-"""pyconsul-replicate: copies KV trees from one cluster into others."""
+"""pyconsul-replicate: replicate KV trees from one cluster to others."""

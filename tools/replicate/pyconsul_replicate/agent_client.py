@@ -1,4 +1,4 @@
-"""One agent, asked over kept connections: as many as questions are under way."""
+"""An HTTP client for one agent, with one keep-alive connection per active request."""
 
 from __future__ import annotations
 
@@ -16,42 +16,46 @@ MAX_IDLE = 64
 
 
 class Agent:
-    """Asks one agent; every question names the datacenter."""
+    """Sends requests to one agent, all for the same datacenter."""
 
     def __init__(self, options: Options, datacenter: str = "") -> None:
         self._options = options
         self.datacenter = datacenter
-        """Sent as ``dc`` with every question, ``""`` for the agent's own."""
+        """Sent as ``dc`` with every request; ``""`` means the agent's own
+        datacenter.
+        """
         self._idle: list[FastConnection] = []
         self._closed = False
-        # The files of TLS are read for each connection: they may be renewed.
+        # Read the TLS files for each connection, because they might have been renewed.
         self._connect = connector(options, options.ssl_context)
         self._headers = header_lines(options, "pyconsul-replicate")
         self.requests = 0
 
     @property
     def name(self) -> str:
-        """Where it is, for messages."""
+        """The agent's URL and datacenter, for messages."""
         url = self._options.url
         return f"{url} ({self.datacenter})" if self.datacenter else url
 
     async def get(self, target: str, within: float = ANSWER_S) -> Response:
-        """Return the answer to GET; 404 is an answer, other errors raise.
+        """Send a GET request and return the response, which has status 200 or 404.
 
-        ``target`` is percent-encoded; ``within`` is in seconds, for all of it.
+        ``target`` is percent-encoded, and ``within`` is the total timeout in seconds.
         Raises TransportError or ApiError.
         """
-        answer = await self.ask("GET", target, within=within)
-        if answer.status not in (200, 404):
-            raise error_of(answer)
-        return answer
+        response = await self.ask("GET", target, within=within)
+        if response.status not in (200, 404):
+            raise error_of(response)
+        return response
 
     async def put(self, target: str, body: bytes) -> Response:
-        """Return the answer to PUT: 200 or 409; raises like :meth:`get`."""
-        answer = await self.ask("PUT", target, body)
-        if answer.status not in (200, 409):
-            raise error_of(answer)
-        return answer
+        """Send a PUT request and return a 200 or 409 response; raises like
+        :meth:`get`.
+        """
+        response = await self.ask("PUT", target, body)
+        if response.status not in (200, 409):
+            raise error_of(response)
+        return response
 
     async def ask(
         self,
@@ -60,7 +64,9 @@ class Agent:
         body: bytes | None = None,
         within: float = ANSWER_S,
     ) -> Response:
-        """Return any answer; raises TransportError."""
+        """Send a request and return the response, whatever its status; raises
+        TransportError.
+        """
         if self.datacenter:
             mark = "&" if "?" in target else "?"
             target = f"{target}{mark}dc={self.datacenter}"
@@ -82,7 +88,9 @@ class Agent:
                 self._idle.append(connection)
 
     def close(self) -> None:
-        """Close the connections that are free, and the others when they are."""
+        """Close idle connections now, and busy connections when their request
+        completes.
+        """
         self._closed = True
         while self._idle:
             self._idle.pop().close()

@@ -1,7 +1,7 @@
-"""Transactions of a plan: at most 64 operations and half a megabyte each.
+"""Split a plan into transactions of at most 64 operations and half a megabyte.
 
-Every operation is conditional (``cas``, ``delete-cas``): what changed at the
-destination since it was read, a lock that was taken included, is not overwritten.
+Every operation is conditional (``cas``, ``delete-cas``), so a key that changed or was
+locked at the destination since it was read is not overwritten.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from .plan import Delete, Write
 
 MAX_OPERATIONS = 64
 MAX_BODY = 500_000
-"""Bytes; the server's limit is 524,288 unless configured."""
+"""Maximum transaction size in bytes; the server's default limit is 524,288."""
 OVERHEAD = 120
-"""Bytes of one operation beside key and value."""
+"""Bytes per operation in addition to its key and value."""
 Operation = Write | Delete
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """A key to write whatever is there: the status, what a conflict overwrites."""
+    """An unconditional write, used for the status key and for conflict backups."""
 
     key: str
     value: str
-    """Base64."""
+    """The value, base64-encoded."""
     flags: int = 0
 
 
 class Fence(msgspec.Struct, frozen=True):
-    """A lock that must still be ours for a transaction to happen."""
+    """A lock that this instance must still hold for a transaction to commit."""
 
     key: str
     session: str
@@ -74,7 +74,7 @@ _DECODER = msgspec.json.Decoder(_Reply)
 
 
 def size_of(operation: Operation | Mark) -> int:
-    """Return about how many bytes an operation takes, at most."""
+    """Return an estimated upper bound of an operation's encoded size in bytes."""
     value = "" if isinstance(operation, Delete) else operation.value
     key = operation.key
     # JSON may need six bytes for a character of the key.
@@ -82,14 +82,16 @@ def size_of(operation: Operation | Mark) -> int:
 
 
 def too_large(operation: Operation) -> bool:
-    """Whether no transaction can carry it; a plain write can."""
+    """Return whether an operation is too large for a transaction and needs a plain
+    PUT.
+    """
     return size_of(operation) > MAX_BODY
 
 
 def batches(
     operations: Iterable[Operation], most: int = MAX_OPERATIONS
 ) -> Iterator[list[Operation]]:
-    """Yield what goes into one transaction each; none may be ``too_large``."""
+    """Group operations into transactions; no operation can be ``too_large``."""
     batch: list[Operation] = []
     size = 0
     for operation in operations:
@@ -104,7 +106,7 @@ def batches(
 
 
 def room(batch: Sequence[Operation], mark: Mark, most: int = MAX_OPERATIONS) -> bool:
-    """Whether the status fits into the transaction, too."""
+    """Return whether the status write also fits into the transaction."""
     size = sum(size_of(operation) for operation in batch) + size_of(mark)
     return len(batch) < most and size <= MAX_BODY
 
@@ -130,7 +132,9 @@ def indexes(body: bytes) -> dict[str, int]:
 
 
 def conflicts(body: bytes) -> dict[int, str]:
-    """Return number and reason of the operations a refused transaction fell over."""
+    """Return the error of each failed operation of a transaction, by operation
+    index.
+    """
     return {error.op_index: error.what for error in _decode(body).errors or []}
 
 

@@ -1,4 +1,4 @@
-"""The command ``pyconsul-replicate``."""
+"""The ``pyconsul-replicate`` command."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ USAGE = """\
 Usage: pyconsul-replicate [options]
        pyconsul-replicate status -status-addr=HOST:PORT
 
-  Copies KV trees from one datacenter or cluster into others, and keeps
-  them equal. Keys outside the trees are never touched. As the first word,
-  status shows what the instance at -status-addr does.
+  Replicates KV trees from one datacenter or cluster to others, and keeps them
+  in sync. Keys outside the trees are never touched. The status subcommand
+  shows the state of the instance that serves -status-addr.
 """
 
 
@@ -51,7 +51,7 @@ def _run(call: Call) -> int:
 
 def _show_status(address: str, form: str) -> int:
     if not address:
-        raise ToolError(exits.BAD_CONFIG, "status: -status-addr says where to ask")
+        raise ToolError(exits.BAD_CONFIG, "status: -status-addr is required")
     from pyconsul_client.tool.status import as_json
 
     from .status import fetch
@@ -65,7 +65,7 @@ REPLICATE = Tool(
     _run,
     FLAGS,
     version=f"{NAME} v{{}}",
-    verbs={"status": "Show what a running instance does."},
+    verbs={"status": "Show the status of a running instance."},
 )
 
 

@@ -1,4 +1,4 @@
-"""Settings of the replicator: flags over environment over files."""
+"""The replicator's settings. Flags override the environment, which overrides files."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 DEFAULT_STATUS_DIR = "service/consul-replicate/statuses"
 ATTEMPTS = 12
-"""Tries of a run that ends, as everywhere."""
+"""Default number of attempts in a ``-once`` run, as in the other tools."""
 GROUP = "Replication Options"
 SAFETY = "Safety Options"
 
 
 class SideBlock(Block):
-    """``source``, and the base of ``destination``: an agent."""
+    """The agent connection keys that ``source`` and ``destination`` blocks share."""
 
     address = field(text, "", flag="")
     token = field(text, "")
@@ -57,10 +57,15 @@ class SourceBlock(SideBlock):
     """``source``: the agent to read from."""
 
     address = field(
-        text, "", "Agent to read from, where it is not reached through the "
-        "destination's.", flag="source-addr")  # fmt: skip
+        text,
+        "",
+        "Agent to read from, if the destination's agent cannot reach the source.",
+        flag="source-addr",
+    )
     token = field(text, "", "ACL token of the source.")
-    token_file = field(text, "", "File with that token.", offers="files")
+    token_file = field(
+        text, "", "File that contains the source's ACL token.", offers="files"
+    )
 
 
 class DestinationBlock(SideBlock):
@@ -70,28 +75,31 @@ class DestinationBlock(SideBlock):
 
 
 class ExcludeBlock(Block):
-    """``exclude``."""
+    """An ``exclude`` block: a prefix of source keys that are not replicated."""
 
     source = field(text, "")
 
 
 class ExcludeMatchBlock(Block):
-    """``exclude_matches``."""
+    """An ``exclude_matches`` block: a pattern of source keys that are not
+    replicated.
+    """
 
     pattern = field(text, "")
 
 
 class LeaderBlock(Block):
-    """``leader``: one of several instances works."""
+    """The ``leader`` block, which elects one active instance among several."""
 
     enabled = maybe(
         boolean,
-        "Work only while leading among the instances with the same prefixes.",
+        "Elect a leader among the instances with the same prefixes, and replicate "
+        "only as the leader.",
         flag="leader",
     )
     key = field(
-        text, "", "Key to compete for; switches -leader on. The default follows from "
-        "the prefixes.", offers="keys")  # fmt: skip
+        text, "", "Lock key for the leader election; implies -leader. The default is "
+"derived from the prefixes.", offers="keys")  # fmt: skip
     ttl = field(duration, "10s", "TTL of the leader's session.")
 
 
@@ -105,7 +113,7 @@ class PrefixBlock(Block):
 
 
 class RewriteBlock(Block):
-    """``rewrite``: what changes in values."""
+    """A ``rewrite`` block: a regex replacement that is applied to values."""
 
     match = field(text, "")
     replace = field(text, "")
@@ -117,63 +125,70 @@ class Keys(common.Common, group=GROUP):
     allow_loop = field(
         boolean,
         False,
-        "Copy although the source is itself copied from the destination.",
+        "Replicate even if the source is itself replicated from the destination.",
         group=SAFETY,
     )
     allow_mass_delete = field(
         boolean,
         False,
-        "Carry out deletes that are refused otherwise: an empty source, too many, "
-        "a source whose index went back.",
+        "Allow deletes even if the source is empty, its index went backwards, or "
+        "they exceed -max-deletes.",
         group=SAFETY,
     )
     conflict = maybe(
         one_of(*POLICIES),
-        "Copy in both directions. Of a key that changed at both sides: refuse leaves "
-        "both alone; the version of source, of destination, or the one seen last wins.",
+        "Replicate in both directions with this conflict policy: refuse leaves both "
+        "versions unchanged; source, destination or last (seen) selects the winner.",
     )
     delete = field(boolean, True, flag="")
     delete_after = field(
         duration,
         "0s",
-        "How long a key must be gone before it is deleted.",
+        "How long a key must be missing from the source before it is deleted.",
         group=SAFETY,
     )
     destination = many(DestinationBlock)
     dry_run = field(
         boolean, False,
-        "Show what would change, change nothing. Exit status 2: something would.",
+        "Print the changes without applying them; exit status 2 if there are any.",
     )  # fmt: skip
     exclude = many(ExcludeBlock)
     exclude_matches = many(ExcludeMatchBlock)
     filter = field(
-        text, "", "Expression over Key, Value and Flags that pairs must fulfil."
+        text,
+        "",
+        "Replicate only keys that match this expression over Key, Value and Flags.",
     )
     leader = maybe_one(LeaderBlock)
     locks = field(
         one_of(*LOCK_POLICIES),
         "skip",
-        "Keys of locks and semaphores: skip, warn (copy, and say so) or copy.",
+        "How to treat lock and semaphore keys: skip, warn (copy with a warning) or "
+        "copy.",
         group=SAFETY,
     )
     max_deletes = maybe(
         number,
-        "Most deletes in one pass. The default is 100, or a tenth of the keys there.",
+        "Maximum number of deletes per pass. The default is 100 or a tenth of the "
+        "destination's keys, whichever is larger.",
         group=SAFETY,
     )
     max_stale = field(
-        duration, "0s", "Age of an answer that is believed; 0 asks the leader."
+        duration,
+        "0s",
+        "Maximum staleness of a response. Use 0 to always read from the leader.",
     )
-    once = field(boolean, False, "Copy once and end; wait for all prefixes.")
+    once = field(boolean, False, "Replicate all prefixes once and exit.")
     origin = field(
         boolean, False,
-        "Mark copies in the high bits of their flags with the datacenter they come "
-        "from; copy and change only what is each datacenter's own.",
+        "Tag replicated keys with their source datacenter in the high bits of their "
+"flags. Tagged keys are not replicated further, and a destination's own keys "
+"are not changed.",
     )  # fmt: skip
     prefix = many(PrefixBlock)
     push = field(
         boolean, False,
-        "Read from the agent of -consul-addr, write to those of -dest-addr.",
+        "Read from the agent at -consul-addr and write to the agents at -dest-addr.",
     )  # fmt: skip
     reconcile_interval = field(duration, "60s", "Time between full comparisons.")
     rewrite = many(RewriteBlock)
@@ -182,12 +197,12 @@ class Keys(common.Common, group=GROUP):
         text, "", "HOST:PORT or unix:PATH for /metrics, /status and /health."
     )
     status_dir = field(
-        text, DEFAULT_STATUS_DIR, "Folder of the status keys.", offers="keys"
+        text, DEFAULT_STATUS_DIR, "KV prefix of the status keys.", offers="keys"
     )
     verify = field(
         boolean, False,
-        "Compare with what the leaders say and end; with -once, after the copy. "
-        "Exit status 2: they differ.",
+        "Compare both sides with consistent reads and exit; with -once, after "
+"replicating. Exits with status 2 if they differ.",
     )  # fmt: skip
 
 
@@ -197,23 +212,27 @@ _LISTS = {
     "exclude-match": ("exclude_matches", "pattern"),
     "dest-addr": ("destination", "address"),
 }
-"""Flags for one key of a block each, by their names."""
+"""Maps repeatable flags to the block and key that each value sets."""
 FLAGS = [
     *setting_flags(KEYS, {"source-ca-cert": "source.ssl.ca_cert"}),
     STATUS_FORMAT,
     Flag(
-        "prefix", "SRC@DC[:DST], or key:KEY@DC[:DST].", KEY, multiple=True, group=GROUP
+        "prefix",
+        "Prefix or key to replicate, as SRC@DC[:DST] or key:KEY@DC[:DST].",
+        KEY,
+        multiple=True,
+        group=GROUP,
     ),
     Flag(
         "exclude",
-        "Text prefix of source keys to leave out.",
+        "String prefix of source keys to exclude.",
         KEY,
         multiple=True,
         group=GROUP,
     ),
     Flag(
         "exclude-match",
-        "Glob, or re:REGEX, of source keys to leave out.",
+        "Glob, or re:REGEX, of source keys to exclude.",
         multiple=True,
         group=GROUP,
     ),
@@ -225,14 +244,14 @@ FLAGS = [
 
 
 class Side(msgspec.Struct, frozen=True):
-    """An agent and the datacenter asked for through it."""
+    """An agent, and the datacenter that is accessed through it."""
 
     options: Options
     datacenter: str = ""
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything a run needs."""
+    """The complete validated settings of a run."""
 
     values: Values
     pairs: list[Pair]
@@ -245,17 +264,17 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_stale: float
     election: Election | None
     conflict: str
-    """Who wins where both sides are written; ``""``: one direction."""
+    """The conflict policy for two-way replication; ``""`` means one-way."""
 
     @property
     def attempts_given(self) -> bool:
-        """Whether the user limited the tries."""
+        """Whether the user set ``consul.retry.attempts``."""
         return schema.get(self.values, "consul.retry.attempts") is not None
 
 
 def load(call: Call, environ: Mapping[str, str]) -> Config:
     """Return the settings; raises FlagError, SettingsError or OptionsError."""
-    values = common.load(call.many("config"), environ, _given(call), KEYS)
+    values = common.load(call.many("config"), environ, _flag_values(call), KEYS)
     for layer in (values.get("source", {}), *values.get("destination", [])):
         if "ssl" in layer:
             layer["ssl"].setdefault("enabled", True)
@@ -298,9 +317,9 @@ def load(call: Call, environ: Mapping[str, str]) -> Config:
         of_source = values.get("consul", {}) if given.push else values["source"]
         source = Side(_connect(of_source))
     once = copies or dry_run or verify
-    looks = dry_run or (verify and not copies)
-    if once and rules.delete_after and not looks:
-        raise SettingsError("delete_after: a run with -once cannot wait; a daemon can")
+    compare_only = dry_run or (verify and not copies)
+    if once and rules.delete_after and not compare_only:
+        raise SettingsError("delete_after: cannot be used with -once")
     return Config(
         values=values,
         pairs=pairs,
@@ -311,7 +330,7 @@ def load(call: Call, environ: Mapping[str, str]) -> Config:
             status_dir=status_dir,
             dry_run=dry_run,
             verify=verify,
-            look_only=looks,
+            look_only=compare_only,
             allow_loop=given.allow_loop,
             addressed=addressed,
             reconcile_s=given.reconcile_interval or 1e9,
@@ -321,12 +340,12 @@ def load(call: Call, environ: Mapping[str, str]) -> Config:
         once=once,
         status_addr=given.status_addr,
         max_stale=given.max_stale,
-        election=None if looks else election,
+        election=None if compare_only else election,
         conflict=given.conflict or "",
     )
 
 
-def _given(call: Call) -> Values:
+def _flag_values(call: Call) -> Values:
     values = call.settings()
     for name, (path, key) in _LISTS.items():
         if name in call.given:
@@ -349,7 +368,7 @@ def _flag_pair(word: str, addressed: bool) -> Pair:
 def _file_pair(block: PrefixBlock, addressed: bool) -> Pair:
     datacenter = block.datacenter
     try:
-        # The source may hold the short form of the flag.
+        # ``source`` can use the flag's ``SRC@DC[:DST]`` syntax.
         if "@" in block.source and datacenter is None:
             pair = parse_pair(block.source)
         else:
@@ -364,7 +383,7 @@ def _file_pair(block: PrefixBlock, addressed: bool) -> Pair:
 
 
 def _check_overlaps(pairs: list[Pair]) -> None:
-    """Refuse two prefixes that would delete each other's keys."""
+    """Reject overlapping destinations, which would delete each other's keys."""
     for at, left in enumerate(pairs):
         for right in pairs[:at]:
             if left.only_key and right.only_key:
@@ -379,7 +398,7 @@ def _check_overlaps(pairs: list[Pair]) -> None:
 
 
 def _check_directions(given: Keys, pairs: list[Pair], rules: Rules) -> None:
-    """Refuse what has no meaning when keys are written at both sides."""
+    """Reject settings that are incompatible with ``origin`` or two-way replication."""
     if rules.origin and (given.conflict or rules.locks != "skip"):
         raise SettingsError('origin: not with conflict, and only with locks = "skip"')
     if not given.conflict:
@@ -389,13 +408,15 @@ def _check_directions(given: Keys, pairs: list[Pair], rules: Rules) -> None:
             'conflict: not with filter or rewrite, and only with locks = "skip"'
         )
     if len(given.destination) > 1:
-        raise SettingsError("conflict: one destination, not several")
+        raise SettingsError(
+            "conflict: two-way replication supports only one destination"
+        )
     for at, left in enumerate(pairs):
         for right in pairs[:at]:
             if overlap(left.source, right.source):
                 raise SettingsError(
                     f'conflict: the sources "{right.source}" and "{left.source}" '
-                    "overlap, and are written, too"
+                    "overlap, and two-way replication writes to both"
                 )
 
 
@@ -408,7 +429,7 @@ def _check_push(values: Values, addressed: bool) -> None:
 
 
 def _election(given: Keys, pairs: list[Pair]) -> Election | None:
-    """Return how a leader is chosen, ``None`` where none is."""
+    """Return the leader election settings, or ``None`` if election is disabled."""
     leader, retry = given.leader, given.consul.retry
     if leader is None or leader.enabled is False:
         return None
@@ -432,7 +453,7 @@ def _destinations(values: Values, *, push: bool) -> list[Side]:
     for block in blocks:
         where = {key: value for key, value in block.items() if key != "datacenter"}
         if "address" not in where or (len(blocks) == 1 and not push):
-            # The same agent, or the only one: the common settings hold, too.
+            # Inherit the ``consul`` settings for the same agent or a sole destination.
             where = schema.merge(consul, where, common.Consul.keys)
         sides.append(Side(_connect(where), block.get("datacenter", "")))
     return sides

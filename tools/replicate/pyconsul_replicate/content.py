@@ -1,4 +1,4 @@
-"""What happens to a pair on its way: ``filter`` chooses, ``rewrite`` changes values."""
+"""Content rules: ``filter`` selects KV pairs, and ``rewrite`` changes their values."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from .model import MAX_PATTERN, Entry, Rules
 
 
 class Content:
-    """The rules about content, compiled. ValueError names a bad one."""
+    """The compiled filter and rewrite rules; an invalid rule raises ValueError."""
 
     def __init__(self, rules: Rules) -> None:
         self._select = None
         if rules.select:
-            # Few runs have one, and its language takes a while to load.
+            # Imported lazily, because filters are rare and their module is slow to
+            # load.
             from .select import compile_select
 
             self._select = compile_select(rules.select)
@@ -28,15 +29,15 @@ class Content:
 
     @property
     def chooses(self) -> bool:
-        """Whether some pairs may be left out for what they hold."""
+        """Whether a filter is configured."""
         return self._select is not None
 
     def selects(self, entry: Entry) -> bool:
-        """Whether a pair takes part."""
+        """Return whether an entry passes the filter."""
         return self._select is None or self._select(entry)
 
     def rewritten(self, entry: Entry) -> Entry:
-        """Return the pair as it is to be at the destination, its key untouched."""
+        """Return the entry with the rewrite rules applied to its value."""
         if not self._rewrites or not entry.value:
             return entry
         before = b64decode(entry.value).decode("latin-1")
@@ -52,10 +53,10 @@ class Content:
 def compile_rewrites(
     rewrites: Sequence[tuple[str, str]],
 ) -> list[tuple[PythonRegex, str]]:
-    r"""Return the pairs for texts with a character a byte; ``\1`` and ``\g<name>``
-    name groups.
+    r"""Compile rewrite rules for values decoded as Latin-1, one character per byte.
 
-    Raises ValueError for a bad pattern or replacement.
+    ``\1`` and ``\g<name>`` refer to groups. Raises ValueError for an invalid pattern or
+    replacement.
     """
     found: list[tuple[PythonRegex, str]] = []
     for match, replacement in rewrites:

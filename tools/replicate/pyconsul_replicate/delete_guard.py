@@ -1,4 +1,4 @@
-"""What stands between a plan and its deletes: grace, the leader's word, limits."""
+"""Safety checks for deletes: grace period, confirmation by consistent reads, limits."""
 
 from __future__ import annotations
 
@@ -16,26 +16,27 @@ from .plan import Delete, refusal
 from .store import Status, Store
 
 FEW = 16
-"""Deletes up to which each key is asked for alone."""
+"""Up to this many deletes are confirmed with one read per key."""
 WINDOW_S = 60.0
-"""Deletes of so long count together: a tree that goes away bit by bit is one that
-goes away."""
+"""Deletes within this many seconds count toward one limit, so that the gradual deletion
+of a tree is also caught.
+"""
 
 
 class PassContext(msgspec.Struct, frozen=True):
-    """What a pass knows beside its plan."""
+    """The state of both sides that ``Guard`` needs to check a pass's deletes."""
 
     known: int
-    """Source keys that take part."""
+    """The number of source keys that are replicated."""
     held: int
-    """Keys in the tree of the destination."""
+    """The number of keys in the destination tree."""
     status: Status
     cluster: str
-    """Of the source, ``""`` where unknown."""
+    """The source cluster's trust domain, or ``""`` if it is unknown."""
 
 
 class Guard:
-    """Decides on the deletes of one job; ``clock`` counts seconds."""
+    """Decides which deletes of one job are safe; ``clock`` returns seconds."""
 
     def __init__(
         self,
@@ -51,29 +52,35 @@ class Guard:
         self._takes = takes
         self._clock = clock
         self._missing: dict[str, float] = {}
-        """Destination keys whose source is gone, and since when."""
-        self._asked = 0.0
+        """Destination keys that are missing at the source, with the time first
+        noticed.
+        """
+        self._checked_at = 0.0
         self._recent: deque[tuple[float, int]] = deque()
 
     @property
     def waiting(self) -> int:
-        """How many deletes wait for their grace to end."""
+        """The number of deletes that are in their grace period."""
         return len(self._missing)
 
     @property
     def next_due(self) -> float:
-        """Return when the next delete is due, on the clock; for ever if none."""
+        """The clock time at which the next grace period ends, or infinity."""
         grace = self._rules.delete_after
-        # What was due and is still there waits for the next full pass.
+        # An overdue delete that was not applied waits for the next full pass.
         times = (at + grace for at in self._missing.values())
-        return min((at for at in times if at > self._asked), default=float("inf"))
+        return min((at for at in times if at > self._checked_at), default=float("inf"))
 
     def due(self, deletes: list[Delete], *, whole: bool) -> list[Delete]:
-        """Return those whose grace is over; ``whole``: there are no others."""
+        """Return the deletes whose grace period is over.
+
+        ``whole`` means that ``deletes`` is complete, so other pending deletes are
+        dropped.
+        """
         grace = self._rules.delete_after
         if not grace:
             return deletes
-        now = self._asked = self._clock()
+        now = self._checked_at = self._clock()
         if whole:
             keys = {delete.key for delete in deletes}
             self._missing = {k: at for k, at in self._missing.items() if k in keys}
@@ -82,34 +89,37 @@ class Guard:
         return [d for d in deletes if now - self._missing[d.key] >= grace]
 
     def back(self, key: str) -> None:
-        """A key is at the source, or gone at the destination: nothing waits."""
+        """Cancel a key's pending delete, because it reappeared or was deleted."""
         self._missing.pop(key, None)
 
     def carried_out(self, count: int) -> None:
-        """So many deletes were done."""
+        """Record ``count`` completed deletes toward the limit."""
         if count:
             self._recent.append((self._clock(), count))
 
     async def confirm(
-        self, deletes: list[Delete], sight: PassContext
+        self, deletes: list[Delete], context: PassContext
     ) -> tuple[list[Delete], str]:
-        """Return the deletes a proven leader of the source agrees to, or why none."""
+        """Confirm deletes with consistent reads of the source, and apply the limits.
+
+        Returns the confirmed deletes and ``""``, or no deletes and the reason.
+        """
         if not deletes:
             return [], ""
         pair, source = self._pair, self._source
         index = await source.kv_index()
         keys = [pair.to_source(delete.key) for delete in deletes]
-        # Each alone, or a sample: a listing leaves out what the token may not
-        # read, where a read of one key is refused.
-        some = keys if len(keys) <= FEW else keys[:: len(keys) // FEW]
+        # Read each key or a sample: a listing silently omits keys that the token cannot
+        # read, but a single-key read is denied.
+        sample = keys if len(keys) <= FEW else keys[:: len(keys) // FEW]
         try:
-            there = await asyncio.gather(*map(source.exists, some))
+            there = await asyncio.gather(*map(source.exists, sample))
         except ApiError as error:
             if error.status != 403:
                 raise
             return [], f"refusing {len(keys)} deletes: the source may not be read"
-        alive = {key for key, found in zip(some, there, strict=True) if found}
-        left = sight.known
+        alive = {key for key, found in zip(sample, there, strict=True) if found}
+        left = context.known
         if len(keys) > FEW:
             names = await self._names()
             alive |= names
@@ -123,16 +133,16 @@ class Guard:
             pair,
             self._rules,
             deletes=len(confirmed),
-            recent=self._recently(),
+            recent=self._recent_deletes(),
             source_keys=left,
-            destination_keys=sight.held,
+            destination_keys=context.held,
             source_index=index,
-            last_index=sight.status.source_index,
-            clusters=(sight.cluster, sight.status.cluster),
+            last_index=context.status.source_index,
+            clusters=(context.cluster, context.status.cluster),
         )
         return ([], reason) if reason else (confirmed, "")
 
-    def _recently(self) -> int:
+    def _recent_deletes(self) -> int:
         start = self._clock() - WINDOW_S
         while self._recent and self._recent[0][0] < start:
             self._recent.popleft()

@@ -1,7 +1,7 @@
-"""Several instances, one that works: a lock at the destination of its jobs.
+"""Leader election among replicator instances, using a lock at the destination.
 
-The leader's transactions depend on its session (``check-session``): one that
-was paused and has lost the lock writes nothing more.
+The leader's transactions depend on its session (``check-session``), so an instance that
+was paused and lost the lock can no longer write.
 """
 
 from __future__ import annotations
@@ -30,18 +30,22 @@ DEFAULT_TTL_S = 10.0
 
 
 class Election(msgspec.Struct, frozen=True, kw_only=True):
-    """How a leader is chosen."""
+    """The settings of the leader election."""
 
     key: str
-    """What instances compete for; those of one key do the same work."""
+    """The lock key; instances that share it do the same work."""
     ttl: float = DEFAULT_TTL_S
-    """Seconds, 10 to 86400: others take over within two of it."""
+    """The session TTL, 10 to 86400 seconds; another instance takes over within two
+    TTLs.
+    """
     retries: int | None = None
-    """Errors in a row that waiting bears; ``None``: any number."""
+    """Consecutive errors tolerated while waiting for the lock; ``None`` for no
+    limit.
+    """
 
 
 def default_key(pairs: Sequence[Pair]) -> str:
-    """Return the key of all instances with the same prefixes."""
+    """Return the lock key that all instances with the same prefixes share."""
     text = "\n".join(sorted(f"{pair.datacenter} {pair.status_name}" for pair in pairs))
     name = hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
     return f"{LEADER_DIR}/{name}"
@@ -55,11 +59,11 @@ async def lead(
     journal: ToolLogger,
     work: Callable[[], Awaitable[int]],
 ) -> int:
-    """Do the work whenever we lead, until it ends; return what it returned.
+    """Run ``work`` whenever this instance is the leader, and return its final result.
 
-    Raises ClientError when the key is used for something else.
+    Raises ClientError if the key is used for something else.
     """
-    # Only who asks for it pays for loading the library.
+    # Imported lazily, so that runs without an election do not load the lock library.
     from pyconsul_client.client import Client
     from pyconsul_client.lock_keys import Mutex
     from pyconsul_client.locks import Lock as MakeLock
@@ -68,8 +72,8 @@ async def lead(
 
     where = copy.copy(options)
     where.datacenter = datacenter
-    place = f"{socket.gethostname()} {os.getpid()}"
-    # Whoever held it can write no more: nothing to wait for.
+    identity = f"{socket.gethostname()} {os.getpid()}"
+    # Fencing stops the previous leader's writes, so no lock delay is needed.
     rules = LockRules(ttl=election.ttl, lock_delay=0.0, retries=election.retries)
 
     async with Client(options=where) as client:
@@ -77,11 +81,11 @@ async def lead(
         def make_lock() -> Lock:
             for job in jobs:
                 job.counters.leading = False
-            mutex = Mutex(client.kv, election.key, place.encode())
+            mutex = Mutex(client.kv, election.key, identity.encode())
             return MakeLock(client.session, mutex, name="replicate", rules=rules)
 
         async def leading(lock: Lock) -> int:
-            journal.info(f"leading by {election.key}")
+            journal.info(f"acquired leadership at {election.key}")
             for job in jobs:
                 job.destination.fence = Fence(election.key, lock.session)
                 job.counters.leading = True
@@ -89,7 +93,7 @@ async def lead(
                 return await work()
             finally:
                 if not lock.held:
-                    journal.warn(f"not leading any more by {election.key}")
+                    journal.warn(f"lost leadership at {election.key}")
 
-        journal.info(f"waiting to lead by {election.key}")
+        journal.info(f"waiting for leadership at {election.key}")
         return await while_leading(make_lock, leading)

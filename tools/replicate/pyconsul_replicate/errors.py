@@ -6,20 +6,22 @@ from pyconsul_client.errors import ClientError, ProtocolError
 
 
 class ReplyError(ProtocolError):
-    """An answer is not what it should be."""
+    """The agent's response is malformed."""
 
 
 class RefusedError(ClientError):
-    """The pass was carried out but for its deletes; the text says why."""
+    """A pass left blocked deletes or open conflicts; the message gives the reason."""
 
 
 class LeadLostError(ClientError):
-    """Another instance leads: nothing was written."""
+    """This instance is no longer the leader, so the transaction wrote nothing."""
 
 
 class SetupError(ClientError):
-    """The two sides cannot be put together: same datacenter, a loop."""
+    """The source and destination are the same datacenter or form a replication loop."""
 
 
 class OvertakenError(ClientError):
-    """Another instance of a two-way job works: nothing was written."""
+    """Another instance of a two-way job wrote first, so the transaction wrote
+    nothing.
+    """

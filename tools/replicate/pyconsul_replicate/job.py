@@ -1,8 +1,8 @@
-"""One tree into one destination: a full pass, and then following changes.
+"""One-way replication of one tree to one destination.
 
-A pass reads both sides and compares by content. Following asks blocking
-queries over pieces of the tree (``partition.py``) and writes what changed. Every
-write is conditional; whatever is unexpected leads back to a full pass.
+A full pass reads both sides and compares their content. After that, blocking queries
+watch pieces of the tree (``partition.py``), and only the changes are written. Every
+write is conditional, and anything unexpected triggers another full pass.
 """
 
 from __future__ import annotations
@@ -29,12 +29,13 @@ from .store import Listing, Status, Store, status_value
 
 IN_FLIGHT = 3
 MAX_PASSES = Limit(5, "replicate_passes")
-"""Passes in a row that find the destination changed under their hands; the job fails,
-and is tried again."""
+"""Consecutive passes that conflict with concurrent writes at the destination; the job
+then fails and is retried.
+"""
 
 
 class Job:
-    """Copies a pair; errors are ClientErrors."""
+    """Replicates one prefix in one direction; failures raise ClientError."""
 
     def __init__(
         self,
@@ -56,32 +57,32 @@ class Job:
         self.counters = Counters()
         self.accept = Filter(pair, rules)
         self.known: dict[str, int] = {}
-        """The source keys that take part, with their indexes."""
+        """The replicated source keys, with their modify indexes."""
         self.index = 0
         self.journal = journal
         self._progress = progress
         self._show = show
-        self._held: dict[str, Held] = {}
+        self._destination_keys: dict[str, Held] = {}
         self._status = Status()
         self._status_key = f"{settings.status_dir.strip('/')}/{pair.status_name}"
         self._datacenters = (pair.datacenter, "")
         self._cluster = ""
         self._warn = Warner(journal, rules)
-        self._left: set[str] = set()
-        """Source keys that the filter left out when last seen."""
+        self._filtered_out: set[str] = set()
+        """Source keys that the filter excluded when they were last seen."""
         self.guard = Guard(pair, rules, source, self.accept.takes)
         self.counters.behind_since = time.time()
 
     @property
     def name(self) -> str:
-        """The job in messages."""
+        """The job's source and destination, for messages."""
         datacenter = self._datacenters[0]
         left = (self.pair.source or "/") + (f"@{datacenter}" if datacenter else "")
         right = f"{self.destination.agent.name} {self.pair.destination or '/'}"
         return f"{left} to {right}"
 
     async def check(self) -> None:
-        """Raise SetupError for one cluster on both sides, and for a loop."""
+        """Raise SetupError if both sides are one cluster or form a replication loop."""
         settings = self.settings
         self._datacenters = await check_sides(
             self.pair, self.source, self.destination, addressed=settings.addressed
@@ -95,10 +96,10 @@ class Job:
         self._cluster = await self.source.cluster()
 
     async def check_loop(self) -> None:
-        """Raise SetupError when the source is copied from the destination.
+        """Raise SetupError if the source is replicated from the destination.
 
-        Asked again after a pass: of two that begin at once, one sees the other's
-        status key.
+        This check is repeated after a pass, so that one of two jobs that start
+        simultaneously sees the other's status key.
         """
         settings = self.settings
         if not settings.allow_loop:
@@ -108,20 +109,22 @@ class Job:
             )  # fmt: skip
 
     async def verify(self) -> bool:
-        """Compare with what leaders say; show the differences, true if none."""
-        here, there, found = await self._compare(consistent=True)
+        """Compare with consistent reads, print the differences, and return whether
+        equal.
+        """
+        source_listing, there, found = await self._compare(consistent=True)
         held = {entry.key: entry for entry in there.entries}
-        self._tell(found, held)
-        total = sum(size(entry.value) for entry in here.entries)
+        self._print_plan(found, held)
+        total = sum(size(entry.value) for entry in source_listing.entries)
         if not self._changes(found):
             self._show(f"# {self.name}: {found.unchanged} keys equal, {total} bytes")
         return not self._changes(found)
 
     async def show(self) -> bool:
-        """Show what a pass would change; true if nothing."""
+        """Print what a pass would change; return ``True`` if nothing would."""
         _, there, found = await self._compare()
         held = {entry.key: entry for entry in there.entries}
-        self._tell(found, held)
+        self._print_plan(found, held)
         limit = refusal(
             self.pair,
             self.rules,
@@ -136,23 +139,27 @@ class Job:
         return not self._changes(found)
 
     async def once(self) -> None:
-        """Make the destination equal; raises RefusedError for refused deletes."""
+        """Sync the destination with the source; raise RefusedError for blocked
+        deletes.
+        """
         for _ in range(MAX_PASSES):
             if await self._pass():
                 return
         raise ApiError(500, f"{self.name}: the destination keeps changing")
 
     async def _pass(self) -> bool:
-        """Carry out one full pass; false when keys changed meanwhile."""
-        (here, there, found), status, index = await asyncio.gather(
+        """Run one full pass; return ``False`` if destination keys changed
+        concurrently.
+        """
+        (source_listing, there, found), status, index = await asyncio.gather(
             self._compare(),
             self.destination.status(self._status_key),
             self.source.kv_index(),
         )
         self._status = status
-        self.index = here.index
-        self._left = set(found.left)
-        self._held = {
+        self.index = source_listing.index
+        self._filtered_out = set(found.left)
+        self._destination_keys = {
             entry.key: Held(
                 entry.modify_index, bool(entry.session), self.accept.ours(entry)
             )
@@ -165,14 +172,14 @@ class Job:
         counters.source_index = index
         counters.skipped_locked = len(found.locked)
         due = self.guard.due(found.deletes, whole=True)
-        deletes, refused = await self.guard.confirm(due, self._sight())
-        clean = await self._carry_out(found.writes, deletes, here.index, index)
+        deletes, refused = await self.guard.confirm(due, self._pass_context())
+        clean = await self._execute(found.writes, deletes, source_listing.index, index)
         if not clean:
             return False
         counters.refused_deletes = len(due) if refused else 0
         counters.waiting_deletes = self.guard.waiting
         counters.last_success = time.time()
-        counters.caught_up(max(here.index, index))
+        counters.caught_up(max(source_listing.index, index))
         if refused:
             raise RefusedError(f"{self.name}: {refused}")
         return True
@@ -180,26 +187,26 @@ class Job:
     async def apply(
         self, changed: Sequence[Entry], removed: Sequence[str], index: int
     ) -> bool:
-        """Carry out a few changes; false when a full pass is needed."""
+        """Apply incremental changes; return ``False`` if a full pass is needed."""
         if len(removed) > FEW:
-            return False  # Its limit is for all that is gone, not for a piece.
+            return False  # The delete limit must be checked against the whole tree.
         for entry in changed:
             if self.accept.takes(entry.key):
                 self.known[entry.key] = entry.modify_index
                 self.guard.back(self.pair.to_destination(entry.key))
         for key in removed:
             self.known.pop(key, None)
-        gone = [key for key in removed if key not in self._left]
+        gone = [key for key in removed if key not in self._filtered_out]
         found = plan_changes(
-            self.pair, self.rules, changed, gone, self._held, self.accept
+            self.pair, self.rules, changed, gone, self._destination_keys, self.accept
         )
-        self._left.difference_update(removed, (entry.key for entry in changed))
-        self._left.update(found.left)
+        self._filtered_out.difference_update(removed, (entry.key for entry in changed))
+        self._filtered_out.update(found.left)
         self._warn(found)
         due = self.guard.due(found.deletes, whole=False)
-        deletes, refused = await self.guard.confirm(due, self._sight())
+        deletes, refused = await self.guard.confirm(due, self._pass_context())
         top = max(self._status.source_index, index)
-        if not await self._carry_out(found.writes, deletes, index, top):
+        if not await self._execute(found.writes, deletes, index, top):
             return False
         counters = self.counters
         counters.changes += len(changed) + len(removed)
@@ -210,33 +217,39 @@ class Job:
             counters.refused_deletes = len(due)
             self.journal.error(f"{self.name}: {refused}")
         counters.waiting_deletes = self.guard.waiting
-        # A key that is there again is copied by the pass.
+        # If a deleted key has reappeared, a full pass copies it.
         return refused != "" or len(deletes) == len(due)
 
     async def _compare(
         self, *, consistent: bool = False
     ) -> tuple[Listing, Listing, Plan]:
-        """Read both sides; return them and what makes them equal."""
+        """Read both sides; return their listings and the plan that makes them equal."""
         pair = self.pair
-        here, there = await asyncio.gather(
+        source_listing, there = await asyncio.gather(
             self.source.tree(pair, source=True, consistent=consistent),
             self.destination.tree(pair, source=False, consistent=consistent),
         )
         held = {entry.key: entry for entry in there.entries}
         takes = self.accept.takes
-        self.known = {e.key: e.modify_index for e in here.entries if takes(e.key)}
-        return here, there, plan(pair, self.rules, here.entries, held, self.accept)
+        self.known = {
+            e.key: e.modify_index for e in source_listing.entries if takes(e.key)
+        }
+        return (
+            source_listing,
+            there,
+            plan(pair, self.rules, source_listing.entries, held, self.accept),
+        )
 
-    def _sight(self) -> PassContext:
+    def _pass_context(self) -> PassContext:
         return PassContext(
-            len(self.known), len(self._held), self._status, self._cluster
+            len(self.known), len(self._destination_keys), self._status, self._cluster
         )
 
     @staticmethod
     def _changes(found: Plan) -> int:
         return len(found.writes) + len(found.deletes)
 
-    def _tell(self, found: Plan, held: dict[str, Entry]) -> None:
+    def _print_plan(self, found: Plan, held: dict[str, Entry]) -> None:
         count = self._changes(found)
         self._show(f"# {self.name}: {count} to change, {found.unchanged} equal")
         for line in differences(found, held):
@@ -246,7 +259,7 @@ class Job:
         for key in sorted(found.foreign):
             self._show(f"! {key} (the destination's own)")
 
-    async def _carry_out(
+    async def _execute(
         self,
         writes: list[Write],
         deletes: list[Delete],
@@ -257,7 +270,7 @@ class Job:
         small = [w for w in writes if not too_large(w)] if large else writes
         operations: list[Operation] = [*small, *deletes]
         total, clean = len(operations) + len(large), True
-        mark = self._mark(last, source_index, force=total > 0)
+        mark = self._status_write(last, source_index, force=total > 0)
         if not total and mark is None:
             return True
         groups = list(batches(operations, self.destination.most))
@@ -285,10 +298,10 @@ class Job:
                 for _ in range(min(IN_FLIGHT, len(groups))):
                     workers.create_task(work())
         except BaseExceptionGroup as group:
-            raise group.exceptions[0] from None  # One is enough to try again.
+            raise group.exceptions[0] from None  # One error is enough to retry.
         for write in large:
             clean = await self._write_large(write) and clean
-        # The mark comes last: a crash before it leads to the same comparison.
+        # Write the status last, so that a crash before it repeats the same comparison.
         if clean and (final or mark):
             clean = await self._commit(final, mark)
         if self._progress and total > MAX_OPERATIONS:
@@ -296,31 +309,37 @@ class Job:
         return clean
 
     async def _commit(self, group: list[Operation], mark: Mark | None) -> bool:
-        """Commit a transaction without what has changed; false when any had."""
+        """Commit a transaction, dropping conflicting operations; return whether none
+        did.
+        """
         clean, deleted = True, 0
         while group or mark:
-            new, lost = await self.destination.commit(group, mark)
-            if not lost:
+            new, failed = await self.destination.commit(group, mark)
+            if not failed:
                 for operation in group:
                     if isinstance(operation, Delete):
-                        self._held.pop(operation.key, None)
+                        self._destination_keys.pop(operation.key, None)
                         self.guard.back(operation.key)
                         deleted += 1
                     else:
-                        self._held[operation.key] = Held(new.get(operation.key, 0))
+                        self._destination_keys[operation.key] = Held(
+                            new.get(operation.key, 0)
+                        )
                         self._wrote(operation)
                 self.guard.carried_out(deleted)
                 self.counters.deleted += deleted
                 return clean
-            if min(lost) >= len(group):
-                raise ApiError(403, f"{self._status_key}: {next(iter(lost.values()))}")
-            refused = next(iter(lost.values()))
+            if min(failed) >= len(group):
+                raise ApiError(
+                    403, f"{self._status_key}: {next(iter(failed.values()))}"
+                )
+            refused = next(iter(failed.values()))
             if "ermission denied" in refused:
                 raise ApiError(403, refused)
             clean = False
-            mark = None  # Not until a pass has nothing left to do.
-            self.counters.conflicts += len(lost)
-            group = [op for at, op in enumerate(group) if at not in lost]
+            mark = None  # Write the status only once a pass has no work left.
+            self.counters.conflicts += len(failed)
+            group = [op for at, op in enumerate(group) if at not in failed]
         return clean
 
     async def _write_large(self, write: Write) -> bool:
@@ -329,7 +348,9 @@ class Job:
             return False
         found = await self.destination.entries(write.key, exact=True)
         for entry in found.entries:
-            self._held[entry.key] = Held(entry.modify_index, bool(entry.session))
+            self._destination_keys[entry.key] = Held(
+                entry.modify_index, bool(entry.session)
+            )
         self._wrote(write)
         return True
 
@@ -337,11 +358,14 @@ class Job:
         self.counters.written += 1
         self.counters.bytes += size(write.value)
 
-    def _mark(self, last: int, source_index: int, *, force: bool) -> Mark | None:
+    def _status_write(
+        self, last: int, source_index: int, *, force: bool
+    ) -> Mark | None:
         old = self._status
         if not self.rules.allow_mass_delete:
             source_index = max(source_index, old.source_index)
-        # An identity that changed stays the old one until that is permitted.
+        # Keep the previous cluster identity until ``allow_mass_delete`` permits the
+        # change.
         known = old.cluster and not self.rules.allow_mass_delete
         new = Status(
             last_replicated=last,

@@ -1,4 +1,4 @@
-"""Records of the replicator: pairs read, pairs held, trees and what to leave out."""
+"""The replicator's records: KV entries, source-to-destination mappings and rules."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ SEMAPHORE_FLAG = 16210313421097356768
 MAX_PATTERN = 1024
 LOCK_POLICIES = ("skip", "warn", "copy")
 LEADER_DIR = "service/consul-replicate/leader"
-"""Folder of the keys by which instances choose one that works."""
+"""The KV prefix of the leader election keys."""
 CONFLICT_DIR = "service/consul-replicate/conflicts"
-"""Folder of what lost a conflict, by the names the keys have."""
+"""The KV prefix under which the losing versions of conflicts are saved, by key."""
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False):
-    """One pair as ``/v1/kv`` gives it; ``value`` stays base64, as it is sent on."""
+    """A KV entry from ``/v1/kv``; ``value`` stays in base64 because it is only
+    forwarded.
+    """
 
     key: str
     modify_index: int
@@ -38,25 +40,27 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False
         return self.flags in (LOCK_FLAG, SEMAPHORE_FLAG)
 
     def same_content(self, other: Entry) -> bool:
-        """Whether value and flags are equal; an empty value may be null."""
+        """Return whether value and flags are equal; a null value equals an empty
+        one.
+        """
         return self.flags == other.flags and (self.value or "") == (other.value or "")
 
 
 class Held(msgspec.Struct, frozen=True, gc=False):
-    """What is known of a destination key: its index, and whether it is locked."""
+    """The known state of a destination key: its index and whether it is locked."""
 
     index: int
     locked: bool = False
     ours: bool = True
-    """Whether it is a copy of the source's, where copies are told apart."""
+    """Whether the key is a copy from the source; always true without origin tags."""
 
 
 class Pair(msgspec.Struct, frozen=True, kw_only=True):
-    """One tree, or one key, and where it goes.
+    """A mapping from a source tree or key to its destination.
 
-    A text that ends in ``/`` is a folder and all below it. Another is the key
-    of that name and the folder of that name, never a neighbour: ``rp`` is not
-    ``rp2``. ``""`` is everything.
+    A name that ends in ``/`` selects all keys under that prefix. Any other name selects
+    the key itself and the keys under ``name/``, so ``rp`` does not match ``rp2``.
+    ``""`` selects all keys.
     """
 
     source: str
@@ -68,50 +72,54 @@ class Pair(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def status_name(self) -> str:
-        """The name of the status key, consul-replicate's."""
+        """The name of the status key, compatible with consul-replicate."""
         text = "-".join(self.written)
         return hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
 
     def covers_source(self, key: str) -> bool:
-        """Whether a key of the source belongs to the pair."""
+        """Return whether a source key is in the source tree."""
         return within(key, self.source, only_key=self.only_key)
 
     def covers_destination(self, key: str) -> bool:
-        """Whether a key of the destination belongs to the pair."""
+        """Return whether a destination key is in the destination tree."""
         return within(key, self.destination, only_key=self.only_key)
 
     def to_destination(self, key: str) -> str:
-        """Return where a source key goes."""
+        """Map a source key to its destination key."""
         return self.destination + key[len(self.source) :]
 
     def to_source(self, key: str) -> str:
-        """Return where a destination key comes from."""
+        """Map a destination key to its source key."""
         return self.source + key[len(self.destination) :]
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """What is left out, and how much may be deleted.
+    """The rules for excluding, rewriting and deleting keys.
 
-    ``max_deletes`` ``None`` is the larger of 100 and a tenth of the keys there.
+    A ``max_deletes`` of ``None`` means 100 or a tenth of the destination's keys,
+    whichever is larger.
     """
 
     excludes: tuple[str, ...] = ()
-    """Text prefixes of source keys."""
+    """String prefixes of source keys to exclude."""
     patterns: tuple[str, ...] = ()
-    """Globs (``*`` matches ``/`` too), or ``re:`` and a regular expression."""
+    """Patterns to exclude: globs (``*`` also matches ``/``), or ``re:`` and a regex."""
     own: str = ""
-    """The folder of status keys, never read or written as data."""
+    """The prefix of the status keys, which are never replicated."""
     own_key: str = ""
-    """The key that instances compete for, likewise; those of others are, too."""
+    """The leader election key, which is never replicated, like all of
+    ``LEADER_DIR``.
+    """
     locks: str = "skip"
-    """Source keys of locks and semaphores: ``skip`` does not copy them and says so,
-    ``warn`` copies them and says so, ``copy`` just copies. Sessions stay behind."""
+    """The policy for lock and semaphore keys: ``skip`` or copy them with a warning
+    (``warn``), or ``copy`` them silently. Sessions are never copied.
+    """
     select: str = ""
-    """An expression that pairs must fulfil to be written or deleted."""
+    """A filter expression that entries must match to be written or deleted."""
     rewrites: tuple[tuple[str, str], ...] = ()
-    """Expressions and replacements for values, in this order."""
+    """Regexes and replacements that are applied to values, in order."""
     origin: bool = False
-    """Whether copies carry the mark of the datacenter they come from."""
+    """Whether copies are tagged with their source datacenter."""
     delete_after: float = 0.0
     """Seconds a key must be gone before it is deleted."""
     max_deletes: int | None = None
@@ -119,12 +127,16 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     delete: bool = True
 
     def matcher(self) -> Callable[[str], bool] | None:
-        """Return what tells whether a pattern matches; ValueError names a bad one."""
+        """Return a predicate for the exclude patterns, or ``None``; raises
+        ValueError.
+        """
         return compile_patterns(self.patterns)
 
 
 def compile_patterns(patterns: Sequence[str]) -> Callable[[str], bool] | None:
-    """Return what tells whether a text begins as any pattern says, if there is one."""
+    """Compile patterns to a predicate anchored at the start; ``None`` if there are
+    none.
+    """
     tests: list[Callable[[str], object]] = []
     for pattern in patterns:
         if len(pattern) > MAX_PATTERN:
@@ -140,7 +152,7 @@ def compile_patterns(patterns: Sequence[str]) -> Callable[[str], bool] | None:
 
 
 def within(key: str, tree: str, *, only_key: bool = False) -> bool:
-    """Whether a key belongs to a tree, by whole segments."""
+    """Return whether a key belongs to a tree, matching whole path segments."""
     if only_key:
         return key == tree
     if not tree or tree.endswith("/"):
@@ -149,11 +161,15 @@ def within(key: str, tree: str, *, only_key: bool = False) -> bool:
 
 
 def overlap(left: str, right: str) -> bool:
-    """Whether two trees have keys in common."""
-    return within(left, right) or within(right, left) or _folder(left) == _folder(right)
+    """Return whether two trees can have keys in common."""
+    return (
+        within(left, right)
+        or within(right, left)
+        or _without_slash(left) == _without_slash(right)
+    )
 
 
-def _folder(tree: str) -> str:
+def _without_slash(tree: str) -> str:
     return tree.rstrip("/")
 
 
@@ -178,7 +194,9 @@ def parse_pair(text: str) -> Pair:
 def make_pair(
     source: str, destination: str, datacenter: str, *, only_key: bool = False
 ) -> Pair:
-    """Return the pair of what was given; raises ValueError without a source."""
+    """Build a normalized ``Pair``; raise ValueError if the source is missing or
+    invalid.
+    """
     if not source:
         raise ValueError("missing source prefix")
     given = (source, destination or source)
@@ -188,8 +206,8 @@ def make_pair(
         if not left or not right or left.endswith("/") or right.endswith("/"):
             raise ValueError(f'"{source}" is not the name of one key')
     else:
-        folder = not left or not right or left.endswith("/") or right.endswith("/")
-        if folder:
+        is_prefix = not left or not right or left.endswith("/") or right.endswith("/")
+        if is_prefix:
             left = left if not left or left.endswith("/") else f"{left}/"
             right = right if not right or right.endswith("/") else f"{right}/"
     return Pair(

@@ -1,9 +1,9 @@
-"""Whose key it is: the datacenter a copy comes from, in the high bits of its flags.
+"""Origin tags, which store a copy's source datacenter in the high bits of its flags.
 
-A mark is 16 bits over the 48 that are left to applications. What carries one is a
-copy and is not copied on, so that nothing turns in a circle, however many
-datacenters copy into each other; what carries none is its datacenter's own, and
-nobody else changes or deletes it.
+A tag uses the top 16 bits and leaves 48 bits to applications. A tagged key is a copy
+and is not replicated further, which prevents loops however many datacenters replicate
+to each other. An untagged key belongs to its datacenter, and no replicator changes or
+deletes it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ _TAKEN = {0, LOCK_FLAG >> SHIFT, SEMAPHORE_FLAG >> SHIFT}
 
 
 def mark_of(datacenter: str) -> int:
-    """Return the mark of a datacenter: 1 to 65535, none that locks have."""
+    """Return a datacenter's tag: 1 to 65535, avoiding the values that lock flags
+    use.
+    """
     digest = hashlib.md5(datacenter.lower().encode(), usedforsecurity=False).digest()
     mark = int.from_bytes(digest[:2], "big")
     while mark in _TAKEN:
@@ -27,7 +29,9 @@ def mark_of(datacenter: str) -> int:
 
 
 class Origin:
-    """The marks between two datacenters; ValueError when they cannot be told apart."""
+    """Tags copies from one source; raises ValueError if both datacenters get one
+    tag.
+    """
 
     def __init__(self, source: str, destination: str) -> None:
         self._mark = mark_of(source)
@@ -38,13 +42,15 @@ class Origin:
 
     @staticmethod
     def plain(flags: int) -> int:
-        """Return flags without a mark."""
+        """Return the flags without the origin tag."""
         return flags & PLAIN
 
     def marked(self, flags: int) -> int | None:
-        """Return the flags of a copy; ``None`` for what is a copy itself."""
+        """Return the flags with the source's tag, or ``None`` if they are already
+        tagged.
+        """
         return None if flags >> SHIFT else flags | self._mark << SHIFT
 
     def ours(self, flags: int) -> bool:
-        """Whether a destination key is a copy from this source."""
+        """Return whether a destination key's flags have this source's tag."""
         return flags >> SHIFT == self._mark

@@ -1,9 +1,9 @@
-"""Cuts a big tree into pieces that are watched one by one.
+"""Partition a large tree into pieces that are watched separately.
 
-A blocking query answers with all it covers. Over pieces of a few hundred keys
-one changed key costs a few hundred rows, not the whole tree. Pieces are text
-prefixes (which is how Consul reads), chosen from the keys that are there; a
-listing of names watches for keys outside them.
+A blocking query returns every key that it covers. With pieces of a few hundred keys,
+one changed key costs a few hundred rows instead of the whole tree. Pieces are string
+prefixes, as in Consul's API, and are chosen from the existing keys. A separate watch on
+the key names detects keys outside all pieces.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ import msgspec
 from pyconsul_client.limits import Limit
 
 TARGET = 256
-"""Keys a piece should have at most."""
+"""The target maximum number of keys per piece."""
 MAX_PIECES = Limit(48, "replicate_connections")
-"""Connections that follow one large tree; its pieces become larger."""
+"""Connections that watch one large tree; at the limit, each watches more keys."""
 LAST = "\U0010ffff"
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """A text prefix, or one key, that one blocking query covers."""
+    """A string prefix, or a single key, that one blocking query covers."""
 
     prefix: str
     exact: bool = False
 
     def covers(self, key: str) -> bool:
-        """Whether the key is in this piece."""
+        """Return whether the key is in this piece."""
         return key == self.prefix if self.exact else key.startswith(self.prefix)
 
 
 def cut(
     tree: str, keys: Sequence[str], *, target: int = TARGET, most: int = MAX_PIECES
 ) -> list[Piece]:
-    """Return pieces that cover all ``keys`` (sorted, all below ``tree``).
+    """Return pieces that cover ``keys``, which must be sorted and under ``tree``.
 
-    One piece, the tree itself, also covers keys to come; several cover those
-    that begin like the keys that are there.
+    A single piece is the whole tree and covers all future keys. Multiple pieces cover
+    only the future keys that share a prefix with existing keys.
     """
     heap = [(-len(keys), tree, False, 0, len(keys))]
     done: list[Piece] = []

@@ -1,8 +1,8 @@
-"""What to write and what to delete: pure functions of two states.
+"""Plan writes and deletes by comparing the two sides, without I/O.
 
-The source is compared with the destination by content, so a pass after a
-crash, a hand's change, or a restored cluster does what is missing and nothing
-else. Deletes are the dangerous half: see :func:`refusal`.
+The sides are compared by content, so a pass after a crash, a manual change or a restore
+does only the missing work. Deletes are the dangerous part, and :func:`refusal` limits
+them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
     key: str
     value: str
-    """Base64."""
+    """The value, base64-encoded."""
     flags: int
     index: int
     source_index: int
@@ -43,22 +43,22 @@ class Plan(msgspec.Struct, kw_only=True):
     writes: list[Write] = []
     deletes: list[Delete] = []
     locked: list[str] = []
-    """Destination keys a session holds: left alone."""
+    """Destination keys that are skipped because a session or lock holds them."""
     locks: list[str] = []
     """Source keys that belong to locks or semaphores."""
     left: list[str] = []
-    """Source keys whose content ``filter`` leaves out."""
+    """Source keys that ``filter`` excludes."""
     foreign: list[str] = []
-    """Destination keys that differ and are no copies: left alone."""
+    """Destination keys that differ but are skipped because they lack the origin tag."""
     copies: list[str] = []
-    """Source keys that are copies themselves: not copied on."""
+    """Source keys that are skipped because they are already tagged as copies."""
     unchanged: int = 0
 
 
 class Filter:
-    """Which keys a pair takes part with; made once, asked for every key.
+    """Decides which keys of a prefix are replicated; built once and used for every key.
 
-    ``content`` decides on the rest of an entry.
+    ``content`` filters and rewrites entries by their content.
     """
 
     def __init__(self, pair: Pair, rules: Rules) -> None:
@@ -67,27 +67,27 @@ class Filter:
         self._matches = rules.matcher()
         self.content = Content(rules)
         self.origin: Origin | None = None
-        """How copies are told from the destination's own keys, if they are."""
+        """The origin tags that distinguish copies from local keys, if enabled."""
         own = (LEADER_DIR, CONFLICT_DIR, rules.own)
-        self._folders = tuple(name.strip("/") + "/" for name in own if name)
+        self._reserved_prefixes = tuple(name.strip("/") + "/" for name in own if name)
         self._own_key = rules.own_key
-        own = (*self._folders, *([rules.own_key] if rules.own_key else []))
+        own = (*self._reserved_prefixes, *([rules.own_key] if rules.own_key else []))
         trees = (pair.source, pair.destination)
-        self._has_own = any(overlap(tree, name) for tree in trees for name in own)
+        self._has_reserved = any(overlap(tree, name) for tree in trees for name in own)
         self._plain = not self._excludes and self._matches is None
         source = pair.source
-        is_folder = not pair.only_key and (not source or source.endswith("/"))
-        self._all_below = is_folder and self._plain and not self._has_own
+        is_prefix = not pair.only_key and (not source or source.endswith("/"))
+        self._all_below = is_prefix and self._plain and not self._has_reserved
 
     def takes(self, key: str) -> bool:
-        """Whether a source key is copied."""
+        """Return whether a source key is replicated."""
         if self._all_below:
             return key.startswith(self._pair.source)
         pair = self._pair
         if not pair.covers_source(key):
             return False
-        if self._has_own and (
-            self._is_own(key) or self._is_own(pair.to_destination(key))
+        if self._has_reserved and (
+            self._is_reserved(key) or self._is_reserved(pair.to_destination(key))
         ):
             return False
         if self._plain:
@@ -97,12 +97,12 @@ class Filter:
         return self._matches is None or not self._matches(key)
 
     def governs(self, key: str) -> bool:
-        """Whether a destination key may be written or deleted, for its name."""
+        """Return whether a destination key's name allows writing or deleting it."""
         pair = self._pair
         return pair.covers_destination(key) and self.takes(pair.to_source(key))
 
     def selects_there(self, there: Entry) -> bool:
-        """Whether a destination entry without a source is one that is copied."""
+        """Return whether a destination entry that has no source passes the filter."""
         content = self.content
         if not content.chooses:
             return True
@@ -111,11 +111,13 @@ class Filter:
         return content.selects(msgspec.structs.replace(there, key=key, flags=flags))
 
     def ours(self, there: Entry) -> bool:
-        """Whether a destination entry is a copy, as far as copies are told apart."""
+        """Return whether a destination entry is a copy; always true without origin
+        tags.
+        """
         return self.origin is None or self.origin.ours(there.flags)
 
-    def _is_own(self, key: str) -> bool:
-        return key.startswith(self._folders) or key == self._own_key
+    def _is_reserved(self, key: str) -> bool:
+        return key.startswith(self._reserved_prefixes) or key == self._own_key
 
 
 def plan(
@@ -125,7 +127,9 @@ def plan(
     destination: Mapping[str, Entry],
     accept: Filter | None = None,
 ) -> Plan:
-    """Return what makes ``destination`` (all keys of the tree) equal the source."""
+    """Return the plan that makes ``destination`` (all keys of the tree) match the
+    source.
+    """
     accept = accept or Filter(pair, rules)
     found = Plan()
     wanted: set[str] = set()
@@ -134,7 +138,7 @@ def plan(
             continue
         target = pair.to_destination(given.key)
         wanted.add(target)
-        entry = _admitted(given, rules, accept, found)
+        entry = _prepare_entry(given, rules, accept, found)
         if entry is None:
             continue
         there = destination.get(target)
@@ -168,12 +172,12 @@ def plan_changes(
     destination: Mapping[str, Held],
     accept: Filter,
 ) -> Plan:
-    """Return what follows from a few changes; ``removed`` are source keys."""
+    """Return the plan for incremental changes; ``removed`` holds source keys."""
     found = Plan()
     for given in changed:
         if not accept.takes(given.key):
             continue
-        entry = _admitted(given, rules, accept, found)
+        entry = _prepare_entry(given, rules, accept, found)
         if entry is None:
             continue
         target = pair.to_destination(entry.key)
@@ -197,7 +201,7 @@ def plan_changes(
 
 
 def delete_limit(rules: Rules, there: int) -> int:
-    """Return how many deletes one pass may have with so many keys there."""
+    """Return the maximum deletes per pass for a destination with ``there`` keys."""
     if rules.max_deletes is not None:
         return rules.max_deletes
     return max(FREE_DELETES, int(there * FREE_SHARE))
@@ -215,14 +219,13 @@ def refusal(
     recent: int = 0,
     clusters: tuple[str, str] = ("", ""),
 ) -> str:
-    """Return why the deletes of a pass may not happen, ``""`` when they may.
+    """Return why a pass's deletes must be blocked, or ``""`` if they are safe.
 
-    ``recent`` is how many there were just before, ``clusters`` the identity of
-    the source now and before, ``""`` where unknown.
-
-    ``source_index`` is the index of the source's whole KV store now,
-    ``last_index`` the highest one seen before: a lower one is another, older or
-    restored state, and what it lacks says nothing.
+    ``recent`` is the number of recent deletes. ``clusters`` holds the source's current
+    and previous identity, or ``""`` if unknown. ``source_index`` is the current index
+    of the source's whole KV store, and ``last_index`` is the highest index seen before.
+    A lower index means a different, stale or restored store, whose missing keys prove
+    nothing.
     """
     if not deletes or rules.allow_mass_delete:
         return ""
@@ -235,7 +238,7 @@ def refusal(
             f"and was at {last_index}: stale, restored, or another cluster"
         )
     elif all(clusters) and clusters[0] != clusters[1]:
-        reason = f'the source "{name}" is another cluster than before'
+        reason = f'the source "{name}" is a different cluster than before'
     elif deletes + recent > (limit := delete_limit(rules, destination_keys + recent)):
         reason = f"the limit is {limit} in one pass"
         reason += f", and there were {recent} just before" if recent else ""
@@ -244,8 +247,12 @@ def refusal(
     return f"refusing {deletes} deletes: {reason}; -allow-mass-delete permits them"
 
 
-def _admitted(entry: Entry, rules: Rules, accept: Filter, found: Plan) -> Entry | None:
-    """Return the entry as it is to be written, ``None`` if it is not."""
+def _prepare_entry(
+    entry: Entry, rules: Rules, accept: Filter, found: Plan
+) -> Entry | None:
+    """Return the entry to write, or record in ``found`` why it is skipped and return
+    None.
+    """
     if not accept.content.selects(entry):
         found.left.append(entry.key)
         return None

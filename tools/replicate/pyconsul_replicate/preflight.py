@@ -1,4 +1,6 @@
-"""Whether two sides can be put together: two clusters, and no loop."""
+"""Preflight checks: the two sides must be different clusters and must not form a
+loop.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,9 @@ LOCAL = "local datacenter cannot be the source datacenter"
 async def check_sides(
     pair: Pair, source: Store, destination: Store, *, addressed: bool
 ) -> tuple[str, str]:
-    """Return the datacenters of both; raises SetupError when they are one cluster.
+    """Return both sides' datacenters; raise SetupError if they are the same cluster.
 
-    ``addressed``: the source is another agent than the destination.
+    ``addressed`` means that the source uses a different agent than the destination.
     """
     into = destination.agent.datacenter or await _datacenter(destination)
     given = pair.datacenter
@@ -46,18 +48,17 @@ async def check_loop(
     own: str = "",
     marked: bool = False,
 ) -> None:
-    """Raise SetupError when the source is itself copied from our destination.
+    """Raise SetupError if the source is itself replicated from the destination.
 
-    ``own`` is a status key that does not count. ``marked``: our copies carry the
-    mark of their datacenter; where those of the other way do too, nothing turns in
-    a circle.
+    ``own`` is a status key to ignore. ``marked`` means that this job uses origin tags;
+    if the reverse job also does, there is no loop.
     """
     source, into = datacenters
     try:
         found = await store.entries(status_dir.strip("/") + "/")
     except ApiError as error:
         if error.status == 403:
-            return  # Their status keys are not ours to read.
+            return  # The token cannot read the source's status keys.
         raise
     for entry in found.entries:
         status = status_of(entry)
@@ -71,8 +72,8 @@ async def check_loop(
         ):
             raise SetupError(
                 f'a loop: "{pair.source}" of {source} is itself replicated from '
-                f'"{status.source}" of {into} ({entry.key}); '
-                "-allow-loop if it no longer is"
+                f'"{status.source}" of {into} ({entry.key}); use -allow-loop if that '
+                "is no longer true"
             )
 
 
@@ -81,5 +82,5 @@ async def _datacenter(store: Store) -> str:
         return await store.datacenter()
     except ApiError as error:
         if error.status == 403:
-            return ""  # The token may not ask: the checks do without.
+            return ""  # The token lacks permission; run the checks without the name.
         raise

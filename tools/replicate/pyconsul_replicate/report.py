@@ -1,4 +1,4 @@
-"""What a job counts, and what it says: lag, warnings, differences."""
+"""A job's counters and settings, its warnings, and its reports of differences."""
 
 from __future__ import annotations
 
@@ -13,61 +13,63 @@ from .model import Entry, Rules
 from .plan import Plan
 
 NAMED = 5
-"""Keys that a warning names."""
+"""Maximum number of keys that are listed individually in warnings."""
 
 
 class Counters(msgspec.Struct, kw_only=True):
-    """What a job has done so far; shown by the status page."""
+    """A job's progress counters, as shown on the status page."""
 
     passes: int = 0
     changes: int = 0
     written: int = 0
     bytes: int = 0
-    """Of the values written."""
+    """The total size of the values written."""
     deleted: int = 0
     conflicts: int = 0
     refused_deletes: int = 0
-    """Deletes that the last pass wanted and did not carry out."""
+    """Deletes that the last pass planned but blocked."""
     waiting_deletes: int = 0
-    """Deletes whose grace is not over."""
+    """Deletes that are in their grace period."""
     skipped_locked: int = 0
     open_conflicts: int = 0
-    """Keys that changed at both sides and were left alone."""
+    """Keys that changed on both sides and were left unchanged."""
     decided_conflicts: int = 0
-    """Keys that changed at both sides, of which one version won."""
+    """Keys that changed on both sides and were resolved by the conflict policy."""
     errors: int = 0
     source_keys: int = 0
     source_index: int = 0
     last_success: float = 0.0
-    """Unix time."""
+    """The Unix time of the last successful pass or change."""
     last_error: str = ""
     following: bool = False
     leading: bool = True
-    """Whether this instance is the one that works."""
+    """Whether this instance is the active one; always true without an election."""
     seen_index: int = 0
-    """Of the newest answer of the source."""
+    """The index of the latest response from the source."""
     done_index: int = 0
-    """Up to which everything was copied."""
+    """The source index up to which all changes are replicated."""
     behind_since: float = 0.0
-    """Unix time since when something waits, or nothing is known; 0: up to date."""
+    """The Unix time since which the destination is behind or unknown; 0 if up to
+    date.
+    """
 
     @property
     def lag_index(self) -> int:
-        """How far the copy is behind, in indexes of the source."""
+        """The replication lag, in source indexes."""
         return max(0, self.seen_index - self.done_index)
 
     @property
     def lag_seconds(self) -> float:
-        """For how long the copy has been behind."""
+        """The replication lag, in seconds."""
         return max(0.0, time.time() - self.behind_since) if self.behind_since else 0.0
 
     def heard(self, index: int) -> None:
-        """The source has something new."""
+        """Record that the source changed at ``index``."""
         self.seen_index = max(self.seen_index, index)
         self.behind_since = self.behind_since or time.time()
 
     def caught_up(self, index: int) -> None:
-        """Everything up to an index is copied, or refused."""
+        """Record that all changes up to ``index`` are replicated or blocked."""
         self.done_index = index
         self.seen_index = max(self.seen_index, index)
         if self.seen_index == index:
@@ -75,38 +77,38 @@ class Counters(msgspec.Struct, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """How a job works; times in seconds."""
+    """The settings of a replication job. Times are in seconds."""
 
     status_dir: str
     dry_run: bool = False
     verify: bool = False
-    """Compare once more with what leaders say."""
+    """Whether to compare both sides with consistent reads."""
     look_only: bool = False
-    """Copy nothing."""
+    """Whether to only compare, without writing."""
     allow_loop: bool = False
     addressed: bool = False
-    """Whether the source is another agent than the destination."""
+    """Whether the source uses a different agent than the destination."""
     reconcile_s: float = 60.0
     block_s: int = 300
     settle: tuple[float, float] = (0.0, 0.0)
-    """Least quiet and longest wait before changes are acted on."""
+    """The minimum quiet period and the maximum delay before changes are applied."""
 
 
 class Warner:
-    """Tells of keys that are treated differently, once each."""
+    """Logs one warning for each key that is skipped or needs special handling."""
 
     def __init__(self, journal: ToolLogger, rules: Rules) -> None:
         self._journal = journal
-        self._copied = "not copied" if rules.locks == "skip" else "copied all the same"
+        self._copied = "not copied" if rules.locks == "skip" else "copied anyway"
         self._warned: set[str] = set()
 
     def __call__(self, found: Plan) -> None:
-        """Warn of what a plan leaves alone."""
+        """Warn about the keys that a plan skips or treats specially."""
         for keys, text in (
-            (found.locked, "is locked at the destination: left alone"),
+            (found.locked, "is locked at the destination: skipped"),
             (found.locks, f"belongs to a lock or semaphore: {self._copied}"),
-            (found.foreign, "differs, and is the destination's own: left alone"),
-            (found.copies, "has the mark of a copy in its flags: not copied on"),
+            (found.foreign, "differs, but belongs to the destination: skipped"),
+            (found.copies, "is tagged as a copy in its flags: not replicated further"),
         ):
             fresh = [key for key in keys if key not in self._warned]
             self._warned.update(fresh)
@@ -117,14 +119,14 @@ class Warner:
 
 
 def size(value: str | None) -> int:
-    """Return the bytes that a base64 text stands for."""
+    """Return the decoded size in bytes of a base64 string."""
     if not value:
         return 0
     return len(value) // 4 * 3 - value[-2:].count("=")
 
 
 def differences(found: Plan, held: Mapping[str, Entry]) -> list[str]:
-    """Return a line for each key that is to change: ``+``, ``~``, ``-``."""
+    """Return a line for each key to add (``+``), change (``~``) or delete (``-``)."""
     lines = [
         (d.key, f"- {d.key} ({size(held[d.key].value)} bytes)") for d in found.deletes
     ]

@@ -1,4 +1,4 @@
-"""Runs the jobs: retries, reload, stop, progress."""
+"""Run the replication jobs, with retries, reloads, shutdown and progress output."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ from .twoway.sync import TwoWay
 from .watch import Follower
 
 CONNECTIONS = 144
-"""Of the 200 a server allows from one address, for watches of all jobs."""
+"""The connection budget for all jobs' watches; a server allows 200 per address."""
 PROGRESS_S = 0.1
 DIFFERENT = 2
 """Exit status of a comparison that found differences."""
 
 
 class Progress:
-    """One line on a terminal, rewritten; nothing elsewhere."""
+    """Shows a progress line if stderr is a terminal."""
 
     def __init__(self) -> None:
         self._shown = 0.0
         self._active = sys.stderr.isatty()
 
     def __call__(self, name: str, done: int, total: int) -> None:
-        """Show how far a pass is."""
+        """Update the progress line of a pass."""
         now = time.monotonic()
         if not self._active or (done < total and now - self._shown < PROGRESS_S):
             return
@@ -55,7 +55,7 @@ class Progress:
 
 
 class Runner:
-    """All jobs of one configuration."""
+    """Runs all jobs of one configuration."""
 
     def __init__(self, config: Config, journal: ToolLogger) -> None:
         self._config = config
@@ -78,7 +78,7 @@ class Runner:
         job = make(
             pair,
             config.rules,
-            # What is written at both sides is compared with what leaders say.
+            # Two-way replication never uses stale reads.
             Store(source, max_stale=0.0 if config.conflict else config.max_stale),
             Store(destination),
             config.job,
@@ -89,60 +89,65 @@ class Runner:
         return job
 
     def page(self, path: str, host: str) -> Answer:
-        """Return a page of the status."""
+        """Return the status server's response for ``path``."""
         return answer(self.jobs, path)
 
     async def run(self) -> int:
-        """Run to the end, which a daemon has not; return the exit status."""
+        """Run all jobs until they finish or are cancelled; return the exit status."""
         try:
-            return max(await asyncio.gather(*map(self._side, range(len(self._sides)))))
+            return max(
+                await asyncio.gather(
+                    *map(self._run_destination, range(len(self._sides)))
+                )
+            )
         finally:
             for agent in self._agents:
                 agent.close()
 
-    async def _side(self, number: int) -> int:
-        """Run the jobs of one destination, as its leader where one is chosen."""
+    async def _run_destination(self, number: int) -> int:
+        """Run one destination's jobs, as the elected leader if election is enabled."""
         config, journal = self._config, self._journal
         side, jobs = self._sides[number]
         most = max(1, min(MAX_PIECES, CONNECTIONS // max(1, len(self.jobs))))
 
         async def work() -> int:
-            found = await asyncio.gather(*(self._attend(job, most) for job in jobs))
+            found = await asyncio.gather(*(self._run_job(job, most) for job in jobs))
             return max(found, default=exits.OK)
 
         election = config.election
         if election is None:
             return await work()
-        tries = self._backoff()
+        retries = self._backoff()
         while True:
             try:
                 return await lead(
                     election, side.options, side.datacenter, jobs, journal, work
                 )
             except ClientError as error:
-                pause = tries.failed(random.random())
+                pause = retries.failed(random.random())
                 journal.error(f"{election.key}: {error}")
-                # The lock's own tries are all that a run which ends has.
+                # With ``-once``, the lock's own retries are the only retries.
                 if config.once or pause is None:
                     return exits.FAILED
                 await asyncio.sleep(pause)
 
-    async def _attend(self, job: Job | TwoWay, pieces: int) -> int:
-        """Run one job with retries; return the exit status it is worth."""
+    async def _run_job(self, job: Job | TwoWay, pieces: int) -> int:
+        """Run one job with retries and return its exit status."""
         once = self._config.once
-        tries = self._backoff()
+        retries = self._backoff()
         while True:
             try:
                 await job.check()
                 if once:
-                    return await self._single(job)
+                    return await self._run_once(job)
                 try:
                     await job.once()
                 except RefusedError as error:
-                    # What may be copied was; the rest waits for a decision.
+                    # The writes were applied; the blocked changes need an operator's
+                    # decision.
                     job.counters.last_error = str(error)
                     self._journal.error(str(error))
-                tries.reset()
+                retries.reset()
                 await job.check_loop()
                 if isinstance(job, TwoWay):
                     await job.follow()
@@ -156,17 +161,19 @@ class Runner:
                 counters.errors += 1
                 counters.last_error = str(error)
                 counters.behind_since = counters.behind_since or time.time()
-                pause = tries.failed(random.random())
+                pause = retries.failed(random.random())
                 final = pause is None or (once and not error.retryable)
                 self._journal.error(f"{job.name}: {error}")
                 if final:
                     return exits.FAILED
                 assert pause is not None
-                self._journal.warn(f"{job.name}: trying again in {pause:.2f} s")
+                self._journal.warn(f"{job.name}: retrying in {pause:.2f} s")
                 await asyncio.sleep(pause)
 
-    async def _single(self, job: Job | TwoWay) -> int:
-        """Copy once, or only look, as the settings say."""
+    async def _run_once(self, job: Job | TwoWay) -> int:
+        """Run a one-shot job: replicate, verify or dry-run, according to the
+        settings.
+        """
         settings = job.settings
         if settings.dry_run:
             return exits.OK if await job.show() else DIFFERENT
@@ -184,13 +191,13 @@ class Runner:
         config = self._config
         if config.once or config.attempts_given:
             return common.backoff(config.values)
-        # A daemon waits as long as it takes: an outage is no reason to end.
+        # A daemon retries indefinitely, so that it survives an outage.
         retry = config.values.get("consul", {}).get("retry", {})
         return common.backoff({"consul": {"retry": {**retry, "attempts": 0}}})
 
 
 async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger) -> int:
-    """Run, reading the settings again on the reload signal."""
+    """Run the jobs until stopped, reloading the settings on the reload signal."""
     loop = asyncio.get_running_loop()
     stop, reload = asyncio.Event(), asyncio.Event()
     values = config.values
@@ -203,7 +210,7 @@ async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger)
         runner = Runner(config, journal)
         work = asyncio.create_task(runner.run())
         waits = [asyncio.create_task(event.wait()) for event in (stop, reload)]
-        signs = asyncio.create_task(
+        heartbeat = asyncio.create_task(
             notifier.keep_telling(partial(summary, runner.jobs))
         )
         try:
@@ -211,11 +218,11 @@ async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger)
                 notifier.ready()
                 await asyncio.wait([work, *waits], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in (*waits, signs):
+            for task in (*waits, heartbeat):
                 task.cancel()
             finished = work.done()
             work.cancel()
-            await asyncio.gather(work, signs, *waits, return_exceptions=True)
+            await asyncio.gather(work, heartbeat, *waits, return_exceptions=True)
         if finished or stop.is_set():
             notifier.stopping()
             return work.result() if finished else exits.STOPPED
@@ -223,9 +230,9 @@ async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger)
         notifier.reloading()
         try:
             config = load()
-            journal.info("settings read again")
+            journal.info("settings reloaded")
         except ClientError as error:
-            journal.error(f"reload: {error}; the old settings stay")
+            journal.error(f"reload: {error}; keeping the previous settings")
 
 
 def summary(jobs: Sequence[Job | TwoWay]) -> str:

@@ -1,7 +1,7 @@
-"""``filter``: Consul's filter language over the pairs of a source.
+"""The ``filter`` setting: Consul's filter expressions applied to source KV entries.
 
-Selectors are ``Key``, ``Value`` (text; bytes that are not UTF-8 match nothing)
-and ``Flags`` (decimal).
+The selectors are ``Key``, ``Value`` (text; bytes that are not UTF-8 match nothing) and
+``Flags`` (decimal).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pyconsul_client.filter.parser import parse
 from .model import Entry
 
 Select = Callable[[Entry], bool]
-"""Tells whether a pair takes part."""
+"""A predicate that returns whether an entry is replicated."""
 
 
 def _text(entry: Entry) -> str:
@@ -31,5 +31,5 @@ _SCHEMA = {
 
 
 def compile_select(text: str) -> Select:
-    """Return what decides on a pair; ValueError says what is wrong."""
+    """Compile a filter expression to a predicate; raise ValueError if it is invalid."""
     return compile_tree(parse(text, lenient=True), _SCHEMA)

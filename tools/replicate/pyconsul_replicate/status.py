@@ -1,4 +1,4 @@
-"""``pyconsul-replicate status``: what a running instance does, for people."""
+"""``pyconsul-replicate status``: print a running instance's status as text."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul_client.tool.status import ask
 
 
 class _Row(msgspec.Struct):
-    """What is shown of one job of ``/status``."""
+    """The fields of one job in ``/status`` that this command prints."""
 
     name: str
     following: bool
@@ -33,9 +33,9 @@ class _Row(msgspec.Struct):
 
 
 def fetch(address: str) -> str:
-    """Return the state of the instance at ``-status-addr``.
+    """Fetch and format the status of the instance at ``address``.
 
-    Raises ToolError (14) where none answers.
+    Raises ToolError (14) if no instance responds.
     """
     try:
         rows = msgspec.convert(ask(address), list[_Row])
@@ -62,7 +62,7 @@ def _lines(row: _Row, now: float) -> str:
     ]
     for count, what in (
         (row.refused_deletes, "deletes refused"),
-        (row.waiting_deletes, "deletes in their grace"),
+        (row.waiting_deletes, "deletes in their grace period"),
         (row.skipped_locked, "locked keys left alone"),
         (row.open_conflicts, "conflicts open"),
         (row.decided_conflicts, "conflicts decided"),

@@ -1,4 +1,4 @@
-"""What the status page shows: ``/metrics``, ``/status`` as JSON, ``/health``."""
+"""The status server's pages: ``/metrics``, ``/status`` (JSON) and ``/health``."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from .job import Job
 from .twoway.sync import TwoWay
 
 PREFIX = "pyconsul_replicate_"
-"""Of the names that Prometheus is shown."""
+"""The prefix of Prometheus metric names."""
 MAX_AGE_S = 300.0
-"""A job without a good pass for so long is not healthy."""
+"""Minimum number of seconds without a successful pass that makes a job unhealthy."""
 METRICS = (
-    ("passes", "counter", "Full comparisons carried out."),
-    ("changes", "counter", "Source keys that changed while following."),
+    ("passes", "counter", "Full comparisons performed."),
+    ("changes", "counter", "Source key changes seen by watches."),
     ("written", "counter", "Keys written at the destination."),
     ("bytes", "counter", "Bytes of values written at the destination."),
     ("deleted", "counter", "Keys deleted at the destination."),
-    ("conflicts", "counter", "Keys that changed under our hands."),
-    ("refused_deletes", "gauge", "Deletes that wait for a decision."),
-    ("waiting_deletes", "gauge", "Deletes whose grace is not over."),
+    ("conflicts", "counter", "Writes that conflicted with a concurrent change."),
+    ("refused_deletes", "gauge", "Deletes blocked by a safety check."),
+    ("waiting_deletes", "gauge", "Deletes in their grace period."),
     ("skipped_locked", "gauge", "Destination keys held by sessions."),
-    ("open_conflicts", "gauge", "Keys changed at both sides and left alone."),
-    ("decided_conflicts", "counter", "Keys changed at both sides; one version won."),
-    ("errors", "counter", "Failures that led to another try."),
-    ("source_keys", "gauge", "Keys of the source that take part."),
+    ("open_conflicts", "gauge", "Keys changed on both sides and left unchanged."),
+    ("decided_conflicts", "counter", "Conflicts resolved by the conflict policy."),
+    ("errors", "counter", "Failures that caused a retry."),
+    ("source_keys", "gauge", "Source keys that are replicated."),
     ("source_index", "gauge", "Index of the source."),
-    ("lag_index", "gauge", "How far the copy is behind, in indexes of the source."),
-    ("lag_seconds", "gauge", "For how long the copy has been behind."),
-    ("leading", "gauge", "Whether this instance is the one that works."),
-    ("last_success", "gauge", "Unix time of the last good pass or change."),
+    ("lag_index", "gauge", "Replication lag in source indexes."),
+    ("lag_seconds", "gauge", "Replication lag in seconds."),
+    ("leading", "gauge", "Whether this instance is the leader."),
+    ("last_success", "gauge", "Unix time of the last successful pass or change."),
 )
 
 
 def answer(jobs: Sequence[Job | TwoWay], path: str) -> Answer:
-    """Return the answer to a path."""
+    """Return the status server's response for ``path``."""
     if path == "/metrics":
         return 200, CONTENT_TYPE, exposition(metrics(jobs), PREFIX).encode()
     if path == "/status":
@@ -55,7 +55,7 @@ def _healthy(job: Job | TwoWay) -> bool:
     counters = job.counters
     allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s)
     if not counters.leading:
-        return True  # Another instance works, and answers for it.
+        return True  # A standby is healthy; the leader reports the job's health.
     recent = time.time() - counters.last_success < allowed
     return recent and not (counters.refused_deletes or counters.open_conflicts)
 
@@ -74,7 +74,7 @@ def _status(jobs: Sequence[Job | TwoWay]) -> bytes:
 
 
 def metrics(jobs: Sequence[Job | TwoWay]) -> Iterator[Metric]:
-    """Give what each job counts, as :data:`METRICS` lists it."""
+    """Yield each metric in :data:`METRICS` for each job."""
     for name, kind, text in METRICS:
         full = f"{name}_total" if kind == "counter" else name
         for job in jobs:

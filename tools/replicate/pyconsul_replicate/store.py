@@ -1,4 +1,4 @@
-"""The KV store of one side: listings, watches, conditional writes."""
+"""Access to one side's KV store: listings, watches and conditional writes."""
 
 from __future__ import annotations
 
@@ -29,32 +29,32 @@ from .plan import Write
 _ENTRIES = msgspec.json.Decoder(list[Entry] | None)
 _NAMES = msgspec.json.Decoder(list[str] | None)
 NEVER = "pyconsul-replicate/no-such-key"
-"""A key nobody has; the index of its absence is that of the whole KV store."""
+"""A key that never exists; reading it returns the index of the whole KV store."""
 
 
 class Listing(msgspec.Struct, frozen=True):
-    """Entries and the index they are of."""
+    """The entries of a KV response, with the response's index."""
 
     entries: list[Entry]
     index: int
 
 
 class Status(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
-    """The status key; the first three fields are consul-replicate's."""
+    """The content of a status key; the first three fields match consul-replicate's."""
 
     last_replicated: int = 0
     source: str = ""
     destination: str = ""
     datacenter: str = ""
-    """Of the source."""
+    """The source's datacenter."""
     into: str = ""
-    """Datacenter of the destination."""
+    """The destination's datacenter."""
     source_index: int = 0
     """Highest index of the source's whole KV store that was seen."""
     cluster: str = ""
-    """Trust domain of the source, where it tells."""
+    """The source's trust domain, if it reports one."""
     origin: bool = False
-    """Whether the copies carry the mark of their datacenter."""
+    """Whether copies are tagged with their source datacenter."""
 
 
 _STATUS = msgspec.json.Decoder(Status)
@@ -66,21 +66,21 @@ def path_of(key: str) -> str:
 
 
 class Store:
-    """One side; errors are TransportError and ApiError.
+    """The KV store of one side; failures raise TransportError or ApiError.
 
-    ``stale`` lets any server answer a listing that is watched; what decides on
-    deletes is always asked of a leader that has just proven itself.
+    ``max_stale`` lets any server respond to listings and watches. Reads that decide on
+    deletes always use the ``consistent`` mode.
     """
 
     def __init__(self, agent: Agent, *, max_stale: float = 0.0) -> None:
         self.agent = agent
         self._max_stale = max_stale
         self.fence: Fence | None = None
-        """The lock that what is written here depends on."""
+        """The leader lock that every transaction checks, if election is enabled."""
 
     @property
     def most(self) -> int:
-        """Operations that one transaction has room for."""
+        """The maximum number of operations in a transaction, excluding the fence."""
         return MAX_OPERATIONS - (self.fence is not None)
 
     async def tree(
@@ -92,7 +92,8 @@ class Store:
             return await self.entries(root, exact=True, consistent=consistent)
         if not root or root.endswith("/"):
             return await self.entries(root, consistent=consistent)
-        # Not recurse on the bare name: it would read the neighbours, too.
+        # Recursing on the bare name would also read siblings, such as ``rp2`` for
+        # ``rp``.
         one, many = await asyncio.gather(
             self.entries(root, exact=True, consistent=consistent),
             self.entries(f"{root}/", consistent=consistent),
@@ -105,137 +106,150 @@ class Store:
     async def entries(
         self, prefix: str, *, exact: bool = False, consistent: bool = False
     ) -> Listing:
-        """Return one key, or all that begin with a text."""
-        words = [] if exact else ["recurse"]
-        words += ["consistent"] if consistent else self._mode()
-        return listing(await self._read(prefix, words))
+        """Return one key if ``exact``, or else all keys with the string prefix."""
+        params = [] if exact else ["recurse"]
+        params += ["consistent"] if consistent else self._mode()
+        return listing(await self._read(prefix, params))
 
     async def watch(
         self, prefix: str, *, exact: bool, index: int, wait: int
     ) -> Response:
-        """Return the answer of a blocking query, not decoded; ``wait`` in seconds."""
-        words = [*([] if exact else ["recurse"]), *self._mode()]
-        words += [f"index={index}", f"wait={wait}s"]
-        return await self._read(prefix, words, wait * 1.1 + ANSWER_S)
+        """Run a blocking query and return the raw response; ``wait`` is in seconds."""
+        params = [*([] if exact else ["recurse"]), *self._mode()]
+        params += [f"index={index}", f"wait={wait}s"]
+        return await self._read(prefix, params, wait * 1.1 + ANSWER_S)
 
     async def watch_names(self, tree: str, *, index: int, wait: int) -> Response:
-        """Return the answer of a blocking query for names below a tree."""
-        words = ["keys", *self._mode(), f"index={index}", f"wait={wait}s"]
-        return await self._read(tree, words, wait * 1.1 + ANSWER_S)
+        """Run a blocking query for the key names under a tree; return the raw
+        response.
+        """
+        params = ["keys", *self._mode(), f"index={index}", f"wait={wait}s"]
+        return await self._read(tree, params, wait * 1.1 + ANSWER_S)
 
     async def names(self, tree: str) -> set[str]:
-        """Return the names that begin with a text, from a proven leader."""
-        answer = await self._read(tree, ["keys", "consistent"])
-        return set(name_list(answer))
+        """Return the key names with a string prefix, using a consistent read."""
+        response = await self._read(tree, ["keys", "consistent"])
+        return set(name_list(response))
 
     async def kv_index(self) -> int:
-        """Return the index of the whole KV store, from a proven leader."""
+        """Return the index of the whole KV store, using a consistent read."""
         return (await self._read(NEVER, ["keys", "consistent"])).index
 
     async def exists(self, key: str) -> bool:
-        """Tell whether a key is there, from a proven leader."""
+        """Return whether a key exists, using a consistent read."""
         return bool((await self.entries(key, exact=True, consistent=True)).entries)
 
     async def status(self, key: str) -> Status:
-        """Return a status key's content; an unreadable one counts as none."""
+        """Return a status key's content, or an empty status if it is missing or
+        invalid.
+        """
         found = await self.entries(key, exact=True)
         return status_of(found.entries[0]) if found.entries else Status()
 
     async def commit(
         self, batch: Sequence[Operation | Mark], mark: Mark | None
     ) -> tuple[dict[str, int], dict[int, str]]:
-        """Carry out a transaction: new indexes, or what it fell over.
+        """Commit a transaction; return the new indexes by key and errors by operation.
 
-        Raises LeadLostError when the fence is down.
+        Raises LeadLostError if the fence's lock is no longer held.
         """
         fence = self.fence
-        answer = await self.agent.put("/v1/txn", encode(batch, mark, fence))
-        if answer.status == 409:
-            found = conflicts(answer.body)
+        response = await self.agent.put("/v1/txn", encode(batch, mark, fence))
+        if response.status == 409:
+            found = conflicts(response.body)
             if not found:
-                raise ReplyError("/v1/txn: refused without a reason")
+                raise ReplyError("/v1/txn: rejected without a reason")
             end = len(batch) + (mark is not None)
             if fence is not None and end in found:
-                raise LeadLostError(f"not leading any more: {found[end]}")
+                raise LeadLostError(f"no longer the leader: {found[end]}")
             return {}, found
-        return indexes(answer.body), {}
+        return indexes(response.body), {}
 
     async def write_large(self, write: Write) -> bool:
-        """Write what no transaction can carry; false when the key has changed."""
+        """Write a value too large for a transaction; return ``False`` on a CAS
+        conflict.
+        """
         target = f"{path_of(write.key)}?cas={write.index}&flags={write.flags}"
-        answer = await self.agent.put(target, b64decode(write.value))
-        if answer.status != 200:
-            raise ApiError(answer.status, answer.body[:200].decode("utf-8", "replace"))
-        return answer.body.strip() == b"true"
+        response = await self.agent.put(target, b64decode(write.value))
+        if response.status != 200:
+            raise ApiError(
+                response.status, response.body[:200].decode("utf-8", "replace")
+            )
+        return response.body.strip() == b"true"
 
     async def keep(self, mark: Mark) -> None:
-        """Write a key whatever is there, outside a transaction."""
+        """Write a key unconditionally, outside a transaction."""
         target = f"{path_of(mark.key)}?flags={mark.flags}"
-        answer = await self.agent.put(target, b64decode(mark.value))
-        if answer.status != 200:
-            raise ApiError(answer.status, answer.body[:200].decode("utf-8", "replace"))
+        response = await self.agent.put(target, b64decode(mark.value))
+        if response.status != 200:
+            raise ApiError(
+                response.status, response.body[:200].decode("utf-8", "replace")
+            )
 
     async def datacenter(self) -> str:
         """Return the name of the agent's own datacenter."""
         return await own_datacenter(self.agent)
 
     async def cluster(self) -> str:
-        """Return the trust domain of the cluster, ``""`` when it has none to tell."""
+        """Return the cluster's trust domain, or ``""`` if it is unavailable."""
         try:
-            answer = await self.agent.get("/v1/connect/ca/roots")
-            return _ROOTS.decode(answer.body).trust_domain
+            response = await self.agent.get("/v1/connect/ca/roots")
+            return _ROOTS.decode(response.body).trust_domain
         except (ApiError, msgspec.MsgspecError):
             return ""
 
     async def leader(self) -> str:
         """Return the address of the leader."""
-        answer = await self.agent.get("/v1/status/leader")
-        return answer.body.decode("utf-8", "replace").strip().strip('"')
+        response = await self.agent.get("/v1/status/leader")
+        return response.body.decode("utf-8", "replace").strip().strip('"')
 
     def _mode(self) -> list[str]:
         return ["stale"] if self._max_stale else []
 
     async def _read(
-        self, key: str, words: list[str], within: float = ANSWER_S
+        self, key: str, params: list[str], within: float = ANSWER_S
     ) -> Response:
-        target = f"{path_of(key)}?{'&'.join(words)}" if words else path_of(key)
-        answer = await self.agent.get(target, within)
-        if "stale" in words and not self._fresh(answer):
-            # Too old to believe: ask the leader, once.
-            target = "&".join(word for word in words if word != "stale")
-            answer = await self.agent.get(f"{path_of(key)}?{target}", within)
-        if not answer.index or answer.headers.get("x-consul-knownleader") == "false":
-            # Not an answer of a cluster that knows its state.
+        target = f"{path_of(key)}?{'&'.join(params)}" if params else path_of(key)
+        response = await self.agent.get(target, within)
+        if "stale" in params and not self._fresh(response):
+            # The response is too stale, so repeat the read once on the leader.
+            target = "&".join(word for word in params if word != "stale")
+            response = await self.agent.get(f"{path_of(key)}?{target}", within)
+        if (
+            not response.index
+            or response.headers.get("x-consul-knownleader") == "false"
+        ):
+            # A response without an index or a known leader cannot be trusted.
             raise ApiError(500, f"{path_of(key)}: no index, or no leader known")
-        return answer
+        return response
 
-    def _fresh(self, answer: Response) -> bool:
-        text = answer.headers.get("x-consul-lastcontact", "0")
+    def _fresh(self, response: Response) -> bool:
+        text = response.headers.get("x-consul-lastcontact", "0")
         return text.isdecimal() and int(text) <= self._max_stale * 1000
 
 
-def listing(answer: Response) -> Listing:
-    """Return the entries of an answer; raises ReplyError."""
-    if answer.status == 404:
-        return Listing([], answer.index)
+def listing(response: Response) -> Listing:
+    """Decode the entries of a KV response; raises ReplyError."""
+    if response.status == 404:
+        return Listing([], response.index)
     try:
-        return Listing(_ENTRIES.decode(answer.body) or [], answer.index)
+        return Listing(_ENTRIES.decode(response.body) or [], response.index)
     except msgspec.MsgspecError as error:
         raise ReplyError(f"/v1/kv: {error}") from error
 
 
-def name_list(answer: Response) -> list[str]:
-    """Return the names of an answer; raises ReplyError."""
-    if answer.status == 404:
+def name_list(response: Response) -> list[str]:
+    """Decode the key names of a ``?keys`` response; raises ReplyError."""
+    if response.status == 404:
         return []
     try:
-        return _NAMES.decode(answer.body) or []
+        return _NAMES.decode(response.body) or []
     except msgspec.MsgspecError as error:
         raise ReplyError(f"/v1/kv: {error}") from error
 
 
 def status_of(entry: Entry) -> Status:
-    """Return the status in an entry; an unreadable one counts as none."""
+    """Decode a status key's entry; an invalid value gives an empty status."""
     try:
         return _STATUS.decode(b64decode(entry.value or ""))
     except (msgspec.MsgspecError, ValueError):
@@ -266,8 +280,8 @@ _SELF = msgspec.json.Decoder(_Self)
 
 async def own_datacenter(agent: Agent) -> str:
     """Return the datacenter an agent is in; raises ReplyError."""
-    answer = await agent.get("/v1/agent/self")
+    response = await agent.get("/v1/agent/self")
     try:
-        return _SELF.decode(answer.body).config.datacenter
+        return _SELF.decode(response.body).config.datacenter
     except msgspec.MsgspecError as error:
         raise ReplyError(f"/v1/agent/self: {error}") from error

@@ -1,4 +1,4 @@
-"""Following a source: watches over pieces of the tree, one that applies."""
+"""Watch a source with one blocking query per piece, and apply the changes in order."""
 
 from __future__ import annotations
 
@@ -17,38 +17,44 @@ from .partition import TARGET, Piece, cut
 from .store import listing, name_list
 
 NAMES_PAUSE_S = 1.0
-"""Listing all names costs as much as a hundred changes: once in so long."""
+"""Seconds between key name listings, each of which costs as much as a hundred
+changes.
+"""
 EARLY_S = 0.2
 GROWN = 4
-"""A piece so many times its target is cut anew."""
+"""The tree is partitioned again when a piece exceeds this multiple of its target
+size.
+"""
 
 
-class _Recut(Exception):
-    """The pieces no longer fit the tree."""
+class _Repartition(Exception):
+    """Raised when the tree must be partitioned again."""
 
 
-class _News(msgspec.Struct, frozen=True):
+class _Update(msgspec.Struct, frozen=True):
     piece: Piece | None
-    """``None`` for the listing of names."""
-    answer: Response
+    """The piece that changed, or ``None`` for the listing of key names."""
+    response: Response
 
 
 class Follower:
-    """Follows one job; ``pieces`` is how many connections it may use."""
+    """Watches one job's source; ``pieces`` is the maximum number of pieces to watch."""
 
     def __init__(self, job: Job, pieces: int) -> None:
         self._job = job
-        self._most = pieces
+        self._max_pieces = pieces
         self._pieces: list[Piece] = []
         self._prefixes: list[str] = []
         self._known: dict[Piece, dict[str, int]] = {}
-        self._news: asyncio.Queue[_News | ClientError] = asyncio.Queue()
+        self._updates: asyncio.Queue[_Update | ClientError] = asyncio.Queue()
 
     async def run(self) -> None:
-        """Follow for ever, from the job's full pass on; raises ClientError."""
+        """Watch indefinitely, starting from the job's last full pass; raises
+        ClientError.
+        """
         while True:
-            self._cut()
-            self._news = asyncio.Queue()
+            self._repartition()
+            self._updates = asyncio.Queue()
             start = self._job.index
             watches = [
                 asyncio.create_task(self._watch(piece, start)) for piece in self._pieces
@@ -58,7 +64,7 @@ class Follower:
             self._job.counters.following = True
             try:
                 await self._apply()
-            except _Recut:
+            except _Repartition:
                 pass
             finally:
                 self._job.counters.following = False
@@ -74,37 +80,39 @@ class Follower:
             due = self._job.guard.next_due
             try:
                 async with asyncio.timeout_at(min(again, due)):
-                    news = [await self._news.get()]
+                    updates = [await self._updates.get()]
             except TimeoutError:
                 await self._job.check_loop()
-                await self._full()
+                await self._full_pass()
                 again = clock() + settings.reconcile_s
                 continue
             if settings.settle[1]:
-                news += await self._settle()
-            while not self._news.empty():
-                news.append(self._news.get_nowait())
-            for item in news:
+                updates += await self._debounce()
+            while not self._updates.empty():
+                updates.append(self._updates.get_nowait())
+            for item in updates:
                 if isinstance(item, ClientError):
                     raise item
-            if not await self._take([item for item in news if isinstance(item, _News)]):
-                await self._full()
+            if not await self._apply_updates(
+                [item for item in updates if isinstance(item, _Update)]
+            ):
+                await self._full_pass()
                 again = clock() + settings.reconcile_s
 
-    async def _take(self, news: list[_News]) -> bool:
-        """Act on answers; false when a full pass is needed."""
+    async def _apply_updates(self, updates: list[_Update]) -> bool:
+        """Apply watch responses; return ``False`` if a full pass is needed."""
         job = self._job
-        # Several answers may tell of one key: the last one counts.
+        # If several responses mention one key, the last one wins.
         changed: dict[str, Entry] = {}
         removed: set[str] = set()
         index = 0
         grown = False
-        for item in news:
+        for item in updates:
             if item.piece is None:
-                if any(map(self._is_new, name_list(item.answer))):
+                if any(map(self._is_new, name_list(item.response))):
                     return False
                 continue
-            found = listing(item.answer)
+            found = listing(item.response)
             index = max(index, found.index)
             known = self._known[item.piece]
             now: dict[str, int] = {}
@@ -116,7 +124,7 @@ class Follower:
                     changed[entry.key] = entry
                     removed.discard(entry.key)
                 elif before > entry.modify_index:
-                    return False  # Older than what is known: look at everything.
+                    return False  # The entry is older than the known version.
                 now[entry.key] = entry.modify_index
             for key in known.keys() - now.keys():
                 changed.pop(key, None)
@@ -127,16 +135,16 @@ class Follower:
             list(changed.values()), list(removed), index
         ):
             return False
-        if self._news.empty():
+        if self._updates.empty():
             job.counters.caught_up(job.counters.seen_index)
         if len(self._pieces) == 1 and len(job.known) > GROWN * TARGET:
-            grown = len(self._cuts()) > 1
+            grown = len(self._plan_pieces()) > 1
         if grown:
             job.index = 0
-            raise _Recut
+            raise _Repartition
         return True
 
-    async def _full(self) -> None:
+    async def _full_pass(self) -> None:
         job = self._job
         try:
             await job.once()
@@ -144,19 +152,19 @@ class Follower:
             job.counters.last_error = str(error)
             job.journal.error(str(error))
         if any(map(self._is_new, job.known)):
-            raise _Recut
-        self._sort_in()
+            raise _Repartition
+        self._assign_keys()
 
-    async def _settle(self) -> list[_News | ClientError]:
-        """Gather until it is quiet for the least, at most for the longest time."""
+    async def _debounce(self) -> list[_Update | ClientError]:
+        """Collect updates until the quiet period or the maximum delay has passed."""
         least, longest = self._job.settings.settle
         loop = asyncio.get_running_loop()
         end = loop.time() + longest
-        found: list[_News | ClientError] = []
+        found: list[_Update | ClientError] = []
         while (now := loop.time()) < end:
             try:
                 async with asyncio.timeout(min(least, end - now)):
-                    found.append(await self._news.get())
+                    found.append(await self._updates.get())
             except TimeoutError:
                 break
         return found
@@ -166,20 +174,20 @@ class Follower:
         loop = asyncio.get_running_loop()
         try:
             while True:
-                asked = loop.time()
-                answer = await store.watch(
+                started_at = loop.time()
+                response = await store.watch(
                     piece.prefix, exact=piece.exact, index=index, wait=wait
                 )
-                if answer.index != index:
-                    self._job.counters.heard(answer.index)
-                    self._news.put_nowait(_News(piece, answer))
-                elif loop.time() - asked < EARLY_S:
-                    # A server in trouble answers at once: no busy loop.
+                if response.index != index:
+                    self._job.counters.heard(response.index)
+                    self._updates.put_nowait(_Update(piece, response))
+                elif loop.time() - started_at < EARLY_S:
+                    # An unhealthy server responds immediately; avoid a busy loop.
                     await asyncio.sleep(EARLY_S)
-                # A lower index is another state; ask for all of it.
-                index = answer.index if answer.index >= index else 0
+                # The index went backwards, so the state was reset; fetch everything.
+                index = response.index if response.index >= index else 0
         except ClientError as error:
-            self._news.put_nowait(error)
+            self._updates.put_nowait(error)
 
     async def _watch_names(self, index: int) -> None:
         store, wait = self._job.source, self._job.settings.block_s
@@ -188,31 +196,31 @@ class Follower:
         before = b""
         try:
             while True:
-                answer = await store.watch_names(tree, index=index, wait=wait)
-                if answer.body != before:
-                    before = answer.body
-                    self._news.put_nowait(_News(None, answer))
-                index = answer.index if answer.index >= index else 0
+                response = await store.watch_names(tree, index=index, wait=wait)
+                if response.body != before:
+                    before = response.body
+                    self._updates.put_nowait(_Update(None, response))
+                index = response.index if response.index >= index else 0
                 await asyncio.sleep(NAMES_PAUSE_S)
         except ClientError as error:
-            self._news.put_nowait(error)
+            self._updates.put_nowait(error)
 
-    def _cuts(self) -> list[Piece]:
+    def _plan_pieces(self) -> list[Piece]:
         pair, keys = self._job.pair, sorted(self._job.known)
         if pair.only_key:
             return [Piece(pair.source, True)]
         root = pair.source
         if not root or root.endswith("/"):
-            return cut(root, keys, most=self._most)
+            return cut(root, keys, most=self._max_pieces)
         below = [key for key in keys if key != root]
-        return [Piece(root, True), *cut(f"{root}/", below, most=self._most)]
+        return [Piece(root, True), *cut(f"{root}/", below, most=self._max_pieces)]
 
-    def _cut(self) -> None:
-        self._pieces = self._cuts()
+    def _repartition(self) -> None:
+        self._pieces = self._plan_pieces()
         self._prefixes = [piece.prefix for piece in self._pieces]
-        self._sort_in()
+        self._assign_keys()
 
-    def _sort_in(self) -> None:
+    def _assign_keys(self) -> None:
         self._known = {piece: {} for piece in self._pieces}
         for key, index in self._job.known.items():
             piece = self._piece_of(key)

@@ -1,7 +1,7 @@
-"""``check``: configuration and templates read without a server.
+"""The ``check`` subcommand: validate configuration and templates without a server.
 
-Every template is looked at, not only up to the first wrong one; each problem is
-named with file, line and, where there is one, a hint.
+It checks every template and does not stop at the first error. Each problem is reported
+with its file, its line and, where available, a hint.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ EXIT_CONFIG = 15
 
 
 def check(call: Call) -> int:
-    """Print what is wrong to stderr; return the exit status."""
+    """Print all configuration and template errors to stderr; return the exit status."""
     try:
         settings = settings_of(call)
     except ConfigError as error:
@@ -34,19 +34,21 @@ def check(call: Call) -> int:
     if problems:
         return EXIT_RUN
     count = len(settings.templates)
-    print(f"{count} template{'' if count == 1 else 's'} and the configuration are good")
+    print(
+        f"{count} template{'' if count == 1 else 's'} and the configuration are valid"
+    )
     return EXIT_OK
 
 
 def problems_of(plan: TemplatePlan) -> list[str]:
-    """Return what is wrong with a template, each ``file:line: text``."""
+    """Return a template's errors, each formatted as ``file:line: text``."""
     try:
         template = open_template(plan.source, Source(NoData()))
     except TemplateError as error:
         return [str(error)]
     problems = [str(error) for error in template.lint()]
     try:
-        # Lookups have no data, so only what is wrong without any shows.
+        # Lookups have no data, so this finds only errors that do not depend on data.
         template.render()
     except TemplateError as error:
         if not problems:

@@ -1,8 +1,8 @@
 """The ``pyconsul-template`` command.
 
-Exit status: 0 done or stopped by a signal (12 with ``-exit-code-compat``), 13
-wrong flags, 14 the run failed (template, command, missing data), 15 wrong
-configuration; with ``-exec`` otherwise the child's.
+Exit status: 0 for success or a stop signal (12 with ``-exit-code-compat``), 13 for
+invalid flags, 14 for a failed run (template, command, missing data) and 15 for an
+invalid configuration. With ``-exec``, the status is otherwise the child's.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ log = logging.getLogger("pyconsul_template")
 EXIT_OK = 0
 EXIT_RUN = 14
 GC_OBJECTS = 20_000
-"""New objects after which Python looks for unreachable cycles."""
+"""Number of allocations after which Python's cycle collector runs."""
 
 USAGE = """\
 Usage: pyconsul-template [check|status] [options]
 
-  Renders templates (Jinja2, or Go's as consul-template has them) from Consul's
-  KV store, catalog and health, keeps the files up to date, and runs a command
-  after a file has changed.
+  Renders Jinja2 templates, or Go templates as in consul-template, from Consul's
+  KV store, catalog and health data. Keeps the files up to date, and runs a
+  command after a file changes.
 
-  check    Parse configuration and templates without a server; name what is wrong.
+  check    Validate the configuration and templates without a server.
   status   Print the state of the instance that serves -status-addr.
 """
 
 
 def main() -> None:
     """Run the command with the process's arguments and exit."""
-    # What is made at the start stays: looking through it for cycles takes a tenth
-    # of the start.
+    # Objects created at startup are long-lived, and scanning them for cycles costs a
+    # tenth of the startup time.
     gc.set_threshold(GC_OBJECTS, 10, 10)
     if reaps(sys.argv[1:], is_first=os.getpid() == 1):
         from pyconsul_template.pid1 import give_way
@@ -59,9 +59,10 @@ def main() -> None:
 
 
 def reaps(argv: Sequence[str], *, is_first: bool) -> bool:
-    """Whether ``-reap`` says to be above the tool, or process 1 is by itself.
+    """Return whether to run an init process: ``-reap`` if given, else ``is_first``.
 
-    Looked for before the flags are parsed: the tool itself runs below.
+    ``is_first`` means that this process is PID 1. The flag is read before normal flag
+    parsing, because the tool itself runs as a child of the init process.
     """
     for word in argv:
         name, _, value = word.lstrip("-").partition("=")
@@ -88,7 +89,7 @@ def _run(call: Call) -> int:
 def _render(call: Call) -> int:
     def load() -> Settings:
         settings = settings_of(call)
-        # A wrong template shows before anything is stopped or started.
+        # Report an invalid template before anything is stopped or started.
         for plan in settings.templates:
             open_template(plan.source, Source(NoData()))
         return settings
@@ -123,7 +124,7 @@ def _status(call: Call) -> int:
 
     address = settings_of(call, needs_template=False).status_addr
     if not address:
-        raise ConfigError("no -status-addr or status_addr is given")
+        raise ConfigError("no status address: set -status-addr or status_addr")
     try:
         if call.text("format") == "json":
             print(as_json(address), end="")
@@ -163,7 +164,7 @@ def _with_pid_file(settings: Settings, work: Callable[[], int]) -> int:
 
 class _Template(Tool):
     def tell(self, call: Call, text: str) -> None:
-        """Say why it ends; the log may not be set up yet."""
+        """Print a fatal error to stderr, because logging might not be set up yet."""
         print(f"pyconsul-template: {printable(text)}", file=sys.stderr)
 
 
@@ -173,7 +174,7 @@ TEMPLATE = _Template(
     FLAGS,
     version="pyconsul-template v{}",
     verbs={
-        "check": "Look for what is wrong, without a server.",
-        "status": "Show what a running instance does.",
+        "check": "Validate the configuration and templates without a server.",
+        "status": "Show the status of a running instance.",
     },
 )

@@ -1,15 +1,15 @@
-"""What stops a template, a file, a command or the whole run."""
+"""Errors of templates, output files, commands and whole runs."""
 
 from __future__ import annotations
 
 from pyconsul_client.errors import SettingsError
 
 ConfigError = SettingsError
-"""The configuration is wrong; the text names the file and the key."""
+"""The configuration is invalid; the message includes the file and the key."""
 
 
 class TemplateError(Exception):
-    """A template is wrong: ``str`` is ``file:line: text``."""
+    """A template is invalid or failed to render; the message is ``file:line: text``."""
 
     def __init__(self, path: str, line: int | None, text: str) -> None:
         self.path = path
@@ -20,9 +20,9 @@ class TemplateError(Exception):
 
 
 class DataError(TemplateError):
-    """A value could not be used: the template is right, the next value may be.
+    """A valid template failed on a bad value, so a later value might succeed.
 
-    ``origin`` names the keys that the value is of, where that is known.
+    ``origin`` lists the keys that the value came from, if they are known.
     """
 
     def __init__(self, path: str, line: int | None, text: str, origin: str) -> None:
@@ -31,11 +31,11 @@ class DataError(TemplateError):
 
 
 class GoExecError(Exception):
-    """A template cannot go on with the values it met."""
+    """A Go template or one of its functions failed at render time."""
 
 
 class CallError(GoExecError):
-    """A function could not use what it was given; the cause says why."""
+    """A template function failed on its arguments, which are stored in ``values``."""
 
     def __init__(self, text: str, values: tuple[object, ...]) -> None:
         self.values = values
@@ -43,19 +43,19 @@ class CallError(GoExecError):
 
 
 class OutputError(Exception):
-    """The file cannot be written; the text names it and the reason."""
+    """A file cannot be written; the message includes the path and the reason."""
 
 
 class RefusedError(OutputError):
-    """A text that may not replace the old one, which stays."""
+    """An output check rejected the new content, so the existing file stays."""
 
     def __init__(self, text: str, *, is_blank: bool) -> None:
-        """``is_blank``: it is refused as there is nothing in it."""
+        """``is_blank`` means that the content was rejected because it is empty."""
         super().__init__(text)
         self.is_blank = is_blank
 
     def ends(self, on_empty: str, *, once: bool) -> bool:
-        """Whether it ends the run."""
+        """Return whether the rejection aborts the run."""
         return on_empty == "fail" if self.is_blank else once
 
 
@@ -64,4 +64,4 @@ class CommandError(Exception):
 
 
 class RunError(Exception):
-    """The run cannot go on: exit status 14."""
+    """A fatal error that aborts the run with exit status 14."""

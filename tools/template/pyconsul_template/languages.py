@@ -1,4 +1,4 @@
-"""Which language a template is in: Jinja2, or Go's as consul-template reads it."""
+"""Choose a template's language, Jinja2 or Go, and compile it."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ GO_MARKS = re.compile(
     r"-?\s*(?:(?:range|with|if|else|end|define|template|block)\b|[.$]|/\*"
     r"|\w+\s+[\"`(.$])"
 )
-"""What begins an action of Go's language, and no expression of Jinja2."""
+"""Matches the start of a Go action that cannot be a Jinja2 expression."""
 JINJA_MARKS = re.compile(r"{%[-+]?\s*\w+\b[^{}]*%}|{{[-+]?\s*\w+\(")
-"""Statements and calls of Jinja2."""
+"""Matches Jinja2 statements and calls."""
 GO_SUFFIXES = frozenset((".ctmpl", ".tmpl", ".tpl"))
-"""Files that hold Go templates unless told otherwise."""
+"""File suffixes that select the Go syntax unless ``syntax`` is set."""
 
 
 def is_go(source: TemplateSource) -> bool:
@@ -40,7 +40,7 @@ def open_template(source: TemplateSource, data: Source) -> TemplateLike:
 
 
 def open_one(source: TemplateSource, data: Source) -> OneTemplate:
-    """Compile the text of one file; raises ``TemplateError``."""
+    """Compile a single-output template; raise ``TemplateError`` with a syntax hint."""
     if is_go(source):
         from pyconsul_template.ctmpl.template import GoTemplate
 
@@ -66,7 +66,7 @@ def _hinted(error: TemplateError, hint: str) -> TemplateError:
 
 
 def _text(source: TemplateSource) -> str:
-    """Return what is in a template, nothing if its file cannot be read."""
+    """Return a template's text, or ``""`` if its file cannot be read."""
     if source.path is None:
         return source.contents
     try:

@@ -1,4 +1,4 @@
-"""Logging: consul-template's lines on stderr, in a file, in syslog."""
+"""Logging in consul-template's format to stderr, a file and syslog."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.plans import Settings
 
 NAME = "pyconsul-template"
-"""In syslog."""
+"""The default program name in syslog."""
 _LEVEL_NAMES = {
     logging.DEBUG: "DEBUG",
     logging.INFO: "INFO",
@@ -34,10 +34,12 @@ _LOCAL_TIME = Naming(_stamp, r"\d{8}-\d{6}\.\d{6}")
 
 
 class Formatter(logging.Formatter):
-    """consul-template's lines: ``2026/11/21 10:18:13.012173 [ERR] text``."""
+    """Formats log lines like consul-template: ``2026/11/21 10:18:13.012173 [ERR]
+    text``.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line; data can neither begin another nor steer a terminal."""
+        """Format a record, escaping newlines and terminal control characters."""
         time = datetime.fromtimestamp(record.created).astimezone()
         level = _LEVEL_NAMES.get(record.levelno, record.levelname)
         text = printable(record.getMessage())
@@ -45,7 +47,7 @@ class Formatter(logging.Formatter):
 
 
 def set_up(settings: Settings) -> None:
-    """Send the log where the settings say; raises ``ConfigError``."""
+    """Configure the log handlers from the settings; raises ``ConfigError``."""
     handlers: list[logging.Handler] = [StandardStream(2)]
     if (file := settings.log_file) is not None:
         try:
@@ -72,5 +74,5 @@ def set_up(settings: Settings) -> None:
         handler.setFormatter(logging.Formatter())
         handlers.append(handler)
     logging.basicConfig(level=settings.log_level, handlers=handlers, force=True)
-    # It logs every request, with the query in it.
+    # At INFO level, httpx logs every request, including its query string.
     logging.getLogger("httpx").setLevel(logging.WARNING)

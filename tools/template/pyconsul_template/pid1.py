@@ -1,7 +1,7 @@
-"""Process 1 of a container, or ``-reap``: orphans are reaped, signals reach the tool.
+"""A minimal init process for PID 1 or ``-reap``: reap orphans and forward signals.
 
-Process 1 inherits every process whose parent ended. The tool, whose children
-belong to asyncio, runs in a process of its own below it.
+PID 1 inherits every process whose parent has exited. The tool runs as a child of the
+init process, because asyncio manages the tool's own children.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 def give_way() -> None:
-    """Return in a child; what calls this never does.
+    """Fork and return in the child; the parent becomes the init process.
 
-    It ends with the child's exit status, or 128 and the number of the signal
-    that ended it, and reaps whatever was left to it.
+    The parent reaps orphans until the child exits. It then exits with the child's
+    status, or 128 plus the number of the signal that killed the child.
     """
     if os.getpid() != 1:
-        _adopt()
+        _become_subreaper()
     numbers = {*forwarded(), signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-    # Blocked, so that none comes between the fork and the handlers.
+    # Block signals so that none arrives between the fork and the handler setup.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     child = os.fork()
     if not child:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return
 
-    def pass_on(number: int, _: object) -> None:
+    def forward(number: int, _: object) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(child, number)
 
     for number in numbers:
         with contextlib.suppress(OSError, ValueError):
-            signal.signal(number, pass_on)
+            signal.signal(number, forward)
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
     while True:
         pid, raw = os.waitpid(-1, 0)
@@ -47,10 +47,10 @@ def give_way() -> None:
             os._exit(status if status >= 0 else 128 - status)
 
 
-def _adopt() -> None:
-    """Have orphans among our descendants left to us, as to process 1."""
+def _become_subreaper() -> None:
+    """Become a subreaper, which inherits orphaned descendants as PID 1 does."""
     import ctypes
 
-    # Where there is no such call, those orphans are another's to reap.
+    # Without ``prctl``, the system's init process reaps the orphans.
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

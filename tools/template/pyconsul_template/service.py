@@ -1,7 +1,7 @@
-"""A run: the views, the runner, the child, signals, reloads and the status.
+"""The process's main loop: views, runner, children, signals, reloads and status.
 
-SIGHUP reads the configuration and the templates again; when they are wrong the
-old ones stay in use. The child stays, too, unless its own settings changed.
+SIGHUP reloads the configuration and templates. If they are invalid, the previous ones
+stay in use. A child keeps running unless its own settings changed.
 """
 
 from __future__ import annotations
@@ -51,16 +51,16 @@ from pyconsul_template.status.statsd import tell
 log = logging.getLogger("pyconsul_template")
 
 EXPLAIN_S = 30.0
-"""An explanation waits this long for answers, then says what did not come."""
+"""Seconds for which ``-explain`` waits for data before it reports what is missing."""
 QUIET_S = 0.2
-"""Files of the configuration that change within this time are read once."""
+"""Configuration file changes within this many seconds cause a single reload."""
 EXIT_OK = 0
 EXIT_RUN = 14
 EXIT_CONFIG = 15
 
 
 class Service:
-    """One process's work, over all its configurations."""
+    """Runs the tool for the life of the process, across configuration reloads."""
 
     def __init__(
         self,
@@ -68,21 +68,21 @@ class Service:
         load: Callable[[], Settings],
         given: ViewsLike | None = None,
     ) -> None:
-        """``load`` reads the configuration again; ConfigError or TemplateError.
+        """``load`` rereads the configuration, raising ConfigError or TemplateError.
 
-        ``given`` has the data if no agent is to be asked.
+        ``given`` supplies the data if no agent is used.
         """
-        self._given = given
+        self._static_data = given
         self._settings = settings
         self._load = load
         self._children: list[Child] = []
         self._rolling = Rolling(lambda: self._settings.consul)
         self._runner: Runner | None = None
-        self._brain: Brain | None = None
+        self._connection: Brain | None = None
         self._shared_views: DedupViews | None = None
-        self._leads: bool | None = None
+        self._is_leader: bool | None = None
         self._terminated: int | None = None
-        """Our status if the SIGTERM that the children were sent ends them."""
+        """The exit status to use if the forwarded SIGTERM kills the children."""
         self._config_files = WatchedFiles(config_files)
         self._started_at = 0.0
         self._systemd = for_this_process()
@@ -92,35 +92,37 @@ class Service:
         loop = asyncio.get_running_loop()
         self._started_at = loop.time()
         self._stop: asyncio.Future[int] = loop.create_future()
-        self._hang_up = asyncio.Event()
+        self._reload_requested = asyncio.Event()
         self._handle_signals()
         try:
             async with serving(
                 self._settings.status_addr, self._page, failure=EXIT_CONFIG
             ):
-                telling = asyncio.create_task(
+                notifying = asyncio.create_task(
                     self._systemd.keep_telling(lambda: summary(self.status()))
                 )
                 self._watch_config()
                 watching = asyncio.create_task(
-                    self._config_files.tell(lambda _: self._hang_up.set(), QUIET_S)
+                    self._config_files.tell(
+                        lambda _: self._reload_requested.set(), QUIET_S
+                    )
                 )
                 try:
                     return await self._run()
                 finally:
-                    telling.cancel()
+                    notifying.cancel()
                     watching.cancel()
         except (ConfigError, ToolError) as error:
             log.error("%s", error)
             return EXIT_CONFIG
         finally:
             await self._rolling.aclose()
-            if self._brain is not None:
-                await self._brain.aclose()
+            if self._connection is not None:
+                await self._connection.aclose()
             await asyncio.gather(*(child.aclose() for child in self._children))
 
     def status(self) -> Status | None:
-        """Return what is going on, ``None`` before there is anything."""
+        """Return the current status, or ``None`` before the runner exists."""
         if self._runner is None:
             return None
         waits = (self._runner.delivery.commands.gate.waits_for, self._rolling.waits_for)
@@ -128,24 +130,24 @@ class Service:
             self._runner,
             self._started_at,
             self._children,
-            self._leads,
+            self._is_leader,
             [name for name in waits if name],
             self._watches(self._runner),
         )
 
     def _watches(self, runner: Runner) -> WatchStatus | None:
-        brain = self._brain
-        follows = self._shared_views is not None and not self._leads
-        if brain is None or follows:
+        conn = self._connection
+        follows = self._shared_views is not None and not self._is_leader
+        if conn is None or follows:
             return None
-        held, guarded = brain.transport.lanes, brain.views.guarded
+        held, guarded = conn.transport.lanes, conn.views.guarded
         blocking = [
             entry
             for entry in runner.engine.wanted()
             if entry.query.blocking and entry.view.index
         ]
         polled = len(blocking) - held - guarded
-        return watches_of(len(brain.views), held, guarded, polled)
+        return watches_of(len(conn.views), held, guarded, polled)
 
     def _watch_config(self) -> None:
         settings = self._settings
@@ -156,7 +158,7 @@ class Service:
         return answer(path, host, self.status, self._texts)
 
     def _texts(self) -> Texts:
-        """Return what was rendered, and whom it may be shown to."""
+        """Return the rendered output and its visibility setting, for ``/render``."""
         runner = self._runner
         if runner is None:
             return Texts(self._settings.shows_renders)
@@ -168,34 +170,34 @@ class Service:
 
     def _handle_signals(self) -> None:
         loop, settings = asyncio.get_running_loop(), self._settings
-        ours = set(settings.stop_signals)
+        handled = set(settings.stop_signals)
         for number, status in settings.stop_signals.items():
             if number != signal.SIGTERM:
-                ours.add(signal.SIGTERM)
+                handled.add(signal.SIGTERM)
                 loop.add_signal_handler(signal.SIGTERM, self._terminate, status)
             loop.add_signal_handler(number, self._end, status)
         if settings.reload_signal:
-            ours.add(settings.reload_signal)
-            loop.add_signal_handler(settings.reload_signal, self._hang_up.set)
+            handled.add(settings.reload_signal)
+            loop.add_signal_handler(settings.reload_signal, self._reload_requested.set)
         if settings.children:
-            for number in set(forwarded()) - ours:
+            for number in set(forwarded()) - handled:
                 with contextlib.suppress(OSError, ValueError, RuntimeError):
-                    loop.add_signal_handler(number, self._pass_on, number)
+                    loop.add_signal_handler(number, self._forward_signal, number)
 
     def _end(self, status: int) -> None:
         if not self._stop.done():
             self._stop.set_result(status)
 
     def _terminate(self, status: int) -> None:
-        """Have the children end in their own way, or stop when there are none."""
+        """Forward SIGTERM to the children, or stop if no child is running."""
         if any(child.pid for child in self._children):
             self._systemd.stopping()
             self._terminated = status
-            self._pass_on(signal.SIGTERM)
+            self._forward_signal(signal.SIGTERM)
         else:
             self._end(status)
 
-    def _pass_on(self, number: int) -> None:
+    def _forward_signal(self, number: int) -> None:
         for child in self._children:
             child.send(number)
 
@@ -204,8 +206,8 @@ class Service:
         self._children = [Child(plan, environment) for plan in self._settings.children]
         while True:
             work = asyncio.create_task(self._work(self._settings))
-            reload = asyncio.create_task(self._reloaded())
-            status = await self._first(work, reload)
+            reload = asyncio.create_task(self._next_settings())
+            status = await self._wait_for_end(work, reload)
             for task in (work, reload):
                 task.cancel()
             await asyncio.gather(work, reload, return_exceptions=True)
@@ -216,12 +218,14 @@ class Service:
                 log.error("%s", error)
                 is_config = isinstance(error, ConfigError)
                 return await self._stop_children(EXIT_CONFIG if is_config else EXIT_RUN)
-            await self._take(reload.result())
+            await self._apply_settings(reload.result())
 
-    async def _first(
+    async def _wait_for_end(
         self, work: asyncio.Task[int], reload: asyncio.Task[Settings]
     ) -> int | None:
-        """Wait for what ends this configuration; ``None`` is a reload."""
+        """Wait until this configuration ends; return the exit status, or None to
+        reload.
+        """
         while True:
             waited: set[asyncio.Future[int] | asyncio.Task[Settings]]
             waited = {self._stop, reload}
@@ -233,7 +237,7 @@ class Service:
                 if child.done.done():
                     status = child.done.result()
                     if self._terminated is not None:
-                        await self._others_end()
+                        await self._wait_for_other_children()
                         if child.ended_by == signal.SIGTERM:
                             status = self._terminated
                     return await self._stop_children(status)
@@ -248,8 +252,8 @@ class Service:
             if reload.done():
                 return None
 
-    async def _others_end(self) -> None:
-        """Give children that were sent SIGTERM the time they have to end."""
+    async def _wait_for_other_children(self) -> None:
+        """Wait up to the kill timeout for the other children to exit after SIGTERM."""
         others = [child for child in self._children if not child.done.done()]
         if others:
             limit = max(child.plan.kill_timeout_s for child in others)
@@ -259,8 +263,8 @@ class Service:
                 waited, timeout=limit, return_when=asyncio.FIRST_COMPLETED
             )
 
-    async def _take(self, settings: Settings) -> None:
-        """Go on with new settings."""
+    async def _apply_settings(self, settings: Settings) -> None:
+        """Apply reloaded settings, replacing the children whose settings changed."""
         old, self._settings = self._settings, settings
         self._watch_config()
         try:
@@ -273,7 +277,7 @@ class Service:
             asyncio.get_running_loop().remove_signal_handler(number)
         for text in settings.warnings:
             log.warning("%s", text)
-        log.warning("configuration read again")
+        log.warning("configuration reloaded")
         kept = {c.plan: c for c in self._children if c.plan in settings.children}
         self._children = [c for c in self._children if c.plan not in kept]
         await self._stop_children(EXIT_OK)
@@ -284,32 +288,32 @@ class Service:
         ]
 
     async def _stop_children(self, status: int) -> int:
-        """End every child; return the status, for one child as it has it."""
+        """Stop every child and return the exit status; a sole child determines it."""
         children = [child for child in self._children if not child.done.done()]
         ended = await asyncio.gather(*(child.stop(status) for child in children))
         for child in children:
             await child.aclose()
         return ended[0] if len(ended) == len(self._children) == 1 else status
 
-    async def _reloaded(self) -> Settings:
-        """Return the settings of the next reload that is right.
+    async def _next_settings(self) -> Settings:
+        """Wait for a reload that yields valid settings, and return them.
 
-        Raises for a wrong one where the settings say so.
+        An invalid configuration raises an error if ``on_reload_error`` is ``die``.
         """
         while True:
-            await self._hang_up.wait()
-            self._hang_up.clear()
+            await self._reload_requested.wait()
+            self._reload_requested.clear()
             self._systemd.reloading()
             try:
                 return self._load()
             except (ConfigError, TemplateError) as error:
                 if self._settings.dies_on_reload_error:
                     raise
-                log.error("%s; the old configuration stays in use", error)
+                log.error("%s; keeping the previous configuration", error)
                 if self._runner is not None and self._runner.engine.all_rendered():
                     self._systemd.ready()
 
-    def _passed(self, action: str) -> None:
+    def _after_pass(self, action: str) -> None:
         assert self._runner is not None
         variables, given = self._runner.delivery.variables, action
         for child in self._children:
@@ -322,34 +326,34 @@ class Service:
         self._systemd.ready()
 
     async def _work(self, settings: Settings) -> int:
-        before = self._brain
-        brain = await self._brain_for(settings)
+        before = self._connection
+        conn = await self._connection_for(settings)
 
         def fetched() -> None:
             nonlocal is_first
             if not is_first:
                 return
             is_first = False
-            if brain.is_new:
-                brain.is_new = False
-                # Nothing of this goes away soon: no collection need look at it.
+            if conn.is_new:
+                conn.is_new = False
+                # These objects are long-lived, so exclude them from garbage collection.
                 gc.freeze()
-                brain.views.begin()
-            if brain is before:
+                conn.views.begin()
+            if conn is before:
                 runner.forget_unused()
 
         is_first = True
-        runner = Runner(settings, print_to_stdout, fetched, self._passed)
-        runner.on_folder = self._hang_up.set
+        runner = Runner(settings, print_to_stdout, fetched, self._after_pass)
+        runner.on_folder = self._reload_requested.set
         if self._runner is not None:
             runner.follow(self._runner)
         runner.delivery.writer.shows_diff = sys.stdout.isatty()
         self._runner = runner
-        work = asyncio.create_task(self._supervised(runner, brain.client, brain.views))
+        work = asyncio.create_task(self._supervised(runner, conn.client, conn.views))
         try:
-            await asyncio.wait({work, brain.task}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({work, conn.task}, return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
-                brain.task.result()  # It never ends by itself but by an error.
+                conn.task.result()  # The connection task ends only with an error.
             return await work
         except (RunError, TemplateError, ClientError) as error:
             log.error("%s", error)
@@ -358,16 +362,16 @@ class Service:
             work.cancel()
             await asyncio.gather(work, return_exceptions=True)
 
-    async def _brain_for(self, settings: Settings) -> Brain:
-        """Return the views: those there are, when they ask in the same way."""
-        brain = self._brain
-        if brain is not None and brain.same_for != same_for(settings):
-            await brain.aclose()
-            brain = None
-        if brain is None:
-            brain = self._brain = Brain(settings, self._changed, self._failed)
-            await brain.opened()
-        return brain
+    async def _connection_for(self, settings: Settings) -> Brain:
+        """Return the current connection, or a new one if its settings changed."""
+        conn = self._connection
+        if conn is not None and conn.same_for != same_for(settings):
+            await conn.aclose()
+            conn = None
+        if conn is None:
+            conn = self._connection = Brain(settings, self._changed, self._failed)
+            await conn.opened()
+        return conn
 
     def _failed(self, query: Query, error: Exception) -> None:
         if self._runner is not None:
@@ -409,14 +413,16 @@ class Service:
     async def _shared(
         self, runner: Runner, client: Client, views: Views
     ) -> AsyncGenerator[ViewsLike]:
-        """Give what the runner reads: the views, or those shared among instances."""
+        """Yield the runner's data source: the data file, plain views or deduplicated
+        views.
+        """
         plan = self._settings.dedup
-        if self._given is not None or plan is None:
-            yield self._given or views
+        if self._static_data is not None or plan is None:
+            yield self._static_data or views
             return
         shared = DedupViews(client, views, runner.changed, plan, self._settings)
         self._shared_views = shared
-        task = asyncio.create_task(shared.run(self._note_lead))
+        task = asyncio.create_task(shared.run(self._set_leader))
         try:
             yield shared
         finally:
@@ -424,5 +430,5 @@ class Service:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    def _note_lead(self, leads: bool) -> None:
-        self._leads = leads
+    def _set_leader(self, leads: bool) -> None:
+        self._is_leader = leads

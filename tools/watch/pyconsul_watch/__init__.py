@@ -1,1 +1,1 @@
-"""``pyconsul watch``: handlers run when the catalog, health or KV change."""
+"""The ``watch``, ``lock`` and ``exec`` commands of ``pyconsul``."""

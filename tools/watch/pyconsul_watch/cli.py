@@ -1,8 +1,8 @@
-"""``pyconsul watch``: print once, or handle every change.
+"""``pyconsul watch``: print the data once, or run a handler on every change.
 
-Observed: Consul 1.10.11 ``consul watch``: flags, output, exit codes. Different
-on purpose: a handler that fails or hangs does not end the watch, unless that
-is asked for.
+Observed: Consul 1.10.11 ``consul watch``: flags, output, exit codes. One deliberate
+difference: after the first result, a handler that fails or hangs does not end the watch
+unless ``-on-error`` requests it.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ Usage: pyconsul watch [options] [child...]
 
   Providing the watch type is required, and other parameters may be
   required or supported depending on the watch type: key, keyprefix,
-  services, nodes, service, checks, event, query. With -file the watches and
-  their handlers are those of files instead.
+  services, nodes, service, checks, event, query. With -file, the watches and
+  their handlers are read from files instead.
 
-  A child that fails with the first answer ends the watch; one that fails
-  later is reported and the watch goes on, see -on-error."""
+  If the child fails on the first result, the watch exits. Later failures
+  are reported and the watch continues; see -on-error."""
 
 POST_TIMEOUT = 10.0
-"""Consul's default for HTTP handlers."""
+"""Consul's default timeout for HTTP handlers, in seconds."""
 
 
 def _run(flags: Flags) -> int:
@@ -65,7 +65,7 @@ def _run(flags: Flags) -> int:
     try:
         check(flags)
         if flags.many("file"):
-            return _several(flags)
+            return _run_files(flags)
         params = _params(flags)
         spec = make_spec(type, params, flags.text("datacenter"), queries=True)
     except ClientError as error:
@@ -74,12 +74,14 @@ def _run(flags: Flags) -> int:
             hint(f"The types are {', '.join(TYPES)}.")
         return status
     if type == "event" and flags.text("datacenter"):
-        # Consul's agents, too, list their own events, whatever they are asked.
-        say("Events are those of the agent's datacenter: choose it by -http-addr")
-    return _one(flags, spec, params)
+        # Consul's agents also return only local events, whatever ``dc`` is requested.
+        say("Events come from the agent's datacenter: select an agent with -http-addr")
+    return _run_single(flags, spec, params)
 
 
-def _one(flags: Flags, spec: Spec, params: dict[str, str | Sequence[str]]) -> int:
+def _run_single(
+    flags: Flags, spec: Spec, params: dict[str, str | Sequence[str]]
+) -> int:
     try:
         options = from_flags(flags)
     except OptionsError as error:
@@ -89,7 +91,7 @@ def _one(flags: Flags, spec: Spec, params: dict[str, str | Sequence[str]]) -> in
         _get("/v1/status/leader", options)
         output = output_of(flags)
         if not handled and output != "jsonl":
-            print(render(spec.type, _first(spec, options), output))
+            print(render(spec.type, _fetch_once(spec, options), output))
             return 0
     except ClientError as error:
         return fail(f"Error querying Consul agent: {error}")
@@ -98,18 +100,18 @@ def _one(flags: Flags, spec: Spec, params: dict[str, str | Sequence[str]]) -> in
     return _watch(flags, options, [_plan(flags, spec, params, options.token)])
 
 
-def _several(flags: Flags) -> int:
+def _run_files(flags: Flags) -> int:
     import signal
 
-    # One that comes while we start is kept until it can be handled.
+    # Block SIGHUP during startup, so that it is delivered once a handler exists.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     try:
-        return _start_several(flags)
+        return _start_from_files(flags)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _start_several(flags: Flags) -> int:
+def _start_from_files(flags: Flags) -> int:
     plans = _from_files(flags)
     try:
         options = from_flags(flags)
@@ -175,13 +177,13 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
 
 
 def _from_files(flags: Flags) -> list[WatchPlan]:
-    """Return the plans of the files; the flags are the defaults of each."""
+    """Load the watch plans from the ``-file`` paths, with the flags as defaults."""
     import msgspec
 
     from .files import load
 
     plans = load(flags.many("file"), handlers=output_of(flags) == "json")
-    # Read again at every reload, as the file of a token may have changed.
+    # Read the token on every reload, because its file might have changed.
     token = from_flags(flags).token
     dc = flags.text("datacenter")
     made: list[WatchPlan] = []
@@ -197,10 +199,10 @@ def _from_files(flags: Flags) -> list[WatchPlan]:
     return made
 
 
-def _first(
+def _fetch_once(
     spec: Spec, options: Options, sleep: Callable[[float], None] = time.sleep
 ) -> object:
-    """Return the data now; waits out a cluster without a leader."""
+    """Fetch the current data, retrying while the error is temporary (no leader)."""
     params = list(spec.params)
     if options.stale:
         params.append(("stale", ""))
@@ -213,7 +215,7 @@ def _first(
             body = _get(target, options)
             return shape(spec.type, json.loads(body) if body is not None else None)
         except ValueError as error:
-            raise ClientError(f"unexpected answer: {error}") from error
+            raise ClientError(f"unexpected response: {error}") from error
         except ClientError as error:
             if not error.retryable:
                 raise
@@ -241,7 +243,7 @@ def _watch(
     plans: Sequence[WatchPlan],
     reload: Callable[[], Sequence[WatchPlan]] | None = None,
 ) -> int:
-    # Imported here: asyncio and friends cost more than all of the above.
+    # Imported lazily, because asyncio and the client dominate the startup time.
     from typing import Literal, cast
 
     import anyio

@@ -1,8 +1,7 @@
-"""The words of a handler: for the shell, or as they are. No I/O.
+"""Decide whether a handler's arguments can safely be joined for the shell. No I/O.
 
-Consul joins them with blanks for the shell, so that what was quoted falls apart
-(observed: Consul 1.10.11 ``consul watch``). Here that happens only where it
-changes nothing about where a word begins and ends.
+Consul joins them with spaces, which splits quoted arguments (observed: Consul 1.10.11
+``consul watch``). pyconsul joins them only if that preserves the argument boundaries.
 """
 
 from __future__ import annotations
@@ -12,10 +11,10 @@ from collections.abc import Sequence
 
 
 def falls_apart(words: Sequence[str]) -> bool:
-    """Tell whether a shell would see other words than these once they are joined.
+    """Return whether joining the arguments for a shell would change their boundaries.
 
-    A word with quotes that only another one closes belongs to a line that was
-    written for being joined; if nothing closes them it cannot be.
+    A quote that a later argument closes shows that the line was written to be joined. A
+    quote that is never closed makes joining impossible.
     """
     if len(words) < 2:
         return False

@@ -1,10 +1,10 @@
-"""``pyconsul exec``: a command on many nodes, its output as it comes.
+"""``pyconsul exec``: run a command on many nodes and stream their output.
 
-A session holds a job in the KV store, an event tells the agents of it, and they
-answer in keys that this command reads (``agent/api/remote_exec.py`` is the other
-side). Observed: Consul 1.10.11 ``consul exec``: flags, output, exit statuses.
-Other than Consul's, it ends as soon as every node that can answer has; ``-wait``
-counts only where nobody can know who will.
+A session holds the job in the KV store, and an event announces it to the agents. They
+write their responses to keys that this command reads (the agent's ``remote_exec.py`` is
+the other side). Observed: Consul 1.10.11 ``consul exec``: flags, output, exit statuses.
+Unlike Consul, it exits as soon as every expected node has finished. ``-wait`` applies
+only if the expected nodes are unknown or some do not respond.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from pyconsul_client.formats.goregex import Regex
     from pyconsul_client.options import Options
 
-    _News = Answer | ClientError | frozenset[str]
+    _Update = Answer | ClientError | frozenset[str]
 
 USAGE = """\
 Usage: pyconsul exec [options] [-|command...]
@@ -58,14 +58,14 @@ Usage: pyconsul exec [options] [-|command...]
 
       $ pyconsul exec -service=redis uptime
 
-  Agents take commands only when their configuration says
+  Agents accept commands only if their configuration sets
   disable_remote_exec = false."""
 
 NODE_FAILED = 2
 SILENT_SHOWN = 10
-"""How many of the nodes that have not answered are named."""
+"""Maximum number of unresponsive nodes to list."""
 SILENCE_S = 20.0
-"""Seconds the agent may take to say what keys there are: an election, at most."""
+"""Seconds to wait for the agent's key listing, long enough for a leader election."""
 
 
 def _run(flags: Flags) -> int:
@@ -119,11 +119,11 @@ _FLAGS = (
 
 
 class _Stopped(Exception):
-    """SIGINT or SIGTERM came."""
+    """Raised on SIGINT or SIGTERM."""
 
 
 class _Execution:
-    """One run, from the first question to the last key removed."""
+    """One remote execution, from the first request to the cleanup of its keys."""
 
     def __init__(
         self, flags: Flags, options: Options, patterns: dict[str, Regex]
@@ -136,14 +136,14 @@ class _Execution:
         self._began = time.monotonic()
 
     def run(self, job: Job) -> int:
-        """Run the job; return the exit status. Cleans up whatever happens."""
+        """Run the job, always clean up, and return the exit status."""
         try:
-            # Agents that cannot be reached are told from jobs that fail.
+            # Query the agent first, to distinguish connection errors from failed jobs.
             datacenter, node = self._agent.whoami()
         except ClientError as error:
             return fail(f"Error querying Consul agent: {error}")
         session = Session(self._agent, self._flags.text("prefix"))
-        asked = {
+        previous_handlers = {
             number: signal.signal(number, _stop)
             for number in (signal.SIGINT, signal.SIGTERM)
         }
@@ -152,7 +152,7 @@ class _Execution:
                 return self._run(job, session, datacenter, node)
             finally:
                 # A second Ctrl-C must not leave keys behind.
-                for number in asked:
+                for number in previous_handlers:
                     signal.signal(number, signal.SIG_IGN)
                 session.clean()
         except ClientError as error:
@@ -160,7 +160,7 @@ class _Execution:
         except _Stopped:
             return fail("Interrupted")
         finally:
-            for number, handler in asked.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
     def _run(self, job: Job, session: Session, datacenter: str, node: str) -> int:
@@ -190,14 +190,16 @@ class _Execution:
         self._info(f"Fired remote execution event: {event}")
         return self._gather(session, foreign=wanted != datacenter)
 
-    def _expect(self, news: queue.SimpleQueue[_News]) -> None:
-        """Report the nodes that will answer, if that can be known."""
+    def _find_expected_nodes(self, updates: queue.SimpleQueue[_Update]) -> None:
+        """Put the set of nodes expected to respond on the queue, if it can be
+        determined.
+        """
         try:
             names = self._agent.alive_members()
             if not names:
                 return
             if "service" in self._patterns:
-                # Nodes ask their own services, and the catalog follows these at once.
+                # Nodes match their local services, which the catalog mirrors promptly.
                 chosen = {
                     node
                     for node, service, tags in self._agent.instances()
@@ -205,46 +207,50 @@ class _Execution:
                 }
                 names = [name for name in names if name in chosen]
         except ClientError:
-            # Then the silence decides, as it does for Consul.
+            # Fall back to the ``-wait`` timeout, as Consul does.
             return
         pattern = self._patterns.get("node")
-        news.put(
+        updates.put(
             frozenset(name for name in names if pattern is None or pattern.search(name))
         )
 
     def _selects(self, service: str, tags: list[str]) -> bool:
-        """Say whether ``-service`` and ``-tag`` select an instance, by its ID."""
+        """Return whether ``-service`` and ``-tag`` match an instance's ID and tags."""
         tag = self._patterns.get("tag")
         return bool(self._patterns["service"].search(service)) and (
             tag is None or any(tag.search(one) for one in tags)
         )
 
     def _gather(self, session: Session, *, foreign: bool) -> int:
-        """Print answers until all came, or none comes any more."""
+        """Print responses until all nodes finish or the wait expires; return the
+        status.
+        """
         results = Results()
         expected: frozenset[str] | None = None
-        news: queue.SimpleQueue[_News] = queue.SimpleQueue()
+        updates: queue.SimpleQueue[_Update] = queue.SimpleQueue()
         threads = [
-            threading.Thread(target=session.follow, args=(news, self._wait)),
-            threading.Thread(target=session.renew_until_gone, args=(news,)),
+            threading.Thread(target=session.follow, args=(updates, self._wait)),
+            threading.Thread(target=session.renew_until_gone, args=(updates,)),
         ]
         if not foreign:
-            threads.append(threading.Thread(target=self._expect, args=(news,)))
+            threads.append(
+                threading.Thread(target=self._find_expected_nodes, args=(updates,))
+            )
         for thread in threads:
             thread.daemon = True
             thread.start()
-        heard = time.monotonic()
+        last_response = time.monotonic()
         while not results.complete(expected or frozenset()):
-            # Nodes that acked are given longer: they may be between two signs.
-            patience = self._wait * (2 if results.unfinished else 1)
-            left = max(heard + patience - time.monotonic(), 0.0)
+            # Wait longer for nodes that acknowledged: they might be between heartbeats.
+            wait_s = self._wait * (2 if results.unfinished else 1)
+            left = max(last_response + wait_s - time.monotonic(), 0.0)
             try:
-                one = news.get(timeout=left)
+                one = updates.get(timeout=left)
             except queue.Empty:
-                # Silence of the agent says nothing about the nodes.
+                # If the agent itself is unresponsive, the nodes might still be working.
                 silent = time.monotonic() - session.heard_at
-                if 1.5 * patience + 0.5 < silent < SILENCE_S:
-                    heard = time.monotonic()
+                if 1.5 * wait_s + 0.5 < silent < SILENCE_S:
+                    last_response = time.monotonic()
                     continue
                 break
             if isinstance(one, ClientError):
@@ -252,18 +258,20 @@ class _Execution:
             if isinstance(one, frozenset):
                 expected = one
                 continue
-            heard = time.monotonic()
+            last_response = time.monotonic()
             results.note(one)
             self._show(one)
         done, acked = len(results.exited), len(results.acked)
         _print(f"{done} / {acked} node(s) completed / acknowledged")
-        if reason := self._silent(expected, results.acked):
+        if reason := self._no_response_hint(expected, results.acked):
             (_print if self._verbose else hint)(reason)
         self._info(f"Completed in {time.monotonic() - self._began:0.2f} seconds")
         return NODE_FAILED if results.failed else 0
 
-    def _silent(self, expected: frozenset[str] | None, acked: set[str]) -> str:
-        """Return why nodes, or all of them, have not answered."""
+    def _no_response_hint(
+        self, expected: frozenset[str] | None, acked: set[str]
+    ) -> str:
+        """Return a hint about the nodes that did not respond, or ``""`` if all did."""
         if expected is not None and not expected:
             flags = " ".join(
                 f"-{name}={self._flags.text(name)}" for name in self._patterns
@@ -272,12 +280,12 @@ class _Execution:
         missing = sorted((expected or frozenset()) - acked)
         if acked and not missing:
             return ""
-        who = ", ".join(missing[:SILENT_SHOWN]) or "any node"
+        node_list = ", ".join(missing[:SILENT_SHOWN]) or "any node"
         if len(missing) > SILENT_SHOWN:
-            who += f" and {len(missing) - SILENT_SHOWN} more"
+            node_list += f" and {len(missing) - SILENT_SHOWN} more"
         return (
-            f"No answer from {who}. Agents take commands only when their "
-            "configuration has disable_remote_exec = false."
+            f"No response from {node_list}. Agents accept commands only if their "
+            "configuration sets disable_remote_exec = false."
         )
 
     def _show(self, one: Answer) -> None:
@@ -305,7 +313,7 @@ def _print(text: str) -> None:
 
 
 def _print_output(node: str, data: bytes) -> None:
-    """Print a chunk, every line of it after the node's name."""
+    """Print a chunk of output, prefixing each line with the node's name."""
     head = f"    {node}: ".encode()
     text = head + data.replace(b"\n", b"\n" + head)
     write(text.rstrip() + b"\n")

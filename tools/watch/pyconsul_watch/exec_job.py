@@ -1,6 +1,6 @@
-"""A job of ``pyconsul exec`` and what is asked of the agent for it.
+"""The job of ``pyconsul exec``, its session, and the agent requests that it needs.
 
-Nothing but plain sockets, so that the command begins at once.
+This module uses only plain sockets, so that the command starts quickly.
 """
 
 from __future__ import annotations
@@ -30,13 +30,17 @@ TTL = "15s"
 RENEW_S = 5.0
 RETRY_S = 0.5
 FAILURES = 20
-"""Answers in a row that may fail, as they do while a leader is elected."""
+"""Maximum number of consecutive failed requests, enough to ride out a leader
+election.
+"""
 MAX_SCRIPT = Limit(256 * 1024, "exec_script_bytes")
-"""A script of `pyconsul exec`; it is refused, as no key would hold it."""
+"""Bytes in a `pyconsul exec` script; a larger script is rejected because it would not
+fit in a key.
+"""
 
 
 class Job:
-    """What the nodes are to run: one of command, arguments, script."""
+    """The job that the nodes run: a shell command, an argument list or a script."""
 
     __slots__ = ("members",)
 
@@ -49,7 +53,7 @@ class Job:
 
 
 def make_job(words: Sequence[str], shell: bool, stdin: BinaryIO) -> Job:
-    """Return the job of the words of a command line; ValueError says what is wrong."""
+    """Build a job from command-line arguments; raise ValueError if they are invalid."""
     if list(words) == ["-"]:
         if not shell:
             raise ValueError("Cannot configure -shell=false when reading from stdin")
@@ -73,8 +77,8 @@ class Agent:
         config = self._object(self.ask("GET", "/v1/agent/self", local=True)).get(
             "Config"
         )
-        told = self._object(config)
-        return str(told.get("Datacenter", "")), str(told.get("NodeName", ""))
+        fields = self._object(config)
+        return str(fields.get("Datacenter", "")), str(fields.get("NodeName", ""))
 
     def alive_members(self) -> list[str]:
         """Return the names of the LAN members that are alive.
@@ -103,7 +107,7 @@ class Agent:
         return found
 
     def any_server(self) -> str:
-        """Return the node of a healthy server of the datacenter asked for."""
+        """Return the node name of a healthy server in the target datacenter."""
         failing = "Failed to find Consul server in remote datacenter"
         path = "/v1/health/service/consul"
         try:
@@ -124,14 +128,16 @@ class Agent:
         local: bool = False,
         missing: bool = False,
     ) -> Any:
-        """Return the decoded answer; ``None`` for a 404 with ``missing``."""
+        """Send a request and return its decoded JSON; ``None`` for a 404 with
+        ``missing``.
+        """
         found = self.raw(method, path, params, body, local=local, missing=missing)
         if found is None:
             return None
         try:
             return json.loads(found[0])
         except (ValueError, RecursionError) as error:
-            raise ClientError(f"unexpected answer to {path}: {error}") from error
+            raise ClientError(f"unexpected response to {path}: {error}") from error
 
     def raw(
         self,
@@ -143,32 +149,34 @@ class Agent:
         local: bool = False,
         missing: bool = False,
     ) -> tuple[bytes, int] | None:
-        """Return the answer's body and index; ``None`` for a 404 with ``missing``."""
+        """Send a request and return its body and index; a 404 with ``missing`` is
+        null.
+        """
         words = dict(params or {})
         if self._options.datacenter and not local:
             words["dc"] = self._options.datacenter
         target = quote(path, safe="/-._~!$&'()*+,=:@")
         if words:
             target += "?" + urlencode(words, quote_via=quote)
-        status, headers, answer = request(method, target, body, options=self._options)
+        status, headers, response = request(method, target, body, options=self._options)
         index = headers.get("x-consul-index", "")
         number = int(index) if index.isascii() and index.isdecimal() else 0
         if status == 404 and missing:
             return (b"null", number)
         if status != 200:
-            raise ApiError(status, answer[:4096].decode(errors="replace").strip())
-        return answer, number
+            raise ApiError(status, response[:4096].decode(errors="replace").strip())
+        return response, number
 
     @staticmethod
     def _object(value: Any) -> dict[str, Any]:
         if not isinstance(value, dict):
-            raise ClientError("unexpected answer: not an object")
+            raise ClientError("unexpected response: not an object")
         return value  # pyright: ignore[reportUnknownVariableType]
 
     @staticmethod
     def _list(value: Any) -> list[Any]:
         if not isinstance(value, list):
-            raise ClientError("unexpected answer: not a list")
+            raise ClientError("unexpected response: not a list")
         return value  # pyright: ignore[reportUnknownVariableType]
 
 
@@ -178,68 +186,74 @@ class Session:
     def __init__(self, agent: Agent, prefix: str) -> None:
         self._agent = agent
         self._prefix = prefix
-        self._gone = threading.Event()
+        self._cleaned_up = threading.Event()
         self.id = ""
         self.heard_at = time.monotonic()
-        """When the agent last answered what keys there are."""
+        """The monotonic time of the agent's last response to a key listing."""
 
     @property
     def below(self) -> str:
-        """What all keys of the job begin with."""
+        """The KV prefix of all keys of the job."""
         return f"{self._prefix}/{self.id}/".removeprefix("/")
 
     def create(self, name: str, node: str = "") -> None:
-        """Create it; ``node`` is where to, when in another datacenter."""
-        asked: dict[str, object] = {"Name": name, "Behavior": "delete", "TTL": TTL}
+        """Create the session; ``node`` is the node to bind it to in a remote
+        datacenter.
+        """
+        definition: dict[str, object] = {"Name": name, "Behavior": "delete", "TTL": TTL}
         if node:
-            # Health there says nothing about who listens here.
-            asked |= {"Node": node, "NodeChecks": []}
-        body = json.dumps(asked).encode()
+            # The remote node's health says nothing about this client.
+            definition |= {"Node": node, "NodeChecks": []}
+        body = json.dumps(definition).encode()
         created = self._agent.ask("PUT", "/v1/session/create", None, body)
         self.id = str(created["ID"])
 
     def upload(self, job: bytes) -> None:
-        """Write the job."""
+        """Write the job's key and acquire it with the session."""
         key = f"{self.below}job"
         path = f"/v1/kv/{key}"
         if self._agent.ask("PUT", path, {"acquire": self.id}, job) is not True:
             raise ClientError(f"failed to acquire key {key}")
 
     def fire(self, filters: Mapping[str, str]) -> str:
-        """Tell the agents that the filters select; return the event's id."""
+        """Fire the event for the agents that match the filters; return the event's
+        ID.
+        """
         payload = json.dumps({"Prefix": self._prefix, "Session": self.id}).encode()
         fired = self._agent.ask("PUT", f"/v1/event/fire/{EVENT}", filters, payload)
         return str(fired.get("ID", ""))
 
     def follow(
-        self, news: queue.SimpleQueue[Answer | ClientError], wait: float
+        self, updates: queue.SimpleQueue[Answer | ClientError], wait: float
     ) -> None:
-        """Report every new key once, until the session is cleaned up."""
+        """Put each new response key on the queue, until the session is cleaned up."""
         seen = {f"{self.below}job"}
         index = failures = 0
-        while not self._gone.is_set():
+        while not self._cleaned_up.is_set():
             try:
-                index = self._look(index, seen, wait, news)
+                index = self._poll(index, seen, wait, updates)
                 failures = 0
             except (ClientError, ValueError) as error:
                 failures += 1
-                passing = isinstance(error, ClientError) and error.retryable
-                if passing and failures < FAILURES:
+                is_temporary = isinstance(error, ClientError) and error.retryable
+                if is_temporary and failures < FAILURES:
                     index = 0
-                    self._gone.wait(RETRY_S)
+                    self._cleaned_up.wait(RETRY_S)
                     continue
-                if not self._gone.is_set():
-                    news.put(ClientError(f"Failed to read results: {error}"))
+                if not self._cleaned_up.is_set():
+                    updates.put(ClientError(f"Failed to read results: {error}"))
                 return
 
-    def _look(
+    def _poll(
         self,
         index: int,
         seen: set[str],
         wait: float,
-        news: queue.SimpleQueue[Answer | ClientError],
+        updates: queue.SimpleQueue[Answer | ClientError],
     ) -> int:
-        """Report what is new since ``index``; return the index to go on from."""
+        """Queue the keys that are new since ``index``; return the next index to wait
+        on.
+        """
         params = {"keys": "", "wait": f"{max(wait, 0.1):.3f}s"}
         if index:
             params["index"] = str(index)
@@ -248,41 +262,47 @@ class Session:
         self.heard_at = time.monotonic()
         keys: list[str] = json.loads(found[0]) or []
         for key in by_node([key for key in keys if key not in seen]):
-            self._report(key, news)
+            self._report(key, updates)
             seen.add(key)
-        # An index that went back is of another history: begin again.
+        # If the index went backwards, the state was reset, so start again.
         return found[1] if found[1] >= index else 0
 
-    def _report(self, key: str, news: queue.SimpleQueue[Answer | ClientError]) -> None:
+    def _report(
+        self, key: str, updates: queue.SimpleQueue[Answer | ClientError]
+    ) -> None:
         node, _, kind = key.removeprefix(self.below).partition("/")
         data = b""
         if kind != "ack":
             found = self._agent.raw("GET", f"/v1/kv/{key}", {"raw": ""}, missing=True)
             assert found is not None
             data = found[0]
-        answer = Answer.parse(node, kind, data)
-        if answer is not None:
-            news.put(answer)
+        response = Answer.parse(node, kind, data)
+        if response is not None:
+            updates.put(response)
 
-    def renew_until_gone(self, news: queue.SimpleQueue[Answer | ClientError]) -> None:
-        """Keep the session; the job is over when that fails for its TTL."""
+    def renew_until_gone(
+        self, updates: queue.SimpleQueue[Answer | ClientError]
+    ) -> None:
+        """Renew the session until cleanup; queue an error if renewal fails for a full
+        TTL.
+        """
         failures = 0
-        while not self._gone.wait(RENEW_S):
+        while not self._cleaned_up.wait(RENEW_S):
             try:
                 self._agent.ask("PUT", f"/v1/session/renew/{self.id}")
                 failures = 0
             except ClientError as error:
                 failures += 1
                 if failures == 3 or not error.retryable:
-                    news.put(ClientError(f"Failed to renew session: {error}"))
+                    updates.put(ClientError(f"Failed to renew session: {error}"))
                     return
 
     def clean(self) -> None:
-        """End the session, then remove its keys; nothing to do when never made.
+        """Destroy the session, if it was created, and then delete the job's keys.
 
-        In this order, so that no late agent writes any more.
+        This order prevents a late agent from writing new keys.
         """
-        self._gone.set()
+        self._cleaned_up.set()
         if not self.id:
             return
         try:

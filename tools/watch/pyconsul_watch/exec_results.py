@@ -1,4 +1,4 @@
-"""What nodes answered to a job, and what that sums up to. Pure."""
+"""The nodes' responses to a remote job, and their overall result. No I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _ORDER = {"ack": 0, "exit": 2}
 
 
 class Answer:
-    """One key a node wrote; ``kind`` is ``ack``, ``out`` or ``exit``."""
+    """One response key that a node wrote; ``kind`` is ``ack``, ``out`` or ``exit``."""
 
     __slots__ = ("code", "data", "kind", "node")
 
@@ -18,12 +18,12 @@ class Answer:
         self.node = node
         self.kind = kind
         self.data = data
-        """Output; an empty chunk is a sign of life."""
+        """A chunk of output; an empty chunk is a heartbeat."""
         self.code = code
 
     @classmethod
     def parse(cls, node: str, name: str, data: bytes) -> Answer | None:
-        """Return the answer in key ``<node>/<name>``, ``None`` for a foreign key."""
+        """Parse the key ``<node>/<name>``; return ``None`` for an unrelated key."""
         if not node:
             return None
         if name == "ack":
@@ -32,7 +32,7 @@ class Answer:
             try:
                 return cls(node, "exit", code=int(data[:16]))
             except ValueError:
-                # Somebody else's idea of a status: not a success.
+                # Treat an unparsable exit status as a failure.
                 return cls(node, "exit", code=1)
         if name.startswith("out/"):
             return cls(node, "out", data)
@@ -40,44 +40,46 @@ class Answer:
 
 
 def by_node(keys: Iterable[str]) -> list[str]:
-    """Return the keys so that every node's ack comes first and its exit last."""
+    """Sort the keys by node, with each node's ack first and its exit last."""
 
-    def place(key: str) -> tuple[str, int, str]:
+    def sort_key(key: str) -> tuple[str, int, str]:
         parts = key.split("/")
         below, last = key.rpartition("/")[0], parts[-1]
         if last in _ORDER:
             return below + "/", _ORDER[last], key
         return below.removesuffix("out"), 1, key
 
-    return sorted(keys, key=place)
+    return sorted(keys, key=sort_key)
 
 
 class Results:
-    """Who acknowledged, who finished, and whether all went well."""
+    """Tracks which nodes acknowledged and finished a job, and whether any failed."""
 
     def __init__(self) -> None:
         self.acked: set[str] = set()
         self.exited: set[str] = set()
         self._bad = False
 
-    def note(self, answer: Answer) -> None:
-        """Count an answer."""
-        if answer.kind == "ack":
-            self.acked.add(answer.node)
-        elif answer.kind == "exit":
-            self.exited.add(answer.node)
-            self._bad = self._bad or answer.code != 0
+    def note(self, response: Answer) -> None:
+        """Record a node's response."""
+        if response.kind == "ack":
+            self.acked.add(response.node)
+        elif response.kind == "exit":
+            self.exited.add(response.node)
+            self._bad = self._bad or response.code != 0
 
     @property
     def unfinished(self) -> set[str]:
-        """Nodes that run the command still, as far as is known."""
+        """The nodes that acknowledged the job but have not reported an exit status."""
         return self.acked - self.exited
 
     def complete(self, expected: frozenset[str]) -> bool:
-        """Say whether all that is to come has: ``expected`` nodes, none if unknown."""
+        """Return whether all nodes have finished; always false if ``expected`` is
+        empty.
+        """
         return bool(expected) and self.exited >= expected and not self.unfinished
 
     @property
     def failed(self) -> bool:
-        """Whether a command failed, or did not end."""
+        """Whether the command failed or did not finish on any node."""
         return self._bad or bool(self.unfinished)

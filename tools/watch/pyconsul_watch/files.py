@@ -1,7 +1,7 @@
-"""Files with watches: agent configuration, of which only ``watches`` is read.
+"""Load watches from agent configuration files, ignoring all keys except ``watches``.
 
-HCL 1 or JSON, a file or a folder of them (``*.hcl`` and ``*.json`` in lexical
-order, as the agent reads its ``-config-dir``). All other keys are the agent's.
+A path is an HCL 1 or JSON file, or a directory whose ``*.hcl`` and ``*.json`` files are
+read in lexical order, as with the agent's ``-config-dir``.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from pyconsul_client.watches.plans import WatchPlan, read_plans
 from pyconsul_client.watches.spec import AGENT_ONLY
 
 MAX_FILES = Limit(1000, "watch_files")
-"""Files of watches; more are refused."""
+"""Files that `pyconsul watch -file` reads; more are an error."""
 SUFFIXES = (".hcl", ".json")
 _BLOCKS = ("http_handler_config", "header")
 
 
 def load(paths: Iterable[str], *, handlers: bool = True) -> list[WatchPlan]:
-    """Return the watches of files and folders, in their order.
+    """Return the watches defined in the files and directories, in order.
 
-    With ``handlers`` each has to have one. Raises SettingsError, which names the
-    file: unreadable, too large, no HCL or JSON, a wrong watch, or none at all.
+    With ``handlers``, each watch must have a handler. Raises SettingsError with the
+    file name if a file is unreadable, too large or invalid, or if there are no watches.
     """
     plans: list[WatchPlan] = []
     names = list(paths)
@@ -58,7 +58,7 @@ def _files(paths: Iterable[str]) -> Iterator[str]:
             raise SettingsError(f"{path}: {_reason(error)}") from error
         for entry in entries:
             inner = os.path.join(path, entry)
-            # A link to nowhere is read, too, and so refused by its name.
+            # Include dangling links, so that the error reports their name.
             is_read = os.path.isfile(inner) or not os.path.exists(inner)
             if entry.lower().endswith(SUFFIXES) and is_read:
                 yield inner
@@ -80,7 +80,7 @@ def _watches(text: str) -> list[dict[str, Any]]:
 
 
 def _block(name: str, value: Any) -> Any:
-    """Return a block as a dict, which HCL has as a list of dicts."""
+    """Merge an HCL block, which parses as a list of dicts, into one dict."""
     if name not in _BLOCKS or not isinstance(value, list):
         return value
     merged: dict[str, Any] = {}
@@ -96,14 +96,16 @@ def _check(plan: WatchPlan) -> None:
     if plan.type in AGENT_ONLY:
         raise OptionsError(f"Type {plan.type} is not supported in the CLI tool")
     if not plan.token.isprintable():
-        # A line break would end the header and begin another.
-        raise OptionsError("the token holds characters a header cannot carry")
+        # A line break in the token would inject an HTTP header.
+        raise OptionsError(
+            "the token contains characters that are invalid in an HTTP header"
+        )
     if plan.http is not None:
         check_url(plan.http.path)
 
 
 def check_url(url: str) -> None:
-    """Raise OptionsError unless ``url`` is one of HTTP."""
+    """Raise OptionsError unless ``url`` is an HTTP or HTTPS URL."""
     scheme, separator, rest = url.partition("://")
     if scheme not in ("http", "https") or not separator or not rest.strip("/"):
         raise OptionsError("an HTTP handler needs a URL: http://... or https://...")

@@ -1,6 +1,6 @@
-"""The flags of ``pyconsul watch``: Consul's, and our own.
+"""The flags of ``pyconsul watch``: Consul's flags and pyconsul's extensions.
 
-Observed: Consul 1.10.11 ``consul watch``. Imports only what is light.
+Observed: Consul 1.10.11 ``consul watch``. This module avoids slow imports.
 """
 
 from __future__ import annotations
@@ -43,20 +43,19 @@ def _debounce(text: str) -> tuple[float, float]:
     return wait_times(text)
 
 
-# What Consul does not have: what to watch, what to print.
+# Extensions that select what to watch and how to print it.
 _SOURCES = (
     Flag(
         "file",
-        "File or folder with watches as in an agent's configuration; may be given "
-        "several times. SIGHUP reads them again.",
+        "File or directory with watches in the agent's configuration format; can be "
+        "repeated. SIGHUP reloads them.",
         FILE,
         multiple=True,
         placeholder="path",
     ),
     Flag(
         "query",
-        "Prepared query to watch, by name or ID; the type is 'query' then. "
-        "It is executed again and again.",
+        "Name or ID of a prepared query to poll; implies -type=query.",
     ),
     Flag(
         "poll-interval",
@@ -66,8 +65,9 @@ _SOURCES = (
     ),
     Flag(
         "output",
-        "json, yaml and table print the data once, jsonl a line of JSON with type, "
-        "params, index and result now and for every change. The default is json.",
+        "Output format. json, yaml and table print the data once. jsonl prints a "
+        "JSON line with type, params, index and result at the start and on every "
+        "change. The default is json.",
         one_of(*_OUTPUTS),
     ),
     Flag(
@@ -78,54 +78,53 @@ _SOURCES = (
 )
 
 
-# And how to handle changes.
+# Extensions that control how changes are handled.
 _HANDLING = (
     Flag(
         "http-handler",
-        "Send the JSON to this URL by POST, with its index in X-Consul-Index, "
+        "POST the JSON to this URL, with its index in X-Consul-Index, "
         "instead of running a command.",
         placeholder="url",
     ),
     Flag(
         "once",
-        "End after the first answer is printed or handled; 1 if it failed.",
+        "Exit after the first result is printed or handled, with status 1 if the "
+        "handler failed.",
         BOOL,
     ),
-    Flag(
-        "skip-first", "Do not handle the first answer, only what changes later.", BOOL
-    ),
+    Flag("skip-first", "Do not handle the initial result, only later changes.", BOOL),
     Flag(
         "diff",
-        "Give the old and the new data, and the names of what was added, "
-        "changed and removed; CONSUL_EVENT is added, changed or removed.",
+        "Pass the old and new data, and the names of added, changed and removed "
+        "items. CONSUL_EVENT is set to added, changed or removed.",
         BOOL,
     ),
     Flag(
         "debounce",
-        "Handle changes as one, with the newest data, until there was none for MIN, "
-        "at most for MAX. MAX is four times MIN unless given.",
+        "Combine changes until there has been none for MIN, but for at most MAX, and "
+        "then handle the latest data. MAX defaults to four times MIN.",
         Kind("min[:max]", _debounce),
         (0.0, 0.0),
     ),
     Flag(
         "parallel",
-        "What becomes of changes while the handler runs: one more call with the "
-        "newest data (join), the same but the running call is ended (replace), a "
-        "call for each (queue), none (drop). The default is join.",
+        "How to treat changes while the handler runs: call it once more with the "
+        "latest data (join), stop it and call it again (replace), call it for each "
+        "change (queue), or ignore them (drop). The default is join.",
         one_of("join", "replace", "queue", "drop"),
         "join",
     ),
     Flag(
         "on-error",
-        "When a failed handler ends the watch with status 1: at the first answer "
-        "only, always (exit), or never (continue). The default is first, and with "
-        "-file continue.",
+        "When a failed handler stops the watch with status 1: only on the first "
+        "result (first), always (exit) or never (continue). The default is first, or "
+        "continue with -file.",
         one_of("first", "exit", "continue"),
     ),
     Flag(
         "state-file",
-        "Keep the ids of the events handled in this file, so that they are not "
-        "handled again after a restart.",
+        "File that records the IDs of handled events, so that they are not handled "
+        "again after a restart.",
         FILE,
         placeholder="path",
     ),
@@ -167,8 +166,8 @@ FLAGS = (
     Flag("filter", "Expression that selects from the results."),
     Flag(
         "shell",
-        "Use a shell to run the command. Unless this is given, several words of "
-        "which one would fall apart in a shell are run as they are.",
+        "Use a shell to run the command. If this flag is not set, arguments that a "
+        "shell would split are run directly instead.",
         BOOL,
         True,
     ),
@@ -185,10 +184,12 @@ FLAGS = (
 
 
 def output_of(flags: Flags) -> str:
-    """Return how data is printed; raises OptionsError for two different ways."""
+    """Return the output format; raise OptionsError if ``-output`` and ``-format``
+    differ.
+    """
     chosen = {flags.text(name) for name in ("output", "format")} - {""}
     if len(chosen) > 1:
-        raise OptionsError("-output and -format are the same, but have two values")
+        raise OptionsError("-output and -format are aliases but have different values")
     return chosen.pop() if chosen else "json"
 
 
@@ -205,7 +206,9 @@ def check(flags: Flags) -> None:
     foreign = [f"-{name}" for name in own if name in flags.given]
     if files and (foreign or flags.operands):
         what = ", ".join(foreign) or "a command"
-        raise OptionsError(f"The watches are those of -file: {what} is too much")
+        raise OptionsError(
+            f"-file defines the watches and cannot be combined with {what}"
+        )
     output, handled = output_of(flags), bool(flags.operands or url)
     if handled and output != "json":
         name = "output" if flags.text("output") else "format"
@@ -215,7 +218,7 @@ def check(flags: Flags) -> None:
     if flags.switch("once") and flags.switch("skip-first"):
         raise OptionsError("-once and -skip-first together leave nothing to do")
     if flags.text("parallel") == "queue" and "debounce" in flags.given:
-        raise OptionsError("-debounce joins changes, -parallel=queue keeps each")
+        raise OptionsError("-debounce cannot be combined with -parallel=queue")
     if flags.seconds("poll-interval") <= 0:
         raise OptionsError("-poll-interval must be positive")
     printed = not (handled or files or output == "jsonl")
@@ -223,4 +226,4 @@ def check(flags: Flags) -> None:
         if printed and name in flags.given:
             raise OptionsError(f"-{name} needs a command, or -output=jsonl")
     if flags.text("state-file") and not files and flags.text("type") != "event":
-        raise OptionsError("-state-file keeps events: it is for -type=event and -file")
+        raise OptionsError("-state-file requires -type=event or -file")

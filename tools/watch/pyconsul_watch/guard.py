@@ -1,11 +1,11 @@
-"""The guard of ``pyconsul lock``: ends the child when its keeper falls silent.
+"""The watchdog of ``pyconsul lock``, which kills the child if the lock holder stalls.
 
-A process of its own, ``python guard.py PID GRACE``. The keeper writes, to its
-standard input, lines with the time until which the lock is its own; when that
-has come without another line, or the input ends without the word ``done``,
-the process group PID gets SIGTERM, and SIGKILL after GRACE seconds. So a child
-does not outlive a lock because the keeper was suspended, or killed. Imports
-little: it starts before every child.
+It runs as a separate process, ``python guard.py PID GRACE``. The lock holder writes
+lines to its standard input, each with the time until which the lock is valid. If that
+time passes without a new line, or the input ends without the word ``done``, the process
+group PID gets SIGTERM, and SIGKILL after GRACE seconds. The child therefore cannot
+outlive the lock when the holder is suspended or killed. Imports are minimal because the
+watchdog starts with every child.
 """
 
 import os
@@ -19,14 +19,16 @@ CHUNK = 4096
 
 
 def clock() -> float:
-    """Return seconds of a clock that goes on while the machine sleeps."""
+    """Return the seconds of a monotonic clock that, where possible, includes
+    suspend.
+    """
     if hasattr(time, "CLOCK_BOOTTIME"):
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()
 
 
 def watch(source: int) -> bool:
-    """Return true when the keeper said it is done, false when it fell silent."""
+    """Read deadlines; return ``True`` on ``done``, or ``False`` on expiry or EOF."""
     until = clock() + TICK_S * 20
     rest = b""
     while True:
@@ -45,14 +47,14 @@ def watch(source: int) -> bool:
             try:
                 until = float(line)
             except ValueError:
-                # Cut short, for the word that follows it.
+                # Ignore a line that was truncated before ``done``.
                 continue
 
 
 def end(group: int, grace: float) -> None:
-    """End a process group: asked first, killed after ``grace`` seconds."""
+    """Send SIGTERM to a process group, and SIGKILL after ``grace`` seconds."""
     try:
-        # A stopped child has to run to hear that it should end.
+        # A stopped child must be continued to handle SIGTERM.
         os.killpg(group, signal.SIGTERM)
         os.killpg(group, signal.SIGCONT)
         until = time.monotonic() + grace
@@ -61,7 +63,7 @@ def end(group: int, grace: float) -> None:
             time.sleep(TICK_S / 5)
         os.killpg(group, signal.SIGKILL)
     except (ProcessLookupError, PermissionError):
-        # Gone, or (macOS) only zombies are left.
+        # The group has exited or, on macOS, contains only zombies.
         pass
 
 

@@ -1,4 +1,4 @@
-"""Changes as lines of JSON on the standard output."""
+"""Print watch results as JSON lines on standard output."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from pyconsul_client.watches.handlers import Done
 from pyconsul_client.watches.payload import dumps
 from pyconsul_client.watches.plans import WatchPlan
 
-PIECE = 512
-"""Bytes a pipe that can be written takes at once on every system (PIPE_BUF)."""
+CHUNK_BYTES = 512
+"""Bytes that a writable pipe accepts without blocking on every system (PIPE_BUF)."""
 
 
 class Lines:
-    """Whole lines to a file descriptor, from any number of watches.
+    """Writes whole lines from any number of watches to one file descriptor.
 
-    A reader that is slow holds up who writes, but not the process: signals are
-    heard. A line begun is ended by the next write if its writer was cancelled.
+    A slow reader blocks the writers but not the event loop, so signals are still
+    handled. If a writer is cancelled mid-line, the next write completes that line.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._left = b""
+        self._pending = b""
         self._lock = anyio.Lock()
         self._waits = True
 
     async def write(self, line: str) -> None:
         """Write a line; raises OSError, BrokenPipeError without a reader."""
         async with self._lock:
-            self._left += line.encode() + b"\n"
-            while self._left:
+            self._pending += line.encode() + b"\n"
+            while self._pending:
                 if self._waits:
                     await self._writable()
-                size = PIECE if self._waits else len(self._left)
-                written = os.write(self._descriptor, self._left[:size])
-                self._left = self._left[written:]
+                size = CHUNK_BYTES if self._waits else len(self._pending)
+                written = os.write(self._descriptor, self._pending[:size])
+                self._pending = self._pending[written:]
 
     async def _writable(self) -> None:
         try:
             await anyio.wait_writable(self._descriptor)
         except PermissionError:
-            # A file: writing to it does not wait, nor can it be waited for.
+            # A regular file cannot be polled, and writes to it do not block.
             self._waits = False
 
 
@@ -62,13 +62,13 @@ class LineHandler:
         return Done()
 
     def send_signal(self, number: int) -> None:
-        """Nothing runs that could be told."""
+        """Do nothing, because this handler has no child process."""
 
     async def aclose(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because this handler holds no resources."""
 
 
 def standard_output() -> Lines:
-    """Return the lines of this process."""
+    """Return a line writer for standard output."""
     sys.stdout.flush()
     return Lines(sys.stdout.fileno())

@@ -1,8 +1,8 @@
-"""``pyconsul lock``: a command that runs only while a lock is held.
+"""``pyconsul lock``: run a command only while a lock is held.
 
-Observed: Consul 1.10.11 ``consul lock``: flags, texts, keys, exit statuses. Other
-than Consul's, waiting goes on when the servers elect a leader, and the child
-dies with this process, or while it is suspended (``guard.py``).
+Observed: Consul 1.10.11 ``consul lock``: flags, texts, keys, exit statuses. Unlike
+Consul, it keeps waiting during a leader election, and the child is killed if this
+process dies or is suspended (``guard.py``).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ Usage: pyconsul lock [options] prefix child...
 
 
 class Settings:
-    """What a command line asks for."""
+    """The settings parsed from the ``pyconsul lock`` command line."""
 
     __slots__ = (
         "argv",
@@ -111,7 +111,7 @@ def _run(flags: Flags) -> int:
             raise ApiError(status, body[:4096].decode(errors="replace").strip())
     except ClientError as error:
         return fail(f"Error querying Consul agent: {error}")
-    # Imported here: asyncio and friends cost more than all of the above.
+    # Imported lazily, because asyncio and the client dominate the startup time.
     import anyio
 
     from pyconsul_client.tool.reaper import reap_orphans
@@ -125,12 +125,12 @@ def _run(flags: Flags) -> int:
     except OptionsError as error:
         return fail(f"Error connecting to Consul agent: {error}")
     except KeyboardInterrupt:
-        # Before the signal was ours to handle, or after it was.
+        # SIGINT arrived before the handler was installed or after it was removed.
         return 128 + signal.SIGINT
 
 
 def timeout_of(flags: Flags) -> float:
-    """Return ``-timeout``, or its other name ``-try``; 0: none."""
+    """Return ``-timeout`` or its alias ``-try``, in seconds; 0 means no timeout."""
     return flags.seconds("try") if "try" in flags.given else flags.seconds("timeout")
 
 
@@ -158,8 +158,8 @@ _FLAGS = (
     Flag("shell", "Use a shell to run the command.", BOOL, True),
     Flag(
         "skip-if-held",
-        "Do not run the command, and exit 0, if others hold the lock; with -timeout, "
-        "if they still do after that time.",
+        "Exit with status 0 without running the command if the lock is held by "
+        "others; with -timeout, if it is still held after that time.",
         BOOL,
     ),
     Flag("pass-stdin", "Pass stdin to the child process.", BOOL),

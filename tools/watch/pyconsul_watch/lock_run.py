@@ -1,4 +1,4 @@
-"""A child under a lock: acquire, run, watch, end, release."""
+"""Acquire a lock, run a child while it is held, and release it afterwards."""
 
 from __future__ import annotations
 
@@ -49,22 +49,24 @@ async def run(settings: Settings) -> int:
                 lock = client.semaphore(
                     settings.prefix, settings.limit, name=settings.name, rules=rules
                 )
-            keeper = Keeper(settings, lock)
-            keeper.say(f"Setting up {what}")
+            holder = LockHolder(settings, lock)
+            holder.say(f"Setting up {what}")
 
             async def listen() -> None:
                 async for number in signals:
-                    keeper.told_to_stop(number)
+                    holder.on_stop_signal(number)
 
             group.start_soon(listen)
-            status = await keeper.run()
+            status = await holder.run()
             group.cancel_scope.cancel()
             return status
-    raise AssertionError("the group above does not end by itself")
+    raise AssertionError(
+        "unreachable: the task group is never cancelled before it returns"
+    )
 
 
-class Keeper:
-    """Keeps a lock for a child."""
+class LockHolder:
+    """Holds a lock for as long as a child process runs."""
 
     def __init__(self, settings: Settings, lock: Lock) -> None:
         self._settings = settings
@@ -74,15 +76,15 @@ class Keeper:
         self._stopped = False
         self._lost = ""
         self._over = anyio.Event()
-        """Set when the child has ended, or has to."""
+        """Set when the child has exited or must be stopped."""
 
     def say(self, text: str) -> None:
-        """Print what is being done, if asked to."""
+        """Print a progress message if ``-verbose`` is set."""
         if self._settings.verbose:
             print(text, flush=True)
 
-    def told_to_stop(self, number: int) -> None:
-        """Pass a signal on to the child; without one, stop waiting."""
+    def on_stop_signal(self, number: int) -> None:
+        """Forward a stop signal to the child, or stop waiting for the lock."""
         self._stopped = True
         self._acquiring.cancel()
         if self._child is not None:
@@ -90,7 +92,7 @@ class Keeper:
         self._over.set()
 
     async def run(self) -> int:
-        """Do all of it; return the exit status."""
+        """Acquire the lock, run the child and clean up; return the exit status."""
         self.say("Attempting lock acquisition")
         acquired = False
         try:
@@ -134,7 +136,7 @@ class Keeper:
 
     async def _close(self) -> None:
         with anyio.move_on_after(GRACE_S, shield=True):
-            # The session ends by itself, should this fail.
+            # If this fails, the session expires on its own.
             with contextlib.suppress(ClientError):
                 await self._lock.release()
                 await self._lock.close()
@@ -164,27 +166,27 @@ class Keeper:
             await self._over.wait()
             if child.running:
                 if self._lost:
-                    self._tell_lost()
+                    self._report_lost()
                 else:
                     self.say("Shutdown triggered, killing child")
-                await self._end(child)
+                await self._terminate(child)
             else:
                 self.say("Child terminated, releasing lock")
             group.cancel_scope.cancel()
-        # What the child left running must not run without the lock.
+        # Kill the child's leftover processes, which must not run without the lock.
         return Outcome(await child.stop(grace=0.0))
 
-    def _tell_lost(self) -> None:
+    def _report_lost(self) -> None:
         text = "Lock lost, killing child"
         if self._settings.verbose:
             print(text, flush=True)
         else:
             fail(f"{text}: {self._lost}")
 
-    async def _end(self, child: Child) -> None:
+    async def _terminate(self, child: Child) -> None:
         self.say(f"Terminating child pid {child.pid}")
         child.send_signal(signal.SIGTERM)
-        # One that is stopped has to run to hear of it.
+        # A stopped child must be continued to handle SIGTERM.
         child.send_signal(signal.SIGCONT)
         with anyio.move_on_after(GRACE_S) as grace:
             await child.wait()
@@ -197,7 +199,7 @@ class Keeper:
 
 @contextlib.asynccontextmanager
 async def guarded(child: Child, lock: Lock) -> AsyncGenerator[None]:
-    """Have a guard end the child, should we not be able to."""
+    """Run a watchdog process that kills the child if this process dies or stalls."""
     guard = await anyio.open_process(
         [sys.executable, "-I", "-S", GUARD, str(child.pid), str(GRACE_S)],
         stdin=subprocess.PIPE,
@@ -220,12 +222,12 @@ async def guarded(child: Child, lock: Lock) -> AsyncGenerator[None]:
         yield
         group.cancel_scope.cancel()
     with contextlib.suppress(*broken):
-        # The line before may have been cut short.
+        # The previous line might have been truncated.
         await pipe.send(b"\ndone\n")
     await pipe.aclose()
     with anyio.move_on_after(GRACE_S):
         await guard.wait()
         return
-    # Suspended itself, perhaps: there is nothing left for it to guard.
+    # The watchdog might be suspended; it has nothing left to guard, so kill it.
     guard.kill()
     await guard.wait()

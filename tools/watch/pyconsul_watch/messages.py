@@ -1,4 +1,4 @@
-"""What the commands of this tool say beside their results."""
+"""Messages that the commands print to standard error."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import sys
 
 
 def say(text: str) -> None:
-    """Print what a user should know."""
+    """Print a message to standard error, after flushing standard output."""
     sys.stdout.flush()
     print(text, file=sys.stderr, flush=True)
 
 
 def fail(text: str) -> int:
-    """Print an error; return the exit status that goes with it."""
+    """Print an error to standard error and return exit status 1."""
     say(text)
     return 1

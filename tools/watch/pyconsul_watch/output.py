@@ -1,6 +1,6 @@
-"""The data of a watch printed once: JSON, YAML, or a table for eyes.
+"""Format a watch's data for one-time output as JSON, YAML or a table.
 
-What others have written into Consul is shown so that it cannot steer a terminal.
+Control characters in the data are escaped, so that they cannot affect the terminal.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _WORST_FIRST = ("critical", "warning", "passing")
 
 
 def render(type: str, data: Any, how: str) -> str:
-    """Return shaped data as ``json``, ``yaml`` or ``table``; no line end."""
+    """Format watch data as ``json``, ``yaml`` or ``table``, without a final newline."""
     match how:
         case "yaml":
             from pyconsul_client.formats.yaml_dump import to_yaml
@@ -93,7 +93,9 @@ def _instance(entry: dict[str, Any]) -> list[Any]:
 
 
 def _text(value: str | None) -> str:
-    """Return what a value in base64 says, or how long it is."""
+    """Decode and truncate a base64 value for display; binary data shows only its
+    size.
+    """
     try:
         data = base64.b64decode(value or "", validate=True)
     except binascii.Error:

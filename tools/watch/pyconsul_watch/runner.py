@@ -1,4 +1,4 @@
-"""Any number of watches in one process, until a signal; read again on SIGHUP."""
+"""Run any number of watches in one process until a signal; reload them on SIGHUP."""
 
 from __future__ import annotations
 
@@ -30,23 +30,25 @@ if TYPE_CHECKING:
     from pyconsul_client.watches.plans import WatchPlan
 
 Say = Callable[[str], None]
-"""Tells who started this process, if anybody reads it."""
+"""A callback that prints a message to standard error."""
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
-    """What all watches have in common."""
+    """The settings that all watches share."""
 
     options: Options
-    """The agent; ``token`` stands in where a plan has none."""
+    """The agent connection options; ``token`` is the default for plans without a
+    token.
+    """
     how: WatchOptions
     timeout: float
     """Seconds a command may run; 0: no limit."""
     named: bool = False
-    """Whether messages say which watch they are about."""
+    """Whether messages include the name of their watch."""
     poll_interval: float = 10.0
     """Seconds between two executions of a prepared query."""
     seen: SeenFile | None = None
-    """Where the events are kept that were handled."""
+    """The state file that records handled events."""
 
 
 def errored(name: str, error: ClientError, delay: float) -> str:
@@ -58,8 +60,8 @@ def errored(name: str, error: ClientError, delay: float) -> str:
     )
 
 
-class _Printed:
-    """Reports on standard error; with a label where there are several watches."""
+class _StderrReporter:
+    """Reports to standard error, with a label if there are several watches."""
 
     def __init__(self, plan: WatchPlan, named: bool, say: Say) -> None:
         self._say = say
@@ -85,7 +87,7 @@ class _Printed:
 
 
 class _Command:
-    """The watches of this process, their agent, and how it all ends."""
+    """Runs the process's watches and tracks their clients and the exit status."""
 
     def __init__(self, setup: Setup, group: TaskGroup, say: Say) -> None:
         self._say = say
@@ -95,7 +97,7 @@ class _Command:
         self._lines = standard_output()
         self.watches = Watches(group, self._watcher, self._watch, self._end)
         self.status = 0
-        """The exit status: 1 when something failed that ends a watch."""
+        """The exit status, which is 1 if a failure ended a watch."""
 
     async def aclose(self) -> None:
         """Close the connections to the agent."""
@@ -118,7 +120,7 @@ class _Command:
             plan,
             handler,
             setup.how,
-            _Printed(plan, setup.named, self._say),
+            _StderrReporter(plan, setup.named, self._say),
             slot=slot,
             poll_interval=setup.poll_interval,
         )
@@ -139,7 +141,7 @@ class _Command:
             client = self._client(plan.token)
             ok = await watcher.watch(client, stale=self._setup.options.stale)
         except BrokenPipeError:
-            # Whoever read our lines has seen enough.
+            # The reader of standard output has closed it.
             self._end()
         except (OSError, ClientError) as error:
             self._say(f"Error: {error}")
@@ -158,10 +160,11 @@ async def run_watches(
     setup: Setup,
     reload: Callable[[], Sequence[WatchPlan]] | None = None,
 ) -> int:
-    """Watch until a signal, or until all is over; return the exit status.
+    """Run the watches until a signal arrives or all have ended; return the exit status.
 
-    SIGINT and SIGTERM end it, and the handlers get them, too. SIGHUP calls
-    ``reload``, where there is one: what it raises is told, and nothing changes.
+    SIGINT and SIGTERM stop the watches and are forwarded to the handlers. SIGHUP calls
+    ``reload``, if given. If it fails, the error is printed and the watches are
+    unchanged.
     """
     signals = [signal.SIGINT, signal.SIGTERM]
     if reload is not None:
@@ -174,7 +177,7 @@ async def run_watches(
 
     command = _Command(setup, group, say)
     with anyio.open_signal_receiver(*signals) as received:
-        # SIGHUP may have been blocked until now; children inherit what is blocked.
+        # SIGHUP might still be blocked, and children would inherit the signal mask.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
         async with group:
             command.watches.configure(plans)
@@ -193,10 +196,10 @@ async def run_watches(
 
 
 def _reload(watches: Watches, reload: Callable[[], Sequence[WatchPlan]]) -> str:
-    """Return what became of it."""
+    """Reload the watches and return a message that describes the outcome."""
     try:
         plans = reload()
     except ClientError as error:
-        return f"Error reloading, the watches go on as they were: {error}"
+        return f"Error reloading, keeping the previous watches: {error}"
     watches.configure(plans)
     return f"Reloaded: {len(plans)} watches"

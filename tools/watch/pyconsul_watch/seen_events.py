@@ -1,7 +1,7 @@
-"""The events that handlers have seen, kept in a file over restarts.
+"""Persist the IDs of handled events across restarts.
 
-The file is JSON: by watch, the ids of its last events. It is replaced as a whole
-and locked by the process that uses it.
+The state file is JSON that maps each watch to the IDs of its latest events. It is
+replaced atomically, and is locked by the process that uses it.
 """
 
 from __future__ import annotations
@@ -19,17 +19,19 @@ from pyconsul_client.system.atomic_files import replacing
 from pyconsul_client.watches.change_filter import IDS_MAX
 
 MAX_FILE = 64 * 1024 * 1024
-"""Largest file, bytes: that of a thousand watches is 20 MB."""
+"""Maximum file size in bytes; the file for a thousand watches has 20 MB."""
 VERSION = 1
 
 
-class _Kept(msgspec.Struct, kw_only=True):
+class _State(msgspec.Struct, kw_only=True):
     version: int
     events: dict[str, list[str]] = {}
 
 
 class Slot:
-    """What one watch has seen; ``ids`` is ``None`` before its first run."""
+    """The event IDs that one watch has handled; ``ids`` is ``None`` before its first
+    run.
+    """
 
     def __init__(self, file: SeenFile, name: str, ids: list[str] | None) -> None:
         self.ids = ids
@@ -37,61 +39,64 @@ class Slot:
         self._file = file
 
     def add(self, ids: list[str]) -> None:
-        """Keep more ids; raises OSError when the file cannot be written."""
+        """Record more event IDs; raise OSError if the file cannot be written."""
         known = dict.fromkeys([*(self.ids or ()), *ids])
         self.ids = list(known)[-IDS_MAX:]
         self._file.keep(self.name, self.ids)
 
     def release(self) -> None:
-        """Let another watch have it."""
+        """Release the slot so that another watch with the same parameters can use
+        it.
+        """
         self._file.release(self)
 
 
 class SeenFile:
-    """The file, from its opening to :meth:`close`."""
+    """The state file of handled events, which stays locked until :meth:`close`."""
 
     def __init__(self, path: str) -> None:
-        """Open and lock it, made if missing; raises SettingsError."""
+        """Open and lock the file, creating it if necessary; raises SettingsError."""
         self._path = path
-        self._taken: dict[str, Slot] = {}
+        self._claimed: dict[str, Slot] = {}
         try:
             self._descriptor = _locked(path)
         except OSError as error:
             raise SettingsError(f"{path}: {(error.strerror or '').lower()}") from error
         try:
-            self._kept = _read(self._descriptor, path)
+            self._state = _read(self._descriptor, path)
         except SettingsError:
             self.close()
             raise
 
     def slot(self, given: Mapping[str, Any]) -> Slot:
-        """Return what the watch with these parameters has seen.
+        """Claim the slot of the watch with these parameters.
 
-        Of watches that are alike each has its own, in their order.
+        Watches with identical parameters get separate slots, numbered in order.
         """
         start = json.dumps(given, sort_keys=True, separators=(",", ":"))
         name, number = start, 1
-        while name in self._taken:
+        while name in self._claimed:
             number += 1
             name = f"{start} #{number}"
-        ids = self._kept.events.get(name)
-        slot = self._taken[name] = Slot(self, name, ids and [*ids])
+        ids = self._state.events.get(name)
+        slot = self._claimed[name] = Slot(self, name, ids and [*ids])
         return slot
 
     def release(self, slot: Slot) -> None:
-        """Give back a slot; its ids stay kept."""
-        if self._taken.get(slot.name) is slot:
-            del self._taken[slot.name]
+        """Release a slot; its event IDs stay in the file."""
+        if self._claimed.get(slot.name) is slot:
+            del self._claimed[slot.name]
 
     def keep(self, name: str, ids: list[str]) -> None:
-        """Write the file with the ids of one watch; raises OSError."""
-        self._kept.events[name] = ids
+        """Store one watch's event IDs and rewrite the file; raises OSError."""
+        self._state.events[name] = ids
         descriptor = -1
         try:
             with replacing(self._path) as file:
-                # Locked before it has the name: nobody gets in between.
+                # Lock the new file before the rename, so no other process can lock it
+                # first.
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                file.write(msgspec.json.encode(self._kept))
+                file.write(msgspec.json.encode(self._state))
                 descriptor = os.dup(file.fileno())
         except OSError:
             if descriptor >= 0:
@@ -122,21 +127,21 @@ def _locked(path: str) -> int:
         except OSError:
             os.close(descriptor)
             raise
-        # Replaced while we opened it.
+        # The file was replaced while it was being opened; try again.
         os.close(descriptor)
 
 
-def _read(descriptor: int, path: str) -> _Kept:
+def _read(descriptor: int, path: str) -> _State:
     with open(descriptor, "rb", closefd=False) as file:
         data = file.read(MAX_FILE + 1)
     if not data:
-        return _Kept(version=VERSION)
+        return _State(version=VERSION)
     try:
         if len(data) > MAX_FILE:
             raise ValueError(f"larger than {MAX_FILE} bytes")
-        kept = msgspec.json.decode(data, type=_Kept)
-        if kept.version != VERSION:
-            raise ValueError(f"version {kept.version}")
+        state = msgspec.json.decode(data, type=_State)
+        if state.version != VERSION:
+            raise ValueError(f"version {state.version}")
     except ValueError as error:
-        raise SettingsError(f"{path}: no file of events seen: {error}") from error
-    return kept
+        raise SettingsError(f"{path}: not a valid state file: {error}") from error
+    return state

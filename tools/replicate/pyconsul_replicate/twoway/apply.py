@@ -1,4 +1,4 @@
-"""Two-way: a pass's copies and deletes, in transactions with the status key."""
+"""Apply a two-way pass's copies and deletes in transactions with the status key."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from .ledger import Ledger
 from .merge import SIDES, Copy, Facts, Merge, Remove, Rows, Side, after, other
 
 STATUS_ROOM = 100_000
-"""Bytes of a transaction that are left to the status key."""
+"""Bytes of each transaction that are reserved for the status key."""
 Unit = Copy | Remove
-"""What is carried out whole or not at all."""
+"""A change whose operations must be in the same transaction."""
 
 
 class PassApplier:
-    """Carries out one pass; ``told`` hears what was done at which side."""
+    """Applies one pass, and calls ``told`` with each side's committed changes."""
 
     def __init__(
         self,
@@ -38,13 +38,13 @@ class PassApplier:
             max((entry.modify_index for entry in side.values()), default=0)
             for side in rows
         ]
-        self._told = told
+        self._on_commit = told
         self.lost = 0
-        """Keys that had changed."""
+        """The number of changes that failed because their key changed concurrently."""
 
     @property
     def has_news(self) -> bool:
-        """Whether the status keys could say more than they do."""
+        """Whether this pass settled versions that the status keys do not record yet."""
         return any(
             (new.index, new.before, new.open) != (old.index, old.before, old.open)
             for new, old in zip(
@@ -53,7 +53,7 @@ class PassApplier:
         )
 
     async def carry_out(self, side: Side, units: Sequence[Unit]) -> None:
-        """Do what a side gets; raises OvertakenError."""
+        """Apply one side's changes in batches; raises OvertakenError."""
         batch: list[Unit] = []
         count, room = 0, 0
         large: list[Copy] = []
@@ -78,7 +78,7 @@ class PassApplier:
             await self._write_large(copy)
 
     async def commit(self, side: Side, batch: Sequence[Unit]) -> None:
-        """Commit a transaction without what has changed; raises OvertakenError."""
+        """Commit a batch, dropping changes whose key changed; raises OvertakenError."""
         units = list(batch)
         while True:
             for unit in units:
@@ -89,13 +89,13 @@ class PassApplier:
                 side, [part for group in parts for part in group], self._facts()
             )
             if not lost:
-                self._told(side, units)
+                self._on_commit(side, units)
                 return
-            whose = [at for at, group in enumerate(parts) for _ in group]
-            gone = {whose[at] for at in lost}
+            unit_of_operation = [at for at, group in enumerate(parts) for _ in group]
+            gone = {unit_of_operation[at] for at in lost}
             self.lost += len(gone)
             for at in gone:
-                self._waits_again(units[at])
+                self._mark_unsettled(units[at])
             units = [unit for at, unit in enumerate(units) if at not in gone]
             if not units:
                 return
@@ -107,9 +107,9 @@ class PassApplier:
         )
         return here, there
 
-    def _waits_again(self, unit: Unit) -> None:
+    def _mark_unsettled(self, unit: Unit) -> None:
         if isinstance(unit, Remove):
-            return  # What was to be deleted is settled, or another version by now.
+            return  # The version to delete is settled or has been replaced by now.
         ends = [(other(unit.side), unit.entry.modify_index)]
         if unit.loser:
             ends.append((unit.side, unit.loser.modify_index))
@@ -121,14 +121,14 @@ class PassApplier:
             waiting.update(rest)
 
     async def _write_large(self, copy: Copy) -> None:
-        """Write what no transaction can carry; the loser of a conflict is kept first.
+        """Write a value too large for a transaction, after saving a conflict's loser.
 
-        The status key follows: a crash between makes no harm but where the other
-        side changes meanwhile, which then is a conflict.
+        The status key is written afterwards. A crash in between is harmless unless the
+        other side changes in that time, which then appears as a conflict.
         """
         store, side = self._stores[copy.side], copy.side
         if copy.loser:
-            await store.keep(_kept(copy.loser))
+            await store.keep(_conflict_backup(copy.loser))
         write = self._write(copy)
         if not await store.write_large(write):
             self.lost += 1
@@ -139,13 +139,15 @@ class PassApplier:
         for waiting in self._waiting:
             waiting.pop(copy.key, None)
         await self._ledger.commit(side, [], self._facts())
-        self._told(side, [copy])
+        self._on_commit(side, [copy])
 
     def _operations(self, unit: Unit) -> list[Operation | Mark]:
         if isinstance(unit, Remove):
             return [Delete(name_at(self._pair, unit.side, unit.key), unit.index)]
-        kept: list[Operation | Mark] = [_kept(unit.loser)] if unit.loser else []
-        return [self._write(unit), *kept]
+        backup: list[Operation | Mark] = (
+            [_conflict_backup(unit.loser)] if unit.loser else []
+        )
+        return [self._write(unit), *backup]
 
     def _write(self, copy: Copy) -> Write:
         entry, key = copy.entry, name_at(self._pair, copy.side, copy.key)
@@ -154,10 +156,10 @@ class PassApplier:
         )
 
 
-def _kept(loser: Entry) -> Mark:
+def _conflict_backup(loser: Entry) -> Mark:
     return Mark(f"{CONFLICT_DIR}/{loser.key}", loser.value or "", loser.flags)
 
 
 def name_at(pair: Pair, side: Side, key: str) -> str:
-    """Return the name that a key of the source has at a side."""
+    """Return the name that a source key has on ``side``."""
     return pair.to_destination(key) if side else key

@@ -1,9 +1,9 @@
-"""Two-way: what is known of both sides, in a status key at each.
+"""The two-way ledger, which stores the sync state in a status key on each side.
 
-Every transaction carries the status key of its side, on condition that it is the
-one that was read: the facts are as new as the data, and of two instances one is
-told to look again. What the two keys say is put together; where facts no longer hold
-(a side was restored, other keys are excluded) a higher ``Epoch`` begins without any.
+Every transaction includes a check-and-set of its side's status key. The recorded facts
+are therefore as recent as the data, and one of two concurrent instances must compare
+again. The contents of the two keys are merged on load. If the facts become invalid (a
+side was restored, or the exclusions changed), a higher ``Epoch`` starts without facts.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
 
 
 class Known(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """What is known of one side."""
+    """The recorded state of one side: its settled versions, index and identity."""
 
     facts: Facts = Facts()
     index: int = 0
-    """Highest index of its KV store that was seen."""
+    """The highest index seen of the side's KV store."""
     cluster: str = ""
-    """Its trust domain, ``""`` where unknown."""
+    """The side's trust domain, or ``""`` if it is unknown."""
 
     def joined(self, other: Known) -> Known:
-        """Return what two status keys of one epoch know together."""
+        """Merge one side's states from two status keys of the same epoch."""
         return Known(
             self.facts.joined(other.facts),
             max(self.index, other.index),
@@ -47,17 +47,17 @@ class Known(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
 
 
 class Noted(msgspec.Struct, rename="pascal", omit_defaults=True, kw_only=True):
-    """What a status key says; ``mine`` is the side that it lies at."""
+    """The two-way state in a status key; ``mine`` describes the side that stores it."""
 
     epoch: int = 0
     rules: str = ""
-    """What takes part; facts of other rules say nothing."""
+    """A digest of the exclusion rules; facts recorded under other rules are invalid."""
     mine: Known = Known()
     other: Known = Known()
 
 
 class _Key(msgspec.Struct, rename="pascal"):
-    """A status key; its other fields are for those who look for loops."""
+    """A status key; its other fields are used only for loop detection."""
 
     two_way: Noted
 
@@ -66,7 +66,7 @@ _KEY = msgspec.json.Decoder(_Key)
 
 
 class Ledger:
-    """The facts of one pair between two stores."""
+    """Loads and stores the sync state of one prefix in both sides' status keys."""
 
     def __init__(
         self,
@@ -86,16 +86,16 @@ class Ledger:
         self._datacenters = datacenters
         parts = (*sorted(rules.excludes), "", *sorted(rules.patterns))
         self._rules = _digest("\n".join((*parts, str(pair.only_key))))
-        self._at = [0, 0]
+        self._status_indexes = [0, 0]
         """The indexes of the status keys."""
         self._known = [Known(), Known()]
         self._written = [0, 0]
         self._epoch = 0
         self.missing = False
-        """Whether a status key is missing, or says what no longer holds."""
+        """Whether a status key is missing or belongs to an older epoch."""
 
     async def load(self) -> str:
-        """Read both status keys; return why they say nothing, ``""`` if they do."""
+        """Read both status keys; return why their facts are invalid, or ``""``."""
         ends, indexes = await asyncio.gather(
             asyncio.gather(
                 *(
@@ -105,27 +105,29 @@ class Ledger:
             ),
             asyncio.gather(*(store.kv_index() for store in self._stores)),
         )
-        self._at = [end.entries[0].modify_index if end.entries else 0 for end in ends]
-        read = [_noted(end) for end in ends]
-        epoch = max(noted.epoch for noted in read)
+        self._status_indexes = [
+            end.entries[0].modify_index if end.entries else 0 for end in ends
+        ]
+        read = [_decode_state(end) for end in ends]
+        epoch = max(state.epoch for state in read)
         known = [Known(), Known()]
         why = ""
         for side in SIDES:
-            noted = read[side]
-            if noted.epoch == epoch:
-                # Whatever lies at the index of a status key was written with it.
-                mine = noted.mine.facts.with_own([self._at[side]])
-                noted.mine = msgspec.structs.replace(noted.mine, facts=mine)
-                known[side] = known[side].joined(noted.mine)
-                known[other(side)] = known[other(side)].joined(noted.other)
-                if epoch and noted.rules != self._rules:
-                    why = "other keys are excluded than before"
+            state = read[side]
+            if state.epoch == epoch:
+                # Keys with the status key's index were written in the same transaction.
+                mine = state.mine.facts.with_own([self._status_indexes[side]])
+                state.mine = msgspec.structs.replace(state.mine, facts=mine)
+                known[side] = known[side].joined(state.mine)
+                known[other(side)] = known[other(side)].joined(state.other)
+                if epoch and state.rules != self._rules:
+                    why = "the exclusion rules have changed"
         for side in SIDES:
             old, new = known[side].cluster, self.clusters[side]
             if indexes[side] < known[side].index or (old and new and old != new):
-                why = f"the {('source', 'destination')[side]} is restored, or another"
+                why = f"the {('source', 'destination')[side]} was restored or replaced"
         self._epoch = epoch + bool(why) or 1
-        self.missing = any(noted.epoch != self._epoch for noted in read)
+        self.missing = any(state.epoch != self._epoch for state in read)
         self._known = [
             Known(
                 Facts() if why else known[side].facts,
@@ -138,23 +140,23 @@ class Ledger:
 
     @property
     def marks(self) -> tuple[int, int]:
-        """The indexes of both status keys: others when another instance worked."""
-        return self._at[0], self._at[1]
+        """The indexes of both status keys, which change when any instance commits."""
+        return self._status_indexes[0], self._status_indexes[1]
 
     def written(self, side: Side) -> int:
-        """Return the index of our newest change of keys at a side."""
+        """Return the index of this instance's latest data write on a side."""
         return self._written[side]
 
     def facts(self, side: Side) -> Facts:
-        """Return what is known of the versions of a side."""
+        """Return the record of which versions of a side are settled."""
         return self._known[side].facts
 
     def known(self, side: Side) -> Known:
-        """Return all that is known of a side."""
+        """Return the recorded state of a side."""
         return self._known[side]
 
     def own(self, side: Side, index: int) -> None:
-        """Note that what lies at an index was written by us."""
+        """Record that this instance made the write at ``index`` on a side."""
         self._written[side] = index
         self._note(side, index)
 
@@ -170,29 +172,29 @@ class Ledger:
         operations: Sequence[Operation | Mark],
         facts: tuple[Facts, Facts],
     ) -> dict[int, str]:
-        """Commit with the status key of a side; return what it fell over.
+        """Commit operations with a side's status key; return the errors by operation.
 
-        Raises OvertakenError when another instance wrote that key.
+        Raises OvertakenError if another instance has written the status key.
         """
         known = [
             msgspec.structs.replace(known, facts=fact)
             for known, fact in zip(self._known, facts, strict=True)
         ]
         value = b64encode(self._value(side, known)).decode()
-        status = Write(self.key, value, 0, self._at[side], 0)
-        new, lost = await self._stores[side].commit([*operations, status], None)
-        for text in lost.values():
+        status = Write(self.key, value, 0, self._status_indexes[side], 0)
+        new, failed = await self._stores[side].commit([*operations, status], None)
+        for text in failed.values():
             if "ermission denied" in text:
                 raise ApiError(403, text)
-        if len(operations) in lost:
+        if len(operations) in failed:
             raise OvertakenError(f"{self.key}: written by another instance")
-        if not lost:
-            self._at[side] = new[self.key]
+        if not failed:
+            self._status_indexes[side] = new[self.key]
             self._known = known
             self._note(side, new[self.key])
             if operations:
                 self._written[side] = new[self.key]
-        return lost
+        return failed
 
     def _value(self, side: Side, known: Sequence[Known]) -> bytes:
         written, across = self._pair.written, other(side)
@@ -203,14 +205,14 @@ class Ledger:
             "Datacenter": self._datacenters[across],
             "Into": self._datacenters[side],
         }
-        noted = Noted(
+        state = Noted(
             epoch=self._epoch, rules=self._rules, mine=known[side], other=known[across]
         )
-        return msgspec.json.encode({**seen_by_others, "TwoWay": noted})
+        return msgspec.json.encode({**seen_by_others, "TwoWay": state})
 
 
-def _noted(found: Listing) -> Noted:
-    """Return what a status key says; an unreadable one says nothing."""
+def _decode_state(found: Listing) -> Noted:
+    """Decode a status key; a missing or invalid key gives an empty state."""
     for entry in found.entries:
         try:
             return _KEY.decode(b64decode(entry.value or "")).two_way

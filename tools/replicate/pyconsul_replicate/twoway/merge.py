@@ -1,17 +1,17 @@
-"""Two-way: what has to go where, of two states and what is known of them.
+"""The two-way merge, which decides what to copy or delete on each side. No I/O.
 
 A *version* is a key at one side with its ``ModifyIndex``. It is *settled* when the
-other side has taken it in: copied it, sent it, or holds the same. Settled versions
+other side has copied it, originated it, or has equal content. Settled versions
 are facts that stay true, so losing some of them can make a change look like a
-conflict, never a conflict like a change. From there it is a merge of three:
+conflict, but never the reverse. The rest is a three-way merge:
 
 =============  =============  ==============================================
-one side       the other      what follows
+one side       the other      result
 =============  =============  ==============================================
 equal          equal          both are settled
-not settled    settled        it goes to the other side
-absent         settled        it was deleted here: deleted there
-absent         not settled    it is new, or a write that beats a delete
+not settled    settled        it is copied to the other side
+absent         settled        the delete is applied to the other side
+absent         not settled    it is new, or a write that overrides a delete
 not settled    not settled    a conflict: the policy decides
 =============  =============  ==============================================
 
@@ -29,28 +29,28 @@ import msgspec
 from pyconsul_replicate.model import Entry
 
 POLICIES = ("refuse", "source", "destination", "last")
-"""Who wins a conflict; ``last`` is the version that was seen last."""
+"""The conflict policies; ``last`` picks the version that was seen last."""
 MAX_OPEN = 128
 MAX_OPEN_BYTES = 16 * 1024
 MAX_OWN = 256
-"""What a status key has room for; beyond it facts are forgotten."""
+"""Limits on the size of a status key; facts beyond them are forgotten."""
 Side = Literal[0, 1]
 """The source is 0, the destination 1."""
 SIDES: tuple[Side, Side] = (0, 1)
 Rows = tuple[dict[str, Entry], dict[str, Entry]]
-"""The entries of both sides by the names they have at the source."""
+"""The entries of both sides, keyed by their source names."""
 
 
 def other(side: Side) -> Side:
-    """Return the side across."""
+    """Return the opposite side."""
     return 1 if side == 0 else 0
 
 
 class Facts(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """Which versions of one side are settled.
+    """Records which versions of one side are settled.
 
-    All before the version (``index``, ``before``) but those in ``open``, and those
-    of our own transactions.
+    A version is settled if it precedes (``index``, ``before``) and is not in ``open``,
+    or if the replicator's own transaction wrote it.
     """
 
     index: int = 0
@@ -59,21 +59,23 @@ class Facts(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     open: dict[str, int] = {}
 
     def settled(self, key: str, index: int) -> bool:
-        """Whether the other side has taken this version in."""
+        """Return whether the other side has incorporated this version of a key."""
         if index in self.own:
             return True
         passed = (index, key) < (self.index, self.before)
         return passed and self.open.get(key) != index
 
     def joined(self, other: Facts) -> Facts:
-        """Return what both know together."""
+        """Return the union of the settled versions of both records."""
         low, high = sorted((self, other), key=lambda facts: (facts.index, facts.before))
         left = {k: at for k, at in high.open.items() if not low.settled(k, at)}
         facts = msgspec.structs.replace(high, open=left)
         return facts.with_own(low.own)
 
     def with_own(self, indexes: Iterable[int]) -> Facts:
-        """Return the facts after more transactions of our own."""
+        """Return a copy that also records the replicator's transactions at
+        ``indexes``.
+        """
         own = {*self.own, *indexes} - {0}
         return msgspec.structs.replace(self, own=tuple(sorted(own)[-MAX_OWN:]))
 
@@ -86,7 +88,7 @@ class Copy(msgspec.Struct, frozen=True):
     entry: Entry
     index: int
     loser: Entry | None = None
-    """What a conflict overwrites."""
+    """The losing version of a conflict, which this copy overwrites."""
 
 
 class Remove(msgspec.Struct, frozen=True):
@@ -98,19 +100,21 @@ class Remove(msgspec.Struct, frozen=True):
 
 
 class Merge(msgspec.Struct, kw_only=True):
-    """The outcome of comparing two states."""
+    """The changes and conflicts found by comparing the two sides."""
 
     copies: tuple[list[Copy], list[Copy]]
-    """By the side they go to, in the order of the versions copied."""
+    """The copies by target side, in the order of the copied versions."""
     removes: tuple[list[Remove], list[Remove]]
     open: list[str] = []
-    """Conflicts that nobody decides."""
+    """Keys in conflict that the policy leaves unresolved."""
     held: list[str] = []
-    """Keys that differ, and that a session or lock holds at one side."""
+    """Keys that differ, but that a session or lock holds on one side."""
     waiting: tuple[dict[str, int], dict[str, int]]
-    """Versions that are not settled before something is done, in their order."""
+    """Each side's versions that stay unsettled until their change is applied, in
+    order.
+    """
     adopted: int = 0
-    """Versions not known to be settled whose other side is equal."""
+    """The number of unsettled versions that already match the other side."""
     unchanged: int = 0
 
     @property
@@ -120,14 +124,14 @@ class Merge(msgspec.Struct, kw_only=True):
 
 
 class Watched:
-    """When each version that is not settled was first seen, in comparisons."""
+    """Tracks in which comparison each unsettled version was first seen."""
 
     def __init__(self) -> None:
         self._seen: tuple[dict[str, tuple[int, int]], ...] = ({}, {})
         self._clock = count(1)
 
     def look(self, waiting: tuple[dict[str, int], dict[str, int]]) -> None:
-        """Note what is not settled now; forget the rest."""
+        """Record the currently unsettled versions and forget all others."""
         now = next(self._clock)
         self._seen = tuple(
             {
@@ -140,7 +144,7 @@ class Watched:
         )
 
     def later(self, key: str) -> Side:
-        """Return whose version was seen later; of two seen at once the source's."""
+        """Return the side whose version was seen later; a tie goes to the source."""
         here, there = (seen.get(key, (0, 0))[1] for seen in self._seen)
         return 1 if there > here else 0
 
@@ -153,7 +157,7 @@ def merge(
     *,
     delete: bool = True,
 ) -> Merge:
-    """Return what makes both sides equal."""
+    """Return the copies and deletes that make both sides equal, and the conflicts."""
     fresh = tuple(_unsettled(rows[side], facts[side]) for side in SIDES)
     waiting = (fresh[0], fresh[1])
     watched.look(waiting)
@@ -192,7 +196,7 @@ def _decide(
     *,
     delete: bool,
 ) -> None:
-    """Put a key whose ends differ where it belongs."""
+    """Classify a key that differs between the sides as a copy, delete or conflict."""
     for side in SIDES:
         here, there = ends[side], ends[other(side)]
         if here is None:
@@ -211,7 +215,8 @@ def _decide(
     elif policy == "refuse":
         found.open.append(key)
     else:
-        # Two that are settled and differ: a side was restored. Nothing was seen.
+        # If both versions are settled but differ, a side was restored and neither is
+        # later.
         last = watched.later(key) if all(new) else 0
         winner: Side = last if policy == "last" else SIDES[policy == "destination"]
         _copy(found, winner, key, (here, there), conflict=True)
@@ -253,10 +258,10 @@ def _sorted(versions: Mapping[str, int]) -> dict[str, int]:
 
 
 def after(facts: Facts, newest: int, waiting: Mapping[str, int]) -> Facts:
-    """Return the facts of a side that was compared, and of which ``waiting`` is left.
+    """Return a side's facts after a comparison that left ``waiting`` unsettled.
 
-    ``newest`` is the highest version compared; ``waiting`` is in the order of its
-    versions. What does not fit is forgotten.
+    ``newest`` is the highest index compared, and ``waiting`` is in version order. Facts
+    that exceed the size limits are forgotten.
     """
     still: dict[str, int] = {}
     top, before, room = 0, "", MAX_OPEN_BYTES

@@ -1,4 +1,4 @@
-"""One tree at two sides and written at both: passes, and following both sides."""
+"""Two-way replication of one tree: comparison passes, and watches on both sides."""
 
 from __future__ import annotations
 
@@ -26,18 +26,19 @@ from .ledger import Ledger
 from .merge import SIDES, Merge, Remove, Rows, Side, Watched, merge, other
 
 MAX_PASSES = Limit(20, "replicate_twoway_passes")
-"""Comparisons in a row that find something changed under their hands; the job fails,
-and is tried again."""
+"""Consecutive two-way passes that conflict with concurrent writes; the job then fails
+and is retried.
+"""
 EARLY_S = 0.2
 ECHO_S = 0.25
-"""How long a watch may take to tell of what was written here."""
+"""Seconds to wait for a watch to report this instance's own writes."""
 News = asyncio.Queue[tuple[Side, Listing] | ClientError]
-_HELD = "is locked at one side and differs: left alone"
-_OPEN = "changed at both sides: left alone"
+_HELD = "is locked on one side and differs: skipped"
+_OPEN = "changed at both sides: skipped"
 
 
 class TwoWay:
-    """Keeps a pair equal in both directions; errors are ClientErrors.
+    """Replicates one prefix in both directions; failures raise ClientError.
 
     ``policy`` is one of ``merge.POLICIES``.
     """
@@ -67,33 +68,35 @@ class TwoWay:
         self._progress = progress
         self._show = show
         self._accept = Filter(pair, rules)
-        self._back = msgspec.structs.replace(
+        self._reverse_pair = msgspec.structs.replace(
             pair, source=pair.destination, destination=pair.source
         )
-        # The guard of a side decides on its deletes, by the word of the other.
+        # Each side's guard confirms its deletes by reading the other side.
         self._guards = (
-            Guard(self._back, rules, destination, self._accept.governs),
+            Guard(self._reverse_pair, rules, destination, self._accept.governs),
             Guard(pair, rules, source, self._accept.takes),
         )
         self._datacenters = (pair.datacenter, "")
         self._ledger = self._make_ledger(("", ""))
         self._watched = Watched()
         self._listings: tuple[Listing, Listing] | None = None
-        """What the next comparison is of; ``None``: to be read."""
-        self._told: set[tuple[str, str]] = set()
+        """The listings for the next comparison; ``None`` means that they must be
+        read.
+        """
+        self._warned: set[tuple[str, str]] = set()
 
     @property
     def name(self) -> str:
-        """The job in messages."""
-        return f"{self._place(0)} and {self._place(1)}"
+        """The job's two sides, for messages."""
+        return f"{self._side_name(0)} and {self._side_name(1)}"
 
-    def _place(self, side: Side) -> str:
+    def _side_name(self, side: Side) -> str:
         root = (self.pair.source, self.pair.destination)[side] or "/"
         where = self._datacenters[side] or self._stores[side].agent.name
         return f"{root}@{where}"
 
     async def check(self) -> None:
-        """Raise SetupError for one cluster on both sides, and for a loop."""
+        """Raise SetupError if both sides are one cluster or form a replication loop."""
         self._datacenters = await check_sides(
             self.pair, *self._stores, addressed=self.settings.addressed
         )
@@ -102,7 +105,7 @@ class TwoWay:
         await self.check_loop()
 
     async def check_loop(self) -> None:
-        """Raise SetupError when something else copies between these trees."""
+        """Raise SetupError if another job replicates between these trees."""
         if self.settings.allow_loop:
             return
         look = partial(
@@ -110,7 +113,7 @@ class TwoWay:
         )
         here, there = self._datacenters
         await look(self.pair, self.source, (here, there))
-        await look(self._back, self.destination, (there, here))
+        await look(self._reverse_pair, self.destination, (there, here))
 
     def _make_ledger(self, clusters: tuple[str, str]) -> Ledger:
         return Ledger(
@@ -118,12 +121,14 @@ class TwoWay:
             self._datacenters, clusters,
         )  # fmt: skip
 
-    # -- looking ----------------------------------------------------------
+    # -- verify and dry run -----------------------------------------------
 
     async def verify(self) -> bool:
-        """Compare with what leaders say; show the differences, true if none."""
+        """Compare with consistent reads, print the differences, and return whether
+        equal.
+        """
         rows, found = await self._compare()
-        self._tell(found)
+        self._print_merge(found)
         total = sum(size(entry.value) for entry in rows[0].values())
         same = not (found.changes or found.open or found.held)
         if same:
@@ -131,9 +136,9 @@ class TwoWay:
         return same
 
     async def show(self) -> bool:
-        """Show what a pass would change; true if nothing."""
+        """Print what a pass would change; return ``True`` if nothing would."""
         _, found = await self._compare()
-        self._tell(found)
+        self._print_merge(found)
         return not (found.changes or found.open)
 
     async def _compare(self) -> tuple[Rows, Merge]:
@@ -146,7 +151,7 @@ class TwoWay:
         facts = self._ledger.facts(0), self._ledger.facts(1)
         return merge(rows, facts, self._policy, watched, delete=self._rules.delete)
 
-    def _tell(self, found: Merge) -> None:
+    def _print_merge(self, found: Merge) -> None:
         self._show(f"# {self.name}: {found.changes} to change, {found.unchanged} equal")
         lines: list[tuple[str, str]] = []
         for copy in chain(*found.copies):
@@ -154,11 +159,11 @@ class TwoWay:
             text = f"{size(copy.entry.value)} bytes, flags {copy.entry.flags}"
             text += ", a conflict" if copy.loser else ""
             name = name_at(self.pair, copy.side, copy.key)
-            line = f"{mark} {name} ({text}) at {self._place(copy.side)}"
+            line = f"{mark} {name} ({text}) at {self._side_name(copy.side)}"
             lines.append((copy.key, line))
         for remove in chain(*found.removes):
             name = name_at(self.pair, remove.side, remove.key)
-            lines.append((remove.key, f"- {name} at {self._place(remove.side)}"))
+            lines.append((remove.key, f"- {name} at {self._side_name(remove.side)}"))
         lines += [(key, f"! {key} (changed at both sides)") for key in found.open]
         lines += [(key, f"! {key} (locked)") for key in found.held]
         for _, line in sorted(lines):
@@ -167,11 +172,13 @@ class TwoWay:
     # -- a pass -----------------------------------------------------------
 
     async def once(self) -> None:
-        """Make both sides equal; raises RefusedError for what was refused."""
+        """Make both sides equal; raise RefusedError for blocked deletes or open
+        conflicts.
+        """
         self._listings = None
-        await self._settle()
+        await self._sync_until_stable()
 
-    async def _settle(self) -> None:
+    async def _sync_until_stable(self) -> None:
         for _ in range(MAX_PASSES):
             if await self._pass():
                 return
@@ -179,17 +186,17 @@ class TwoWay:
         raise ApiError(500, f"{self.name}: both sides keep changing")
 
     async def _pass(self) -> bool:
-        """Carry out one comparison; false when something changed meanwhile."""
+        """Run one pass; return ``False`` if a concurrent change requires another."""
         ledger, counters = self._ledger, self.counters
         before = ledger.marks
         if why := await ledger.load():
             self.journal.warn(
-                f"{self.name}: {why}: both sides are compared anew, and what one of "
-                "them lacks is copied, not deleted"
+                f"{self.name}: {why}: comparing both sides from scratch; keys missing "
+                "on one side are copied, not deleted"
             )
-        # Facts and versions must be of one moment: newer facts would tell of older
-        # versions that the other side has taken them in, and older facts would take
-        # for a user's what another instance copied, one that crashed included.
+        # The facts and the listings must describe the same moment. Newer facts would
+        # mark older versions as settled. Older facts would mistake the copies of
+        # another instance, even a crashed one, for user writes.
         if self._listings is None or ledger.marks != before:
             before = ledger.marks
             self._listings = await self._read()
@@ -202,31 +209,31 @@ class TwoWay:
         counters.passes += 1
         total, done = found.changes, 0
 
-        def told(side: Side, units: Sequence[Unit]) -> None:
+        def on_commit(side: Side, units: Sequence[Unit]) -> None:
             nonlocal done
             done += len(units)
             self._count(side, units)
             if self._progress and total > self.source.most:
                 self._progress(self.name, done, total)
 
-        carrier = PassApplier(self.pair, self._stores, ledger, rows, found, told)
+        applier = PassApplier(self.pair, self._stores, ledger, rows, found, on_commit)
         refusals, reason = 0, ""
         missing = ledger.missing
         try:
-            for side in (1, 0):  # The destination first: that is where a lock is.
+            for side in (1, 0):  # Destination first, because the leader lock is there.
                 removes, why, refused = await self._removes(side, rows, found)
                 reason, refusals = reason or why, refusals + refused
-                await carrier.carry_out(side, [*found.copies[side], *removes])
-            if missing or (found.adopted and carrier.has_news):
+                await applier.carry_out(side, [*found.copies[side], *removes])
+            if missing or (found.adopted and applier.has_news):
                 for side in (1, 0) if missing else (1,):
-                    await carrier.commit(side, [])
+                    await applier.commit(side, [])
         except OvertakenError:
             counters.conflicts += 1
             return False
-        counters.conflicts += carrier.lost
-        if carrier.lost:
+        counters.conflicts += applier.lost
+        if applier.lost:
             return False
-        # All at once: who sees that no conflict is open sees both sides equal, too.
+        # Update the counters together, so "no open conflicts" implies equal sides.
         counters.source_keys = len(rows[0])
         counters.source_index = ledger.known(0).index
         counters.skipped_locked = len(found.held)
@@ -240,29 +247,31 @@ class TwoWay:
         if found.open:
             raise RefusedError(
                 f"{self.name}: {len(found.open)} keys changed at both sides and were "
-                f'left alone, "{found.open[0]}" is one'
+                f'skipped, including "{found.open[0]}"'
             )
         return True
 
     async def _removes(
         self, side: Side, rows: Rows, found: Merge
     ) -> tuple[list[Remove], str, int]:
-        """Return the deletes of a side that may happen; why others may not."""
+        """Return a side's confirmed deletes, and the reason and count if they are
+        blocked.
+        """
         guard, across = self._guards[side], other(side)
         names = {name_at(self.pair, side, r.key): r for r in found.removes[side]}
         deletes = [Delete(name, remove.index) for name, remove in names.items()]
         due = guard.due(deletes, whole=True)
         known = self._ledger.known(across)
-        sight = PassContext(
+        context = PassContext(
             len(rows[across]), len(rows[side]),
             Status(source_index=known.index, cluster=known.cluster), known.cluster,
         )  # fmt: skip
-        confirmed, why = await guard.confirm(due, sight)
+        confirmed, why = await guard.confirm(due, context)
         return [names[delete.key] for delete in confirmed], why, len(due) if why else 0
 
     async def _read(self) -> tuple[Listing, Listing]:
-        # Proven leaders are asked: what is compared may not be older than the facts.
-        # Of a tree that is a key and a folder, neighbours are read and left out.
+        # Use consistent reads, because the listings must not be older than the facts. A
+        # root without a trailing slash also matches siblings, which are filtered later.
         only, pair = self.pair.only_key, self.pair
         here, there = await asyncio.gather(
             self.source.entries(pair.source, exact=only, consistent=True),
@@ -271,7 +280,7 @@ class TwoWay:
         return here, there
 
     def _rows(self, listings: tuple[Listing, Listing]) -> Rows:
-        """Return what takes part, by its names at the source."""
+        """Return both sides' replicated entries, keyed by their source names."""
         accept, to_source = self._accept, self.pair.to_source
         here, there = listings
         return (
@@ -291,49 +300,49 @@ class TwoWay:
             counters.bytes += size(unit.entry.value)
             if unit.loser:
                 counters.decided_conflicts += 1
-                key, winner = unit.loser.key, self._place(other(side))
+                key, winner = unit.loser.key, self._side_name(other(side))
                 self.journal.warn(
                     f'"{key}" changed at both sides: {winner} wins, the other version '
-                    f'is kept at "{CONFLICT_DIR}/{key}" of {self._place(side)}'
+                    f'is kept at "{CONFLICT_DIR}/{key}" of {self._side_name(side)}'
                 )
         counters.deleted += deleted
         self._guards[side].carried_out(deleted)
 
     def _warn(self, found: Merge) -> None:
-        """Tell of keys that are left alone, once each."""
-        told = {(key, _HELD) for key in found.held}
-        told |= {(key, _OPEN) for key in found.open}
-        fresh = sorted(told - self._told)
+        """Log one warning for each skipped key."""
+        on_commit = {(key, _HELD) for key in found.held}
+        on_commit |= {(key, _OPEN) for key in found.open}
+        fresh = sorted(on_commit - self._warned)
         for key, text in fresh[:NAMED]:
             self.journal.warn(f'"{key}" {text}')
         if len(fresh) > NAMED:
-            self.journal.warn(f"and {len(fresh) - NAMED} more keys are left alone")
-        self._told = told
+            self.journal.warn(f"and {len(fresh) - NAMED} more keys are skipped")
+        self._warned = on_commit
 
-    # -- following --------------------------------------------------------
+    # -- watching ---------------------------------------------------------
 
     async def follow(self) -> None:
-        """Follow both sides for ever; raises ClientError."""
+        """Watch both sides and sync their changes indefinitely; raises ClientError."""
         clock = asyncio.get_running_loop().time
         held = self._listings = await self._read()
-        news: News = asyncio.Queue()
+        updates: News = asyncio.Queue()
         watches = [
-            asyncio.create_task(self._watch(side, held[side].index, news))
+            asyncio.create_task(self._watch(side, held[side].index, updates))
             for side in SIDES
         ]
         self.counters.following = True
         again = clock() + self.settings.reconcile_s
         try:
             while True:
-                await self._settle_or_say()
-                if news.empty():
+                await self._sync_or_log()
+                if updates.empty():
                     self.counters.caught_up(self.counters.seen_index)
                 due = min(guard.next_due for guard in self._guards)
                 try:
                     async with asyncio.timeout_at(min(again, due)):
-                        await self._hear(news)
+                        await self._wait_for_updates(updates)
                 except TimeoutError:
-                    await self.check_loop()  # One may have been made since.
+                    await self.check_loop()  # A loop might have been set up since.
                     self._listings = None
                     again = clock() + self.settings.reconcile_s
         finally:
@@ -342,75 +351,77 @@ class TwoWay:
                 watch.cancel()
             await asyncio.gather(*watches, return_exceptions=True)
 
-    async def _hear(self, news: News) -> None:
-        """Wait for news, and a moment for what was written here to be among it."""
+    async def _wait_for_updates(self, updates: News) -> None:
+        """Wait for watch updates, and briefly for them to include this job's own
+        writes.
+        """
         held = [*(self._listings or await self._read())]
         older = False
-        patience: float | None = None
-        while patience is None or self._lags(held):
+        echo_timeout: float | None = None
+        while echo_timeout is None or self._lags(held):
             try:
-                async with asyncio.timeout(patience):
-                    items = [await news.get()]
+                async with asyncio.timeout(echo_timeout):
+                    items = [await updates.get()]
             except TimeoutError:
-                if patience is None:
+                if echo_timeout is None:
                     raise
                 older = True
                 break
-            patience = ECHO_S
-            await self._quiet(news, items)
+            echo_timeout = ECHO_S
+            await self._debounce(updates, items)
             for item in items:
                 if isinstance(item, ClientError):
                     raise item
                 side, found = item
                 older = older or found.index < held[side].index
                 held[side] = found
-        # Nothing older than what was acted on may be compared: read it again.
+        # Never compare a listing older than the state already applied; read it again.
         self._listings = None if older else (held[0], held[1])
 
     def _lags(self, held: list[Listing]) -> bool:
         return any(held[side].index < self._ledger.written(side) for side in SIDES)
 
-    async def _settle_or_say(self) -> None:
+    async def _sync_or_log(self) -> None:
         try:
-            await self._settle()
+            await self._sync_until_stable()
         except RefusedError as error:
             if self.counters.last_error != str(error):
                 self.counters.last_error = str(error)
                 self.journal.error(str(error))
 
-    async def _quiet(
-        self, news: News, items: list[tuple[Side, Listing] | ClientError]
+    async def _debounce(
+        self, updates: News, items: list[tuple[Side, Listing] | ClientError]
     ) -> None:
-        """Gather until it is quiet for the least, at most for the longest time."""
+        """Collect updates until the quiet period or the maximum delay has passed."""
         least, longest = self.settings.settle
         loop = asyncio.get_running_loop()
         end = loop.time() + longest
         while (now := loop.time()) < end:
             try:
                 async with asyncio.timeout(min(least, end - now)):
-                    items.append(await news.get())
+                    items.append(await updates.get())
             except TimeoutError:
                 break
-        while not news.empty():
-            items.append(news.get_nowait())
+        while not updates.empty():
+            items.append(updates.get_nowait())
 
-    async def _watch(self, side: Side, index: int, news: News) -> None:
+    async def _watch(self, side: Side, index: int, updates: News) -> None:
         store, wait = self._stores[side], self.settings.block_s
         root = (self.pair.source, self.pair.destination)[side]
         clock = asyncio.get_running_loop().time
         try:
             while True:
-                asked = clock()
-                answer = await store.watch(
+                started_at = clock()
+                response = await store.watch(
                     root, exact=self.pair.only_key, index=index, wait=wait
                 )
-                if answer.index != index:
-                    self.counters.heard(0 if side else answer.index)
-                    news.put_nowait((side, listing(answer)))
-                elif clock() - asked < EARLY_S:
-                    # A server in trouble answers at once: no busy loop.
+                if response.index != index:
+                    self.counters.heard(0 if side else response.index)
+                    updates.put_nowait((side, listing(response)))
+                elif clock() - started_at < EARLY_S:
+                    # An unhealthy server responds immediately; avoid a busy loop.
                     await asyncio.sleep(EARLY_S)
-                # A lower index is another state; ask for all of it.
-                index = answer.index if answer.index >= index else 0
+                # The index went backwards, so the state was reset; fetch everything.
+                index = response.index if response.index >= index else 0
         except ClientError as error:
-            news.put_nowait(error)
+            updates.put_nowait(error)

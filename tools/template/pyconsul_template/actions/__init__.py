@@ -1,1 +1,1 @@
-"""What a change sets off: commands, children, HAProxy."""
+"""Actions that follow a file change: commands, child reloads and HAProxy updates."""

@@ -1,8 +1,8 @@
-"""The supervised child of exec mode.
+"""The supervised child process of exec mode.
 
-It starts once everything is rendered and is told of each later change by its
-reload signal, or by a restart. Signals that are not ours go on to it. What is
-done to it is the client library's ``Supervised``; this drives it with asyncio.
+The child starts once all templates are rendered. After each later change it gets its
+reload signal or is restarted. Signals that the tool does not handle are forwarded to
+it. This module drives the client library's ``Supervised`` with asyncio.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ TIMED_OUT = 14
 
 
 class Child(Supervised):
-    """One child; ``done`` gets our exit status when it is over."""
+    """A supervised child process; ``done`` resolves to the tool's exit status."""
 
     def __init__(self, plan: ChildPlan, consul: Mapping[str, str]) -> None:
-        """``consul`` is the environment that tells the child of the agent."""
+        """``consul`` holds the environment variables that point the child to the
+        agent.
+        """
         self.plan = plan
         self.done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         rules = ChildRules(
@@ -52,14 +54,14 @@ class Child(Supervised):
         self._events: asyncio.Queue[Callable[[], list[Action]]] = asyncio.Queue()
         self._running: Running | None = None
         self.ended_by = 0
-        """The signal that ended it last, 0 when it ended by itself."""
+        """The signal that last terminated the child, or 0 if it exited normally."""
         self._task: asyncio.Task[None] | None = None
         self._waiters: set[asyncio.Task[None]] = set()
         self._reloads = asyncio.Event()
         self._reloader: asyncio.Task[None] | None = None
         self._is_reloading = False
-        self._moved = asyncio.Event()
-        """Set by whatever was done to the child."""
+        self._progress = asyncio.Event()
+        """Set after each supervision step, to wake ``settled``."""
 
     @property
     def is_started(self) -> bool:
@@ -68,7 +70,7 @@ class Child(Supervised):
 
     @property
     def restarts(self) -> int:
-        """How often the child was started again."""
+        """The number of times the child was restarted."""
         return self.core.restarts
 
     def start(self) -> None:
@@ -83,34 +85,34 @@ class Child(Supervised):
             self._events.put_nowait(lambda: self.core.start(now))
 
     def take(self, variables: Mapping[str, str], action: str) -> str:
-        """Take the variables its next start has beside the configured ones.
+        """Set extra environment variables for the child's next start.
 
-        Returns what is to be done to it when ``action`` was due: for others than
-        it runs with, a start, as a running process's cannot be changed.
+        Return the action to perform in place of ``action``. Changed variables require a
+        restart, because the environment of a running process cannot be changed.
         """
         if variables == self._variables:
             return action
         self._variables = dict(variables)
         self._environment = {**self._configured, **variables}
         rules = self.core.rules
-        is_told = rules.reload_signal or rules.runs_command
-        return RESTART if is_told or action == RESTART else RELOAD
+        can_reload = rules.reload_signal or rules.runs_command
+        return RESTART if can_reload or action == RESTART else RELOAD
 
     def changed(self, *, force: bool = False) -> None:
-        """Tell the child of a change, after the splay; ``force`` restarts at once."""
+        """Reload the child after the splay delay; ``force`` restarts it immediately."""
         now = asyncio.get_running_loop().time
         self._events.put_nowait(
             lambda: self.core.changed(now(), random.random(), force=force)
         )
 
     async def settled(self) -> None:
-        """Return when the child runs and nothing is being done to it, or it is over.
+        """Wait until the child runs with no reload or restart pending, or has exited.
 
-        A change it was told of has reached it by then.
+        When this returns, the child has been notified of all earlier changes.
         """
         while not self.done.done() and not self._is_settled():
-            self._moved.clear()
-            await self._moved.wait()
+            self._progress.clear()
+            await self._progress.wait()
 
     def _is_settled(self) -> bool:
         return (
@@ -123,11 +125,11 @@ class Child(Supervised):
         )
 
     def send(self, number: int) -> None:
-        """Pass a signal on."""
+        """Forward a signal to the child."""
         self._events.put_nowait(lambda: self.core.passed(number))
 
     async def stop(self, status: int) -> int:
-        """End the child, however long it is allowed to take; return our status."""
+        """Stop the child within its kill timeout and return the tool's exit status."""
         if self._task is None:
             return status
         now = asyncio.get_running_loop().time
@@ -135,7 +137,7 @@ class Child(Supervised):
         return await asyncio.shield(self.done)
 
     async def aclose(self) -> None:
-        """Leave no child behind."""
+        """Cancel supervision and kill the child if it is still running."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -161,13 +163,13 @@ class Child(Supervised):
                     actions = event()
                 self._do(actions)
                 self._do(self.core.tick(loop.time()))
-                self._moved.set()
+                self._progress.set()
         except StartError as error:
             log.error("child %s: %s", self.plan.command, error)
             if not self.done.done():
                 self.done.set_result(START_FAILED)
         finally:
-            self._moved.set()
+            self._progress.set()
 
     def _tell(self) -> None:
         self._reloads.set()
@@ -177,7 +179,9 @@ class Child(Supervised):
             self.done.set_result(status)
 
     async def _reload(self, command: Command) -> None:
-        """Run the command for each change; those during a run make one more."""
+        """Run the reload command on each change; changes during a run cause one
+        rerun.
+        """
         while True:
             await self._reloads.wait()
             self._is_reloading = True
@@ -191,7 +195,7 @@ class Child(Supervised):
                 log.info("ran %s", command)
             finally:
                 self._is_reloading = False
-                self._moved.set()
+                self._progress.set()
 
     def _spawn(self) -> int:
         child = self._running = Running(
@@ -210,7 +214,10 @@ class Child(Supervised):
     async def _wait(self, child: Running) -> None:
         status = await child.finish(within=self.plan.timeout_s or None)
         if status is None:
-            log.error("the child ran for %gs, stopping it", self.plan.timeout_s)
+            log.error(
+                "the child exceeded its timeout of %gs; stopping it",
+                self.plan.timeout_s,
+            )
             late = asyncio.get_running_loop().time()
             self._events.put_nowait(lambda: self.core.quit(late, TIMED_OUT))
             status = await child.wait()
@@ -219,14 +226,17 @@ class Child(Supervised):
         self._running = None
         self._ended, self.pid = child.pid, 0
         self.ended_by = max(-status, 0)
-        log.info("the child ended with %d", status)
+        log.info("the child exited with status %d", status)
         now = asyncio.get_running_loop().time()
         self._events.put_nowait(lambda: self.core.exited(status, now))
 
 
 def child_environment(
-    plan: ChildPlan, ours: Mapping[str, str], consul: Mapping[str, str]
+    plan: ChildPlan, inherited: Mapping[str, str], consul: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the child's variables: deny beats allow, custom beats both."""
+    """Return the child's environment.
+
+    The denylist overrides the allowlist, and custom variables override both.
+    """
     chosen = Filter(plan.pristine, plan.custom, plan.allowed, plan.denied)
-    return chosen({**ours, **consul})
+    return chosen({**inherited, **consul})

@@ -1,9 +1,8 @@
-"""The commands after a pass: each distinct one once, retried or rolled back.
+"""Run each distinct template command once per render pass, with retry or rollback.
 
-A failed command is tried again with backoff until it succeeds, for the file on
-disk is newer than what the service has loaded. With ``rollback`` the files go
-back to what they were, and the command runs once more for the service to load
-that.
+A failed command is retried with backoff until it succeeds, because the file on disk is
+newer than the one the service has loaded. With ``rollback`` the previous files are
+restored, and the command runs once more so that the service loads them.
 """
 
 from __future__ import annotations
@@ -33,21 +32,22 @@ COMMAND_RETRY_MAX_S = 60.0
 
 
 class Change(Struct, frozen=True):
-    """A file that was replaced."""
+    """A destination file that a render created or replaced."""
 
     plan: TemplatePlan
     target: Target
     undo: Callable[[], None]
-    """Puts the old file back, or all of a set; more than once does no harm.
+    """Restores the previous file, or all files of a set. It is idempotent.
 
-    Only for a plan that rolls back: for others the old bytes are not kept."""
+    It works only if the plan rolls back; otherwise the previous content is not saved.
+    """
     is_new: bool = False
-    """Whether there was no file before."""
+    """Whether the file did not exist before."""
     update: Update | None = None
-    """What HAProxy can be told at run time instead of the command."""
+    """A runtime update for HAProxy that can replace the command."""
 
 
-class _Due(Struct):
+class _ScheduledCommand(Struct):
     """A command to run at the end of the pass."""
 
     plan: TemplatePlan
@@ -58,12 +58,12 @@ class _Due(Struct):
 
 
 class _Retry(Struct):
-    """A command that failed."""
+    """A failed command and the time of its next attempt."""
 
     failures: int
     at: float
     environment: dict[str, str]
-    due: _Due
+    due: _ScheduledCommand
 
 
 class Commands:
@@ -72,41 +72,42 @@ class Commands:
     def __init__(self, consul: Options, *, once: bool) -> None:
         self._consul = consul_environment(consul)
         self._once = once
-        self._due: dict[Command, _Due] = {}
+        self._due: dict[Command, _ScheduledCommand] = {}
         self._retries: dict[Command, _Retry] = {}
         self.gate = Gate(consul)
-        """Closed while no command may run, as the last one's service is not healthy."""
+        """Blocks commands until the service that was last reloaded is healthy."""
         self._haproxies: dict[str, Haproxy] = {}
         self.errors: dict[Command, str] = {}
-        """Why a command's last run failed."""
+        """The error of each command whose last run failed."""
         self.ran_at: dict[Command, float] = {}
-        """When a command last succeeded, in wall clock time."""
+        """The wall-clock time at which each command last succeeded."""
 
     def add(self, change: Change) -> None:
-        """Note a change: its command is due."""
+        """Record a file change and schedule its template's command."""
         plan = change.plan
         if plan.command is None:
             return
-        due = self._due.setdefault(plan.command, _Due(plan))
+        due = self._due.setdefault(plan.command, _ScheduledCommand(plan))
         due.changes.append(change)
         due.is_fatal |= plan.command_error_fatal
         due.rolls_back |= plan.rolls_back
         due.health = due.health or plan.health
 
     def haproxy(self, address: str) -> Haproxy:
-        """Return the HAProxy at an address, which some of the commands reload."""
+        """Return the shared client for the HAProxy stats socket at ``address``."""
         return self._haproxies.setdefault(address, Haproxy(address))
 
     def is_owed(self, command: Command | None) -> bool:
-        """Whether a command is still to run, or to run again."""
+        """Return whether a command is scheduled or is waiting for a retry."""
         return command is not None and (
             command in self._due or command in self._retries
         )
 
     async def run(self, *, at_end: bool = False) -> None:
-        """Run what is due; raises ``RunError`` when a failure ends the run.
+        """Run the commands that are due; raise ``RunError`` if a failure is fatal.
 
-        What has to wait for another's health stays due; ``at_end`` nothing waits.
+        Commands stay scheduled while the health gate is closed, unless ``at_end`` is
+        set.
         """
         now = anyio.current_time()
         for command, retry in list(self._retries.items()):
@@ -129,13 +130,13 @@ class Commands:
             raise RunError(f"command {'; '.join(failed)}")
 
     def next_retry(self) -> float | None:
-        """Return when a failed command is due again."""
+        """Return the time of the next retry, or ``None`` if no retry can run."""
         if self.gate.is_closed:
             return None
         return min((retry.at for retry in self._retries.values()), default=None)
 
     async def _may_run(self, at_end: bool) -> bool:
-        """Whether no service has to become healthy before; ``once`` waits for it."""
+        """Return whether the health gate lets a command run; once mode waits for it."""
         if at_end or not self.gate.is_closed:
             return True
         if self._once:
@@ -143,7 +144,7 @@ class Commands:
         return self._once
 
     async def _run(
-        self, command: Command, environment: dict[str, str], due: _Due
+        self, command: Command, environment: dict[str, str], due: _ScheduledCommand
     ) -> CommandError | None:
         try:
             if command.splay_s:
@@ -159,7 +160,7 @@ class Commands:
             delay = min(COMMAND_RETRY_S * 2 ** (failures - 1), COMMAND_RETRY_MAX_S)
             at = anyio.current_time() + delay
             self._retries[command] = _Retry(failures, at, environment, due)
-            log.error("command %s; again in %gs", error, delay)
+            log.error("command %s; retrying in %gs", error, delay)
             return error
         self._retries.pop(command, None)
         self.errors.pop(command, None)
@@ -169,7 +170,7 @@ class Commands:
         return None
 
     async def _execute(
-        self, command: Command, environment: dict[str, str], due: _Due
+        self, command: Command, environment: dict[str, str], due: _ScheduledCommand
     ) -> None:
         async with AsyncExitStack() as reloads:
             for address in {one.plan.haproxy for one in due.changes} - {""}:
@@ -177,7 +178,7 @@ class Commands:
             await run_command(command, environment)
 
     async def _roll_back(
-        self, command: Command, due: _Due, environment: dict[str, str]
+        self, command: Command, due: _ScheduledCommand, environment: dict[str, str]
     ) -> None:
         reason = self.errors.get(command, "")
         for change in due.changes:
@@ -187,19 +188,19 @@ class Commands:
             try:
                 change.undo()
             except OutputError as error:
-                log.error("command %s; %s could not be put back", reason, error)
+                log.error("command %s; rollback failed: %s", reason, error)
             else:
-                log.error("command %s; %s is as it was before", reason, path)
+                log.error("command %s; rolled back %s", reason, path)
         if any(change.plan.rolls_back and not change.is_new for change in due.changes):
             try:
                 await self._execute(command, environment, due)
             except CommandError as error:
-                log.error("command %s, with the old files too", error)
+                log.error("command %s, also after the rollback", error)
             else:
                 self.gate.close(due.health)
 
     def environment(self, plan: TemplatePlan, changed: list[Path]) -> dict[str, str]:
-        """Return what a command or a check gets beside our own environment."""
+        """Return the extra environment variables for a command or an output check."""
         return self._consul | {
             "CT_TEMPLATE": plan.name,
             "CT_DESTINATION": str(plan.target.path) if plan.target else "",
@@ -208,7 +209,7 @@ class Commands:
 
 
 def consul_environment(consul: Options) -> dict[str, str]:
-    """Return the variables by which a program finds the same agent."""
+    """Return the ``CONSUL_*`` variables that point a program to the same agent."""
     environment = {"CONSUL_HTTP_ADDR": consul.url}
     if consul.socket_path:
         environment["CONSUL_HTTP_ADDR"] = f"unix://{consul.socket_path}"

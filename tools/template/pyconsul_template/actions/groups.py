@@ -1,8 +1,8 @@
-"""Notify groups: the commands of several templates, run once all are written.
+"""Notify groups: run the commands of several templates once all are written.
 
-Templates of a group that change together, each after its own quiescence, give
-one run of their commands: the group waits for members whose timer runs and then
-for a short window without another write. No I/O.
+When templates of a group change together, each after its own quiescence period, their
+commands run once. The group waits for members whose timer is running, and then for a
+short window without another write. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from pyconsul_template.settings.plans import NONE, GroupPlan
 
 
 class Timers(Protocol):
-    """What a group asks the engine."""
+    """The engine's render schedule, as notify groups need it."""
 
     def is_rendered(self, index: int) -> bool:
-        """Whether a template was complete once."""
+        """Return whether a template has been rendered completely at least once."""
         ...
 
     def due_at(self, index: int) -> float | None:
-        """When a template is to be rendered; ``None`` for nothing to do."""
+        """Return when a template's next render is due, or ``None`` if none is."""
         ...
 
     def all_rendered(self) -> bool:
-        """Whether each template was complete once."""
+        """Return whether every template has been rendered completely at least once."""
         ...
 
 
-class _Held(Struct):
-    """The changes a group holds, by path, and when they were made."""
+class _Deferred(Struct):
+    """A group's deferred changes by path, with the times of the first and last."""
 
     first_at: float
     last_at: float
@@ -43,55 +43,55 @@ class _Held(Struct):
 
 
 class Groups:
-    """The groups of a run. Times are monotonic seconds."""
+    """Defers the commands of all notify groups. Times are monotonic seconds."""
 
     def __init__(self, plans: Sequence[GroupPlan], *, once: bool) -> None:
         """With ``once`` no command waits for a window."""
         self._plans = {plan.name: plan for plan in plans}
         self._once = once
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, _Deferred] = {}
 
     def take(self, change: Change, now: float) -> bool:
-        """Hold a change for its group; ``False`` when it has none."""
+        """Defer a change for its group; return ``False`` if it belongs to no group."""
         name = change.plan.group
         if not name:
             return False
-        held = self._held.setdefault(name, _Held(now, now))
+        held = self._held.setdefault(name, _Deferred(now, now))
         held.last_at = now
         path = change.target.path
         before = held.changes.get(path)
         if before is not None:
-            # A roll-back returns to what the command last saw.
+            # A rollback restores the content that the command last saw.
             change = replace(change, undo=before.undo, is_new=before.is_new)
-        # What the file does to the children is not for the group to tell again.
+        # The children were already notified of this file; do not notify them again.
         plan = replace(change.plan, child_action=NONE)
         held.changes[path] = replace(change, plan=plan)
         return True
 
     def holds(self, name: str) -> bool:
-        """Whether the commands of a group are still to run."""
+        """Return whether a group has deferred commands."""
         return name in self._held
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
         """Return the changes whose commands are due."""
         found: list[Change] = []
         for name in list(self._held):
-            at = self._at(name, timers)
+            at = self._release_at(name, timers)
             if at is not None and at <= now:
                 found += self._held.pop(name).changes.values()
         return found
 
     def release_all(self) -> list[Change]:
-        """Return every change held: the run ends."""
+        """Remove and return all deferred changes, for shutdown."""
         held, self._held = self._held, {}
         return [change for one in held.values() for change in one.changes.values()]
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return when ``release`` may next have something."""
-        times = (self._at(name, timers) for name in self._held)
+        """Return the earliest time at which ``release`` might return changes."""
+        times = (self._release_at(name, timers) for name in self._held)
         return min((at for at in times if at is not None), default=None)
 
-    def _at(self, name: str, timers: Timers) -> float | None:
+    def _release_at(self, name: str, timers: Timers) -> float | None:
         plan, held = self._plans[name], self._held[name]
         if plan.all_first and not all(map(timers.is_rendered, plan.members)):
             return None

@@ -1,8 +1,8 @@
-"""What two HAProxy configurations differ in, as commands of its stats socket.
+"""Turn the difference between two HAProxy configurations into stats socket commands.
 
-Servers that come, go, or change their address, weight or ``disabled`` can be set
-at run time; all else needs a reload. Source: HAProxy's management guide, "add
-server", "del server", "set server", "show servers state". No I/O.
+Adding or removing a server, or changing its address, weight or ``disabled`` flag, works
+at runtime. Any other change needs a reload. Source: HAProxy's management guide, "add
+server", "del server", "set server", "show servers state". This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ SECTIONS = frozenset((
     *("log-forward", "log-profile", "crt-store", "traces", "acme"),
 ))  # fmt: skip
 COMMANDS_MAX = Limit(2000, "template_haproxy_commands")
-"""Commands that set HAProxy at run time; beyond, it is reloaded."""
+"""Runtime commands in one HAProxy update; a larger update reloads HAProxy instead."""
 FORCED_MAINTENANCE = 0x01
 CHECK_ENABLED = 0x04
 _QUOTING = frozenset("\"'\\$")
-# What goes to the socket: a semicolon there begins another command.
+# Only these characters are sent to the socket, where a semicolon starts a new command.
 _NAME = re.compile(r"[A-Za-z0-9_.:-]+").fullmatch
 _WORD = re.compile(r"[A-Za-z0-9_.:/,=@%+*~-]+").fullmatch
 
 
 class Server(Struct, frozen=True):
-    """A ``server`` line."""
+    """A parsed ``server`` line of an HAProxy configuration."""
 
     address: str
     port: int
     weight: int | None = None
-    """``None`` when the line has none."""
+    """``None`` if the line sets no weight."""
     disabled: bool = False
     params: tuple[str, ...] = ()
-    """All other words."""
+    """The remaining words of the line."""
 
 
 class Running(Struct, frozen=True):
-    """A server as HAProxy has it: of ``show servers state``."""
+    """A server's runtime state, as reported by ``show servers state``."""
 
     address: str
     port: int
@@ -53,11 +53,11 @@ class Running(Struct, frozen=True):
 
     @property
     def in_maintenance(self) -> bool:
-        """Whether it was put there by command or configuration."""
+        """Whether a command or the configuration put the server in maintenance mode."""
         return bool(self.admin_state & FORCED_MAINTENANCE)
 
     def is_at(self, server: Server) -> bool:
-        """Whether it has the address of a line."""
+        """Return whether the running server has the configured address and port."""
         return self.port == server.port and _ip(self.address) == _ip(server.address)
 
 
@@ -65,29 +65,32 @@ Servers = Mapping[str, Server]
 
 
 class Backend(Struct, frozen=True):
-    """The servers of a backend before and after."""
+    """A backend's servers in the old and in the new configuration."""
 
     name: str
     old: Servers
     new: Servers
 
     def changed(self) -> list[str]:
-        """Return the servers that are in both and not the same."""
+        """Return the servers that are in both configurations with different
+        settings.
+        """
         both = (name for name in self.new if name in self.old)
         return [name for name in both if self.new[name] != self.old[name]]
 
     def added(self) -> list[str]:
-        """Return the servers that are new."""
+        """Return the servers that are only in the new configuration."""
         return [name for name in self.new if name not in self.old]
 
     def removed(self) -> list[str]:
-        """Return the servers that are gone."""
+        """Return the servers that are only in the old configuration."""
         return [name for name in self.old if name not in self.new]
 
     def keeps_order(self, *, counts: bool) -> bool:
-        """Whether the servers whose order counts are in the old one, none of them new.
+        """Return whether the order-sensitive servers keep their order, with none added.
 
-        These are all of them or, as only the first is used, those for ``backup``.
+        With ``counts``, all servers are order-sensitive. Otherwise only the ``backup``
+        servers are, because HAProxy uses only the first of them.
         """
         before, after = (
             [name for name in one if counts or "backup" in one[name].params]
@@ -97,19 +100,19 @@ class Backend(Struct, frozen=True):
 
 
 Update = tuple[Backend, ...]
-"""The backends whose servers differ; none when nothing does that matters."""
+"""The backends whose servers differ; empty if nothing relevant changed."""
 
 
 def update_of(old: bytes, new: bytes) -> Update | None:
-    """Return what to set at run time; ``None`` when only a reload will do."""
-    before, after = _parsed(old), _parsed(new)
+    """Return the runtime update from ``old`` to ``new``; ``None`` requires a reload."""
+    before, after = _parse_config(old), _parse_config(new)
     if before is None or after is None or before.lines != after.lines:
         return None
     found: list[Backend] = []
     count = 0
-    order_counts = any(map(_takes_first, after.lines))
+    order_counts = any(map(_makes_order_matter, after.lines))
     for name, servers in after.backends.items():
-        # The lines are equal, and with them the headers of the backends.
+        # The other lines are equal, so both files have the same backends.
         backend = Backend(name, before.backends[name], servers)
         if not backend.keeps_order(counts=order_counts):
             return None
@@ -123,16 +126,18 @@ def update_of(old: bytes, new: bytes) -> Update | None:
             keeps_rest = (was.weight is None) == (is_now.weight is None)
             keeps_rest = keeps_rest and was.disabled == is_now.disabled
             if after.has_defaults and not keeps_rest:
-                return None  # What a line without the word means is said there.
+                # ``default-server`` determines what an omitted keyword means.
+                return None
         if added and after.has_defaults:
-            return None  # A server added at run time does not get those.
+            # A server added at runtime does not inherit ``default-server``.
+            return None
         count += len(changed) + len(added) + len(backend.removed())
         found.append(backend)
     return None if count * 3 > COMMANDS_MAX else tuple(found)
 
 
-def _takes_first(words: list[str]) -> bool:
-    """Whether by this line, perhaps one of ``defaults``, servers are used in order."""
+def _makes_order_matter(words: list[str]) -> bool:
+    """Return whether a line, possibly in ``defaults``, makes server order matter."""
     text = " ".join(words[1:])
     return (words[0] == "balance" and "first" in text) or (
         words[0] == "default-server" and "backup" in text
@@ -140,9 +145,9 @@ def _takes_first(words: list[str]) -> bool:
 
 
 def commands_for(backend: Backend, running: Mapping[str, Running]) -> list[str] | None:
-    """Return the commands; ``None`` when HAProxy does not run the old servers.
+    """Return a backend's update commands, or ``None`` if HAProxy lacks its old servers.
 
-    What comes is set before what goes, so that there is always one to serve.
+    Additions precede removals, so that a server is always available.
     """
     for name, server in backend.old.items():
         found = running.get(name)
@@ -152,7 +157,7 @@ def commands_for(backend: Backend, running: Mapping[str, Running]) -> list[str] 
     commands: list[str] = []
     for name in backend.added():
         if name in running:
-            # Left over from a removal while it had connections.
+            # An earlier removal left the server behind because it had connections.
             commands += _removal(prefix + name, ())
         commands += _addition(prefix + name, backend.new[name])
     for name in backend.changed():
@@ -198,17 +203,17 @@ def _change(path: str, old: Server, new: Server) -> list[str]:
 
 def _removal(path: str, params: tuple[str, ...]) -> list[str]:
     commands = [f"disable agent {path}"] if "agent-check" in params else []
-    # While it has connections it is not deleted, and stays without new ones.
+    # A server with connections is not deleted; it stays but gets no new ones.
     return [*commands, f"set server {path} state maint", f"del server {path}"]
 
 
 def differences(backend: Backend, running: Mapping[str, Running]) -> list[str]:
-    """Return in what HAProxy does not yet run the new servers."""
+    """Describe how HAProxy's running servers differ from the new configuration."""
     found: list[str] = []
     for name, server in backend.new.items():
         path, now = f"{backend.name}/{name}", running.get(name)
         if now is None:
-            found.append(f"{path} is not there")
+            found.append(f"{path} is missing")
             continue
         if not now.is_at(server):
             found.append(f"{path} is at {now.address}:{now.port}")
@@ -231,13 +236,13 @@ def differences(backend: Backend, running: Mapping[str, Running]) -> list[str]:
 
 
 def parse_state(text: str) -> dict[str, dict[str, Running]]:
-    """Return the servers by backend and name of ``show servers state``.
+    """Parse the output of ``show servers state`` into servers by backend and name.
 
-    Raises ValueError for anything else.
+    Raises ``ValueError`` for any other text.
     """
     lines = text.strip("\n").split("\n")
     if len(lines) < 2 or not lines[0].isdecimal() or not lines[1].startswith("# "):
-        raise ValueError(lines[0][:200] or "no answer")
+        raise ValueError(lines[0][:200] or "no response")
     columns = lines[1][2:].split()
     found: dict[str, dict[str, Running]] = {}
     for line in lines[2:]:
@@ -258,28 +263,28 @@ def parse_state(text: str) -> dict[str, dict[str, Running]]:
     return found
 
 
-class _Parsed(Struct):
-    """A configuration: its servers, and all other lines in order."""
+class _Config(Struct):
+    """A parsed configuration: its servers, and all other lines in order."""
 
     lines: list[list[str]]
     backends: dict[str, dict[str, Server]]
     has_defaults: bool
 
 
-def _parsed(content: bytes) -> _Parsed | None:
-    """Return a configuration; ``None`` for one that cannot be compared by lines."""
+def _parse_config(content: bytes) -> _Config | None:
+    """Parse a configuration; return ``None`` if it cannot be compared line by line."""
     try:
         text = content.decode()
     except UnicodeDecodeError:
         return None
-    found = _Parsed([], {}, False)
+    found = _Config([], {}, False)
     servers: dict[str, Server] | None = None
     for line in text.split("\n"):
         words = _words(line)
         if not words:
             continue
         if words[0].startswith("."):
-            return None  # A condition: which lines count is not known here.
+            return None  # A conditional block: the active lines cannot be determined.
         if words[0] in SECTIONS:
             servers = None
             is_backend = words[0] in ("backend", "listen") and len(words) > 1
@@ -301,18 +306,18 @@ def _parsed(content: bytes) -> _Parsed | None:
 
 
 def _words(line: str) -> list[str]:
-    """Return a line's words without a comment; a line with quotes is one word."""
+    """Split a line into words without its comment; quoted arguments stay unsplit."""
     line = line.strip()
     if line.startswith("#"):
         return []
     if not _QUOTING.isdisjoint(line):
-        # The first word is told apart, as it may begin a section.
+        # Split off the first word, because it might start a section.
         return line.split(None, 1)
     return line.partition("#")[0].split()
 
 
 def _server(words: list[str]) -> Server | None:
-    """Return a server that can be set at run time, else ``None``."""
+    """Parse a ``server`` line; return ``None`` if it cannot be applied at runtime."""
     if len(words) < 3 or not _NAME(words[1]) or not all(map(_WORD, words[3:])):
         return None
     try:
@@ -339,7 +344,7 @@ def _server(words: list[str]) -> Server | None:
 
 
 def _ip(text: str) -> object:
-    import ipaddress  # Not at every start.
+    import ipaddress  # Imported lazily to speed up startup.
 
     try:
         return ipaddress.ip_address(text)

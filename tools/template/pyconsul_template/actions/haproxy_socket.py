@@ -1,4 +1,4 @@
-"""HAProxy's stats socket: servers set at run time, and looked at afterwards."""
+"""Update servers at runtime through HAProxy's stats socket and verify the result."""
 
 from __future__ import annotations
 
@@ -18,72 +18,74 @@ from pyconsul_template.actions.haproxy import (
 
 TIMEOUT_S = 5.0
 RELOAD_S = 10.0
-"""Seconds a new process may take to read a file."""
-LOOK_S = 0.02
-"""Seconds between two looks for it."""
+"""Seconds to wait for a new worker process after a reload."""
+POLL_S = 0.02
+"""Seconds between polls for the new worker process."""
 LINE_BYTES_MAX = 8000
 """HAProxy reads a line into a buffer of 16 kB."""
-ANSWER_BYTES_MAX = 32 * 1024 * 1024
+RESPONSE_BYTES_MAX = 32 * 1024 * 1024
 
 
 class HaproxyError(Exception):
-    """The servers could not be set; only a reload will do."""
+    """The runtime update failed, so HAProxy must be reloaded."""
 
 
 class Haproxy:
-    """One HAProxy, which starts another worker process at each reload."""
+    """A client for one HAProxy, which starts a new worker process on each reload."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._old_worker = ""
-        """The one that serves until a reload is done."""
+        """The PID of the worker that serves until the current reload completes."""
 
     @contextlib.asynccontextmanager
     async def reload(self) -> AsyncGenerator[None]:
-        """Run a command inside that reloads it, and may return before that is done."""
+        """Wrap a reload command, which might return before the reload completes."""
         with contextlib.suppress(HaproxyError):
-            await self._reloaded()
+            await self._wait_for_reload()
         worker = await self._worker()
         yield
         self._old_worker = worker
 
     async def apply(self, update: Update) -> int:
-        """Set the servers; return how many commands it took.
+        """Apply a runtime update and return the number of commands sent.
 
-        Raises ``HaproxyError`` unless HAProxy ran the old servers before and runs
-        the new ones now.
+        Raises ``HaproxyError`` unless HAProxy ran the old servers before and runs the
+        new ones now.
         """
         if not update:
             return 0
-        await self._reloaded()
+        await self._wait_for_reload()
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return await self._apply(update)
         except TimeoutError as error:
-            raise HaproxyError(f"{self._address}: no answer") from error
+            raise HaproxyError(f"{self._address}: no response") from error
         except (OSError, ValueError) as error:
             raise HaproxyError(f"{self._address}: {error}") from error
 
     async def _apply(self, update: Update) -> int:
         worker, before = await self._state()
-        if not _wrong(update, before):
-            return 0  # It has read the new file.
+        if not _mismatches(update, before):
+            return 0  # HAProxy has already loaded the new file.
         commands: list[str] = []
         for backend in update:
             found = commands_for(backend, before.get(backend.name, {}))
             if found is None:
-                raise ValueError(f"it does not run the servers of {backend.name}")
+                raise ValueError(
+                    f"HAProxy does not run the expected servers of {backend.name}"
+                )
             commands += found
-        answers = [await _ask(self._address, line) for line in _lines(commands)]
+        responses = [await _send(self._address, line) for line in _lines(commands)]
         last, after = await self._state()
-        if {worker, last} != {worker, *(one for one, _ in answers)}:
-            raise ValueError("it was reloaded meanwhile")
-        if wrong := _wrong(update, after):
-            said = " ".join(" ".join(text for _, text in answers).split())[:500]
-            raise ValueError(f"{'; '.join(wrong[:5])}; it said: {said}")
+        if {worker, last} != {worker, *(one for one, _ in responses)}:
+            raise ValueError("HAProxy was reloaded during the update")
+        if wrong := _mismatches(update, after):
+            replies = " ".join(" ".join(text for _, text in responses).split())[:500]
+            raise ValueError(f"{'; '.join(wrong[:5])}; HAProxy replied: {replies}")
         return len(commands)
 
-    async def _reloaded(self) -> None:
+    async def _wait_for_reload(self) -> None:
         """Wait until the last reload is done."""
         old, self._old_worker = self._old_worker, ""
         if not old:
@@ -93,24 +95,26 @@ class Haproxy:
                 while True:
                     if await self._worker() not in (old, ""):
                         return
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
         except TimeoutError:
             text = f"no new process {RELOAD_S:g}s after its reload"
             raise HaproxyError(f"{self._address}: {text}") from None
 
     async def _worker(self) -> str:
-        """Return the process that answers, ``""`` when none does."""
+        """Return the PID of the responding worker, or ``""`` if none responds."""
         with contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(TIMEOUT_S):
-                return (await _ask(self._address, ""))[0]
+                return (await _send(self._address, ""))[0]
         return ""
 
     async def _state(self) -> tuple[str, dict[str, dict[str, Running]]]:
-        worker, answer = await _ask(self._address, "show servers state")
-        return worker, parse_state(answer)
+        worker, response = await _send(self._address, "show servers state")
+        return worker, parse_state(response)
 
 
-def _wrong(update: Update, running: Mapping[str, Mapping[str, Running]]) -> list[str]:
+def _mismatches(
+    update: Update, running: Mapping[str, Mapping[str, Running]]
+) -> list[str]:
     return [
         text
         for backend in update
@@ -119,7 +123,7 @@ def _wrong(update: Update, running: Mapping[str, Mapping[str, Running]]) -> list
 
 
 def _lines(commands: list[str]) -> Iterator[str]:
-    """Yield the commands, as many a line as fit."""
+    """Join commands with semicolons into lines that fit HAProxy's buffer."""
     line = ""
     for command in commands:
         if line and len(line) + len(command) >= LINE_BYTES_MAX:
@@ -130,10 +134,10 @@ def _lines(commands: list[str]) -> Iterator[str]:
         yield line
 
 
-async def _ask(address: str, line: str) -> tuple[str, str]:
-    """Return which process answers a line, and what; a connection takes one line.
+async def _send(address: str, line: str) -> tuple[str, str]:
+    """Send one line on a new connection; return the worker's PID and its response.
 
-    The old and the new process of a reload may both be listening for a moment.
+    During a reload, the old and the new worker might both be listening briefly.
     """
     if address.startswith("/"):
         reader, writer = await asyncio.open_unix_connection(address)
@@ -142,15 +146,15 @@ async def _ask(address: str, line: str) -> tuple[str, str]:
     try:
         writer.write(f"show info;{line}\n".encode() if line else b"show info\n")
         await writer.drain()
-        answer = bytearray()
+        response = bytearray()
         while part := await reader.read(65536):
-            answer += part
-            if len(answer) > ANSWER_BYTES_MAX:
-                raise ValueError("the answer is too long")
+            response += part
+            if len(response) > RESPONSE_BYTES_MAX:
+                raise ValueError("the response is too large")
     finally:
         writer.close()
-    about, _, text = answer.decode(errors="replace").partition("\n\n")
+    about, _, text = response.decode(errors="replace").partition("\n\n")
     worker = re.search(r"^Pid: (\d+)$", about, re.MULTILINE)
     if worker is None:
-        raise ValueError(about[:200] or "no answer")
+        raise ValueError(about[:200] or "no response")
     return worker[1], text

@@ -1,8 +1,9 @@
-"""Waiting until what was reloaded is healthy, before the next reload.
+"""Wait until a reloaded service is healthy before the next reload.
 
-The local agent says it: a service counts with all its instances there and with
-the checks of the node, a check with its status alone. It has to pass without a
-break for a time, as right after a reload a check still has its old status.
+The status comes from the local agent. For a service, the checks of all its local
+instances and of the node must pass. For a check, only its own status matters. The
+status must stay passing for a period, because a check still has its old status right
+after a reload.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def is_healthy(
     services: Mapping[str, AgentService],
     checks: Mapping[str, HealthCheck],
 ) -> bool:
-    """Whether what the plan names is registered and passes. Pure."""
+    """Return whether the plan's service or check is registered and passing."""
     if plan.check:
         check = checks.get(plan.check)
         return check is not None and check.status == PASSING
@@ -46,14 +47,18 @@ def is_healthy(
 
 
 async def wait_healthy(consul: Options, plan: HealthPlan) -> bool:
-    """Wait; ``False`` when the plan's time is over before it is healthy."""
+    """Wait until the plan's service or check is healthy; return ``False`` on
+    timeout.
+    """
     log.info("the next reload waits until %s is healthy", plan.name)
     try:
         async with asyncio.timeout(plan.timeout_s), Client(options=consul) as client:
             await _wait(client, plan)
     except TimeoutError:
         log.error(
-            "%s is not healthy after %gs; reloads go on", plan.name, plan.timeout_s
+            "%s is not healthy after %gs; continuing with reloads",
+            plan.name,
+            plan.timeout_s,
         )
         return False
     log.info("%s is healthy", plan.name)
@@ -65,7 +70,7 @@ async def _wait(client: Client, plan: HealthPlan) -> None:
     since: float | None = None
     while True:
         is_good = False
-        # An agent that does not answer says nothing good.
+        # An unreachable agent counts as unhealthy.
         with contextlib.suppress(ClientError):
             services = {} if plan.check else await client.agent.services()
             is_good = is_healthy(plan, services, await client.agent.checks())
@@ -80,15 +85,15 @@ async def _wait(client: Client, plan: HealthPlan) -> None:
 
 
 class Gate:
-    """Closed by a reload until that is healthy."""
+    """Blocks further reloads until the service that was last reloaded is healthy."""
 
     def __init__(self, consul: Options) -> None:
-        """``on_open`` may be set: it is called each time it opens."""
+        """Callers can set ``on_open``, which is called each time the gate opens."""
         self._consul = consul
         self._task: asyncio.Task[bool] | None = None
         self.on_open: Callable[[], None] = lambda: None
         self.waits_for = ""
-        """What has to become healthy; empty while it is open."""
+        """The service or check being waited for; empty while the gate is open."""
 
     @property
     def is_closed(self) -> bool:
@@ -96,7 +101,7 @@ class Gate:
         return self._task is not None
 
     def close(self, plan: HealthPlan | None) -> None:
-        """Close it until the plan's service is healthy; ``None`` does nothing."""
+        """Close the gate until the plan's service is healthy; ``None`` does nothing."""
         if plan is None or self._task is not None:
             return
         self.waits_for = plan.name
@@ -111,12 +116,12 @@ class Gate:
             self.on_open()
 
     async def opened(self) -> None:
-        """Wait until it is open."""
+        """Wait until the gate is open."""
         if self._task is not None:
             await asyncio.wait({self._task})
 
     async def aclose(self) -> None:
-        """Wait for nothing any more."""
+        """Cancel the wait for a healthy status."""
         task = self._task
         if task is not None:
             task.cancel()

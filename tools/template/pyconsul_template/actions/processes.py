@@ -1,11 +1,10 @@
-"""Running the operator's commands: argv where possible, bounded in time.
+"""Run configured commands with a timeout, without a shell where possible.
 
-A command given as text runs without a shell when it is plain words; text that
-uses the shell's syntax (``|``, ``&&``, ``$HOME``, globs...) goes to ``sh -c``,
-as in consul-template. Only configuration reaches this module, never template
-data. A command has its own session, so that a signal to the terminal does not
-reach it and a timeout can end the whole group; what it leaves running on
-purpose after a good exit (``haproxy -D``) lives on.
+A command string of plain words runs without a shell. A string that uses shell syntax
+(``|``, ``&&``, ``$HOME``, globs) is passed to ``sh -c``, as in consul-template. Only
+configuration reaches this module, never template data. Each command has its own
+session, so terminal signals do not reach it and a timeout can kill its whole process
+group. Daemons that a successful command starts (``haproxy -D``) keep running.
 """
 
 from __future__ import annotations
@@ -20,7 +19,9 @@ from pyconsul_template.settings.plans import Command
 
 
 async def run_command(command: Command, environment: Mapping[str, str]) -> None:
-    """Run to the end; raises ``CommandError`` unless it exits with 0 in time."""
+    """Run a command; raise ``CommandError`` unless it exits with 0 within its
+    timeout.
+    """
     whole = command.environment({**os.environ, **environment})
     try:
         child = Child(command.argv, env=whole, pristine=True)
@@ -31,9 +32,9 @@ async def run_command(command: Command, environment: Mapping[str, str]) -> None:
         if status is None:
             grace = command.kill_timeout_s if command.kill_signal else 0.0
             await child.stop(command.kill_signal, grace)
-            text = f"{command}: no end after {command.timeout_s:g}s, killed"
+            text = f"{command}: timed out after {command.timeout_s:g}s, killed"
             raise CommandError(text)
     if status < 0:
-        raise CommandError(f"{command}: ended by {signal.Signals(-status).name}")
+        raise CommandError(f"{command}: terminated by {signal.Signals(-status).name}")
     if status:
         raise CommandError(f"{command}: exit status {status}")

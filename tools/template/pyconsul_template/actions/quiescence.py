@@ -1,4 +1,4 @@
-"""When things that change together have come to rest. No I/O."""
+"""Debounce changes to a group of templates. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import Iterable
 from pyconsul_template.actions.groups import Timers
 
 WINDOW_S = 0.05
-"""Pause after the last change before what it changed is used."""
+"""Seconds without a change after which the pending changes are applied."""
 WINDOWS_MAX = 20
-"""Windows after the first change at which it is used in any case."""
+"""Number of windows after the first change at which changes are applied regardless."""
 
 
 class Quiescence:
-    """Changes of some templates, waiting for one another. Times: monotonic seconds."""
+    """A debounce timer shared by several templates. Times are monotonic seconds."""
 
     def __init__(self, members: Iterable[int], window_s: float, limit_s: float) -> None:
-        """``members`` are the templates, by their place in the configuration."""
+        """``members`` are the indexes of the templates in the configuration."""
         self._members = tuple(members)
         self._window_s = window_s
         self._limit_s = limit_s
@@ -25,21 +25,21 @@ class Quiescence:
 
     @property
     def has_changed(self) -> bool:
-        """Whether a change waits."""
+        """Whether a change is pending."""
         return self._first_at is not None
 
     def changed(self, now: float) -> None:
-        """Note a change."""
+        """Record a change at time ``now``."""
         if self._first_at is None:
             self._first_at = now
         self._last_at = now
 
     def done(self) -> None:
-        """Note that the changes are used."""
+        """Record that the pending changes were applied."""
         self._first_at = None
 
     def at(self, timers: Timers) -> float | None:
-        """Return when to use the changes; ``None`` when there are none."""
+        """Return when to apply the pending changes, or ``None`` if there are none."""
         if self._first_at is None:
             return None
         due = (timers.due_at(index) for index in self._members)
@@ -50,5 +50,5 @@ class Quiescence:
 
 
 def limit_s(window_s: float, waits: Iterable[float]) -> float:
-    """Return how long a change waits at most; ``waits`` are the templates' own."""
+    """Return the maximum delay of a change; ``waits`` are the templates' wait times."""
     return max([window_s * WINDOWS_MAX, *(wait + window_s for wait in waits)])

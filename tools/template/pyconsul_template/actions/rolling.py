@@ -1,7 +1,8 @@
-"""Telling the children of a change one after another, each once it is healthy.
+"""Rolling reloads: notify children one at a time, waiting for each to be healthy.
 
-A child without ``healthy`` holds up nobody. One with it is waited for after its
-start and after each reload, before any child is told of the next change.
+A child without a ``healthy`` setting delays no other child. A child with that setting
+must become healthy after its start and after each reload, before any child is notified
+of the next change.
 """
 
 from __future__ import annotations
@@ -18,36 +19,42 @@ _STARTED = "started"
 
 
 class Rolling:
-    """The order of the children's reloads."""
+    """A queue that reloads children one at a time."""
 
     def __init__(self, consul: Callable[[], Options]) -> None:
-        """``consul`` gives the agent to ask, which a reload may change."""
+        """``consul`` returns the current agent options, which a config reload can
+        change.
+        """
         self._consul = consul
         self._due: list[tuple[Child, str]] = []
         self._task: asyncio.Task[None] | None = None
         self.waits_for = ""
-        """What has to become healthy before the next reload; empty for nothing."""
+        """The service or check that must be healthy before the next reload, or
+        ``""``.
+        """
 
     def started(self, child: Child) -> None:
-        """Note that a child was started."""
+        """Record that a child was started, so that reloads wait for its health."""
         if child.plan.health is not None:
             self._add(child, _STARTED)
 
     def changed(self, child: Child, action: str) -> None:
-        """Have a child told of a change, now or when it is its turn."""
+        """Notify a child of a change, immediately or after the children queued before
+        it.
+        """
         if child.plan.health is None and self._task is None:
             child.changed(force=action == RESTART)
         else:
             self._add(child, action)
 
     async def aclose(self) -> None:
-        """Tell nobody any more."""
+        """Cancel the queued reloads."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
     def _add(self, child: Child, action: str) -> None:
-        # One that is still to be told is told once, of all there is by then.
+        # A child that is already queued is notified once, for all changes so far.
         for at, (other, before) in enumerate(self._due):
             if other is child and before != _STARTED:
                 if action == RESTART:
@@ -76,7 +83,7 @@ class Rolling:
         self.waits_for = plan.name
         waiting = asyncio.create_task(self._settled(child))
         try:
-            # A child that has ended is healthy no more.
+            # Stop waiting if the child exits, because it can no longer become healthy.
             await asyncio.wait(
                 {waiting, child.done}, return_when=asyncio.FIRST_COMPLETED
             )

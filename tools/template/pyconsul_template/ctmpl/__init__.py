@@ -1,6 +1,6 @@
-"""Go templates (``.ctmpl``): read as text/template reads them, run as Python.
+"""Go templates (``.ctmpl``), parsed with text/template's grammar and run as Python.
 
-``lexer`` and ``parser`` give a tree, ``compiler`` turns the tree into one Python
-function a template, ``functions`` has what a template may call, ``values`` the
-rules of Go's values. ``template`` binds all to a source of data.
+``lexer`` and ``parser`` build a syntax tree, and ``compiler`` turns it into Python
+functions. ``functions`` defines the template functions, ``values`` implements Go's
+value semantics, and ``template`` binds a program to a data source.
 """

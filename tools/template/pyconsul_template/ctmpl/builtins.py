@@ -1,4 +1,4 @@
-"""Functions every Go template has, but for ``and or not`` and comparisons."""
+"""Go's built-in template functions, except ``and``, ``or``, ``not`` and comparisons."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from pyconsul_template.errors import GoExecError
 
 
 def index(value: Any, *keys: Any) -> Any:
-    """Return ``value[key][key]...``; a missing map key is its zero value."""
+    """Return ``value[key][key]...``; a missing map key gives the zero value."""
     if value is None:
         raise GoExecError("index of untyped nil")
     for key in keys:
@@ -65,7 +65,7 @@ def _position(key: Any, size: int, *, is_bound: bool = False) -> int:
 
 
 def slice_(value: Any, *bounds: Any) -> Any:
-    """Return ``value[a:b]``; of a string by bytes."""
+    """Return ``value[a:b]``; strings are sliced by bytes."""
     if value is None:
         raise GoExecError("slice of untyped nil")
     if len(bounds) > 3:
@@ -89,7 +89,7 @@ def slice_(value: Any, *bounds: Any) -> Any:
 
 
 def length(value: Any) -> int:
-    """Return a length; of a string in bytes."""
+    """Return the length of a list or map, or the length of a string in bytes."""
     if isinstance(value, str):
         return len(value) if value.isascii() else len(go_bytes(value))
     if isinstance(value, list | tuple | Mapping):
@@ -102,7 +102,7 @@ def length(value: Any) -> int:
 
 
 def _text(values: Sequence[Any]) -> str:
-    """Return values as actions print them, with ``print``'s spaces between."""
+    """Format values as actions print them, with the spacing of ``print``."""
     return print_values(*map(shown_if_possible, values))
 
 
@@ -139,7 +139,9 @@ def urlquery(*values: Any) -> str:
 
 
 def call(function: Any, *args: Any) -> Any:
-    """Call a function value; no template of ours gets one."""
+    """Implement ``call``, which always fails because templates get no function
+    values.
+    """
     del args
     if function is None:
         raise GoExecError("call of nil")

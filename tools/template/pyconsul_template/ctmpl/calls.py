@@ -1,9 +1,8 @@
-"""How a template calls a function: number and types of arguments, errors.
+"""Argument checking and error handling for calls to template functions.
 
-``Function.kinds`` has one letter a parameter: ``s`` string, ``i`` int, ``b`` bool,
-``f`` float, ``S`` []string, ``l`` []interface{}, ``m`` a map, ``p`` KV pairs, ``a``
-anything.
-``?`` after the last means that it may be left out, ``*`` any number of it.
+``Function.kinds`` has one letter per parameter: ``s`` string, ``i`` int, ``b`` bool,
+``f`` float, ``S`` []string, ``l`` []interface{}, ``m`` map, ``p`` KV pairs, ``a`` any
+type. A trailing ``?`` makes the last parameter optional, and ``*`` makes it variadic.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ _EXPECTED = {
 
 
 _ZEROS: dict[str, Callable[[], Any]] = {"S": Strings, "l": list, "m": dict, "p": list}
-"""What nil is as an argument of these kinds."""
+"""The zero value that a nil argument becomes, by parameter type."""
 
 
-def _is_of(kind: str, value: Any) -> bool:
-    """Return whether a value of one of the kind's classes is of the kind."""
+def _has_type(kind: str, value: Any) -> bool:
+    """Return whether a value that passed the class check has the Go type ``kind``."""
     match kind:
         case "l":
             return not isinstance(value, Strings)
@@ -55,14 +54,14 @@ def _is_of(kind: str, value: Any) -> bool:
 
 
 class Function(Struct, frozen=True):
-    """A function with what it takes."""
+    """A template function with its name and parameter types."""
 
     name: str
     apply: Callable[..., Any]
     kinds: str
 
-    def _plain(self) -> tuple[str, int, int | None]:
-        """Return the parameters, and the least and greatest number of arguments."""
+    def _signature(self) -> tuple[str, int, int | None]:
+        """Return the type letters and the minimum and maximum number of arguments."""
         last, kinds = self.kinds[-1:], self.kinds.rstrip("?*")
         if last == "*":
             return kinds, len(kinds) - 1, None
@@ -70,8 +69,10 @@ class Function(Struct, frozen=True):
         return kinds, len(kinds) - optional, len(kinds)
 
     def wrong_count(self, name: str, count: int) -> str:
-        """Return what is wrong with the number of arguments, if anything."""
-        _, least, most = self._plain()
+        """Return the error message for a wrong argument count, or ``""`` if it is
+        valid.
+        """
+        _, least, most = self._signature()
         if count < least or (most is not None and count > most):
             at_least = "" if least == most else "at least "
             wanted = f"{at_least}{least if count < least else most}"
@@ -79,12 +80,12 @@ class Function(Struct, frozen=True):
         return ""
 
     def kind(self, number: int) -> str:
-        """Return the kind of a parameter."""
-        kinds, _, _ = self._plain()
+        """Return the type letter of the parameter at index ``number``."""
+        kinds, _, _ = self._signature()
         return kinds[min(number, len(kinds) - 1)] if kinds else "a"
 
     def constant(self, number: int, value: Any) -> Any:
-        """Return a constant as the parameter has it: ``3.0`` for an int is 3."""
+        """Convert a constant to its parameter's type: ``3.0`` for an int becomes 3."""
         kind = self.kind(number)
         if kind == "i" and isinstance(value, float) and value.is_integer():
             return int(value)
@@ -94,7 +95,7 @@ class Function(Struct, frozen=True):
 
 
 def bound(function: Function, count: int) -> Callable[..., Any]:
-    """Return what to call with ``count`` arguments: checked, pending absorbed."""
+    """Wrap a function to type-check ``count`` arguments and propagate ``PENDING``."""
     kinds = [function.kind(number) for number in range(count)]
     classes = [_CLASSES[kind] for kind in kinds]
     exact = tuple(found[0] for found in classes)
@@ -102,10 +103,12 @@ def bound(function: Function, count: int) -> Callable[..., Any]:
     is_any = all(kind == "a" for kind in kinds)
 
     def checked(args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return the arguments as the function takes them; raises ``CallError``."""
+        """Return the arguments with nil converted; raise ``CallError`` on a wrong
+        type.
+        """
         found: list[Any] = []
         for value, kind, accepted in zip(args, kinds, classes, strict=True):
-            if isinstance(value, accepted) and _is_of(kind, value):
+            if isinstance(value, accepted) and _has_type(kind, value):
                 found.append(value)
             elif value is not None:
                 raise CallError(
@@ -120,7 +123,7 @@ def bound(function: Function, count: int) -> Callable[..., Any]:
         return tuple(found)
 
     def call_one(value: Any) -> Any:
-        # As below, for the most frequent number of arguments.
+        # Fast path of ``call`` for one argument, the most common case.
         if value.__class__ is not wanted_one:
             if value is PENDING:
                 return value

@@ -1,9 +1,8 @@
-"""Python source of a Go template's tree, one function a definition or more.
+"""Compile a Go template's syntax tree to Python, one or more functions per definition.
 
-Nothing of the template's text gets into the source: constants, names of fields
-and functions are objects in its globals, all other names are numbered here. A
-line of the source belongs to one operation, so that a traceback tells where in
-the template it is (``Program.places``).
+No template text reaches the generated source: constants, field names and functions are
+objects in its globals, and all other names are generated. Each source line belongs to
+one operation, so a traceback maps to a position in the template (``Program.places``).
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from pyconsul_template.ctmpl.values import Fields, eq, ge, gt, le, lt, ne, shown
 
 FILENAME = "<go template {}>"
 GROUP_MAX = 64
-"""Texts and printed values added to the output by one statement."""
+"""Maximum number of texts and values that one statement appends to the output."""
 _MARK = re.compile(r"#@(\d+)$")
 _COMPARISONS: dict[str, Callable[..., Any]] = {
     **{"ne": ne, "lt": lt, "le": le, "gt": gt, "ge": ge},
@@ -58,7 +57,7 @@ Body = Callable[[Any, Callable[[str], None], Callable[[Any], None]], None]
 
 
 class Place(Struct, frozen=True):
-    """Where in a template an operation is."""
+    """The position of an operation in a template."""
 
     line: int
     definition: str
@@ -66,21 +65,23 @@ class Place(Struct, frozen=True):
 
 
 class Program(Struct, frozen=True):
-    """A compiled template; its ``codes`` define the ``bodies``' functions by name."""
+    """A compiled template. Running ``codes`` defines the functions named in
+    ``bodies``.
+    """
 
     codes: tuple[CodeType, ...]
     constants: Mapping[str, Any]
     calls: Mapping[str, tuple[str, int]]
-    """Functions by their name in the code, each with a number of arguments."""
+    """Maps each generated name to a template function's name and argument count."""
     bodies: Mapping[str, str]
     """Python name of each definition; ``""`` is the template itself."""
     places: Mapping[str, Mapping[int, Place]]
-    """By the names of files that the codes claim to be, and their lines."""
+    """Template positions by the code object's synthetic filename and line number."""
     loops: tuple[str, ...]
-    """Names of the dictionaries in which loops keep their texts."""
+    """Names of the dictionaries in which loops cache their output."""
 
     def place(self, traceback: TracebackType | None) -> Place | None:
-        """Return the innermost operation of the template in a traceback."""
+        """Return the position of the innermost template operation in a traceback."""
         found: Place | None = None
         while traceback is not None:
             places = self.places.get(traceback.tb_frame.f_code.co_filename, {})
@@ -92,10 +93,10 @@ class Program(Struct, frozen=True):
 def compile_tree(
     tree: Tree, functions: Mapping[str, Function], *, strict: bool
 ) -> Program:
-    """Return the program of a tree; ``strict`` makes a missing map key an error.
+    """Compile a syntax tree; ``strict`` makes a missing map key an error.
 
-    Of the functions only their parameters count: a program serves any template
-    of the same text.
+    Only the signatures of ``functions`` are used, so all templates with the same text
+    can share the program.
     """
     return _Compiler(tree, functions, strict=strict).program()
 
@@ -142,7 +143,7 @@ class _Compiler:
 
     @contextmanager
     def _function(self, name: str, params: list[str]) -> Generator[None]:
-        """Compile what is emitted meanwhile as a function."""
+        """Compile the code emitted inside this context as a separate function."""
         outside = self._lines, self._depth
         self._lines, self._depth = [f"def {name}({', '.join(params)}):"], 1
         yield
@@ -204,18 +205,18 @@ class _Compiler:
     # Statements
 
     def _block(self, nodes: list[Node], dot: str) -> None:
-        """Emit the statements of a list; ``dot`` is the name of its dot."""
+        """Emit a list of statements; ``dot`` is the Python name that holds the dot."""
         start = len(self._lines)
         for piece in pieces(nodes):
             if piece.is_apart:
-                self._apart(piece, dot)
+                self._emit_separate(piece, dot)
             else:
                 self._statements(piece.nodes, dot)
         if len(self._lines) == start:
             self._emit("pass")
 
-    def _apart(self, piece: Piece, dot: str) -> None:
-        """Emit the call of a function that has the statements."""
+    def _emit_separate(self, piece: Piece, dot: str) -> None:
+        """Compile a piece as a separate function and emit a call to it."""
         name = self._new("p")
         variables = [f"v{slot}" for slot in sorted(piece.slots)]
         params = list(dict.fromkeys(["d0", dot, "o", self._extend, *variables]))
@@ -250,7 +251,7 @@ class _Compiler:
             return f"{self._constant(constant)},\n"
         mark = self._mark(pipe.at, pipe.commands[0].text)
         value = self._pipe(pipe, dot)
-        # Ports and the like: a number needs no look at what it is.
+        # Fast path for integers, such as ports: skip the generic formatter.
         number = 'f"{_}" if _.__class__ is int else P(_)'
         return f"{mark}\n(_ if (_ := {value}).__class__ is str else {number}),\n"
 
@@ -300,12 +301,12 @@ class _Compiler:
     def _range(self, node: Branch, dot: str) -> None:
         lookup = asked(node)
         if lookup is not None:
-            self._kept_range(node, lookup, dot)
+            self._cached_range(node, lookup, dot)
             return
         inner, items = self._new("d"), self._new("r")
         declared = [f"v{variable.slot}" for variable in node.pipe.declared]
         self._emit(self._mark(node.at, node.pipe.commands[0].text))
-        # The variables have all of it until the first turn, and keep it without one.
+        # The variables hold the whole collection until the first iteration, if any.
         value = self._pipe(node.pipe, dot)
         source = "R2" if len(declared) == 2 else "R"
         self._emit(f"{items} = {source}({value})")
@@ -316,28 +317,28 @@ class _Compiler:
             self._emit(f"{declared[-1]} = {inner}")
             self._depth -= 1
         self._indented(node.body, inner)
-        self._without_turns(node, items, dot)
+        self._range_else(node, items, dot)
 
-    def _without_turns(self, node: Branch, items: str, dot: str) -> None:
-        """Emit the ``else`` of a loop."""
+    def _range_else(self, node: Branch, items: str, dot: str) -> None:
+        """Emit a loop's ``else`` branch."""
         if node.otherwise is None:
             return
         self._emit(f"if not {items}:")
         if jumps_of(node.otherwise) != {"break"}:
             self._indented(node.otherwise, dot)
             return
-        # As in Go, a break leaves this part alone, not the loop around it.
+        # As in Go, a break leaves only the else branch, not the enclosing loop.
         self._emit(" for _ in (0,):")
         self._depth += 1
         self._indented(node.otherwise, dot)
         self._depth -= 1
 
-    def _kept_range(self, node: Branch, lookup: Command, dot: str) -> None:
-        """Emit a loop whose text is kept as long as its list is the same."""
-        kept, known = self._new("C"), self._new("m")
+    def _cached_range(self, node: Branch, lookup: Command, dot: str) -> None:
+        """Emit a loop whose output is cached while its list is unchanged."""
+        cache, known = self._new("C"), self._new("m")
         items, inner = self._new("r"), self._new("d")
-        parts, extend, turns = self._new("w"), self._new("x"), self._new("n")
-        self._loops.append(kept)
+        parts, extend, iterations = self._new("w"), self._new("x"), self._new("n")
+        self._loops.append(cache)
         mark = self._mark(lookup.at, lookup.text)
         given: dict[int, str] = {}
         function, *args = lookup.args
@@ -356,16 +357,16 @@ class _Compiler:
             for n, argument in enumerate(args)
         ]
         key = words[0] if len(words) == 1 else f"({''.join(f'{w}, ' for w in words)})"
-        self._emit(f"{known} = {kept}.get({key})")
-        has_turns = has_loop(node.body)
+        self._emit(f"{known} = {cache}.get({key})")
+        has_inner_loop = has_loop(node.body)
         self._emit(f"if {known} is not None and {known}[0] is {items}:")
         self._emit(f" o({known}[1])")
-        if has_turns:
+        if has_inner_loop:
             self._emit(f" S({known}[2])")
         self._emit("else:")
         self._depth += 1
-        count = "N()" if has_turns else "0"
-        self._emit(f"{turns} = {count}")
+        count = "N()" if has_inner_loop else "0"
+        self._emit(f"{iterations} = {count}")
         self._emit(f"{parts} = []")
         self._emit(f"{extend} = {parts}.extend")
         self._emit(f"for {inner} in {items}:")
@@ -376,9 +377,9 @@ class _Compiler:
         self._block(node.body, inner)
         self._depth -= 1
         self._extend = outside
-        self._emit(f"o(K({kept}, {key}, {items}, {parts}, {count} - {turns}))")
+        self._emit(f"o(K({cache}, {key}, {items}, {parts}, {count} - {iterations}))")
         self._depth -= 1
-        self._without_turns(node, items, dot)
+        self._range_else(node, items, dot)
 
     def _indented(self, nodes: list[Node], dot: str) -> None:
         self._depth += 1
@@ -419,7 +420,7 @@ class _Compiler:
                 given_last = f"{args[-1]} := {final}, "
             called = f"M({holder}, {', '.join([name, *args])})"
             if not fields and not self._strict:
-                # Methods of no value at all are no value.
+                # A method call on a missing value gives a missing value.
                 called = f"None if {holder} is None else {called}"
             return f"({mark}\n({given_last}{holder} := {target}, {called})[-1])"
         return self._failure("can't give argument to non-function", mark)
@@ -428,7 +429,7 @@ class _Compiler:
         return f"({mark}\nX({self._constant(text)}))"
 
     def _value(self, node: Node, dot: str, mark: str) -> str:
-        """Return the expression of an operand."""
+        """Return the Python expression for an operand."""
         match node:
             case Literal():
                 return self._constant(node.value)
@@ -442,7 +443,7 @@ class _Compiler:
                 own = self._mark(node.at, node.name)
                 return self._call(node.name, [], None, dot, own)
             case Chain():
-                # An error is at the operand, where a command has several.
+                # Report errors at the operand, because a command can have several.
                 base = node.base
                 if isinstance(base, Dot | Variable):
                     name = base.name if isinstance(base, Variable) else ""
@@ -465,7 +466,7 @@ class _Compiler:
                 holder = f"({name} := {value})"
             getter = self._getter(field, is_first=is_first)
             if number == 0 and len(fields) > 1 and not self._strict:
-                # Fields of no value at all are no value, however long the chain.
+                # A field chain of any length on a missing value gives a missing value.
                 guard = f"None if {holder} is None else "
                 holder = name
             value = f"({mark}\n{getter}[{holder}.__class__]({name}))"
@@ -481,7 +482,7 @@ class _Compiler:
         mark: str,
         given: Mapping[int, str] = NOTHING,
     ) -> str:
-        """Return a call; ``given`` has the names of arguments already there."""
+        """Return a call expression; ``given`` names the already evaluated arguments."""
         function = self._functions[name]
         count = len(nodes) + (final is not None)
         problem = function.wrong_count(name, count)
@@ -499,7 +500,7 @@ class _Compiler:
         if name in ("and", "or"):
             if final is None:
                 return f"({f' {name} '.join(args)})"
-            # What comes by the pipe is there before any argument is looked at.
+            # The piped value is evaluated before any argument.
             given_last = self._new("t")
             args.append(given_last)
             return f"({given_last} := {final}, {f' {name} '.join(args)})[1]"

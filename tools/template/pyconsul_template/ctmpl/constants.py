@@ -1,4 +1,4 @@
-"""Go's constants: quoted strings, characters and numbers."""
+"""Parse Go constants: quoted strings, characters and numbers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ class _BadEscapeError(Exception):
 
 
 def unquoted(text: str) -> str | None:
-    """Return what a quoted or raw string means; ``None`` when it is malformed."""
+    """Return the value of a quoted or raw string literal, or ``None`` if it is
+    malformed.
+    """
     if text.startswith("`"):
         return text[1:-1].replace("\r", "")
     return _unescaped(text[1:-1], other="'")
@@ -64,7 +66,7 @@ def _escaped(match: re.Match[str], other: str) -> bytes:
 
 
 def char_value(text: str) -> int | str:
-    """Return a character constant's code point, or what is wrong with it."""
+    """Return a character constant's code point, or an error message."""
     value = _unescaped(text[1:-1], other='"')
     if value is None or len(value) != 1:
         return f"malformed character constant: {text}"
@@ -76,7 +78,7 @@ _UNDERSCORES = re.compile(r"(?:[^_]|(?<=[0-9a-zA-Z])_(?=[0-9a-fA-F]))*")
 
 
 def number_value(text: str) -> float | complex | str:
-    """Return a number, or what is wrong with it."""
+    """Return a number literal's value, or an error message."""
     bad = f"bad number syntax: {text!r}"
     if not _UNDERSCORES.fullmatch(text):
         return bad
@@ -108,6 +110,6 @@ def number_value(text: str) -> float | complex | str:
 
 
 def _imaginary(digits: str, sign: int, bad: str) -> complex | str:
-    # For the sake of old code, leading zeros do not make it octal.
+    # For backward compatibility, Go does not treat leading zeros as octal here.
     value = number_value(digits.lstrip("0") or "0" if digits.isdigit() else digits)
     return bad if isinstance(value, str) else complex(0, sign * value)

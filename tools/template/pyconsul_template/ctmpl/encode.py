@@ -1,4 +1,4 @@
-"""JSON, YAML and TOML texts in the layout of Go's encoders."""
+"""Encode JSON, YAML and TOML in the same layout as Go's encoders."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ _HTML = frozenset("<>&")
 
 
 def plain(value: Any, depth: int = 0) -> Any:
-    """Return a value with records as maps, lists and maps as Python's own."""
+    """Convert a template value to plain dicts, lists and scalars; records become
+    dicts.
+    """
     if depth > DEPTH_MAX:
         raise GoExecError(f"nested deeper than {DEPTH_MAX}")
     if value is NO_MAP:
@@ -46,7 +48,7 @@ def plain(value: Any, depth: int = 0) -> Any:
 
 
 def json_string(text: str, *, escape: bool) -> str:
-    """Return a string as JSON; ``escape`` also writes ``<>&`` as codes."""
+    """Encode a string as JSON; ``escape`` also writes ``<>&`` as Unicode escapes."""
     found = ['"']
     for char in text:
         code = ord(char)
@@ -63,7 +65,7 @@ def json_string(text: str, *, escape: bool) -> str:
 
 
 def json_float(value: float) -> str:
-    """Return a float as JSON: with an exponent only from 1e21 or below 1e-6."""
+    """Encode a float as JSON, with an exponent only from 1e21 up or below 1e-6."""
     if not math.isfinite(value):
         raise GoExecError(f"json: unsupported value: {float_text(value)}")
     size = abs(value)
@@ -72,7 +74,7 @@ def json_float(value: float) -> str:
         mantissa = mantissa.removesuffix(".0")
         sign = power[0] if power[:1] in ("-", "+") else "+"
         return f"{mantissa}e{sign}{power.lstrip('+-0')}"
-    # The shortest digits that read back, and zeros for the rest.
+    # Use the shortest digits that round-trip, padded with zeros.
     text = repr(value)
     if "e" in text:
         return format(Decimal(text), "f")
@@ -80,7 +82,7 @@ def json_float(value: float) -> str:
 
 
 def to_json(value: Any, *, indent: str = "", escape: bool = True) -> str:
-    """Return JSON, map keys sorted; ``indent`` puts each item on its own line."""
+    """Encode JSON with sorted map keys; ``indent`` puts each item on its own line."""
     return "".join(_json(plain(value), indent, "\n", escape=escape))
 
 
@@ -90,12 +92,12 @@ def to_json_pretty(value: Any) -> str:
 
 
 def to_unescaped_json(value: Any) -> str:
-    """Return JSON with ``<>&`` as they are."""
+    """Return JSON without escaping ``<>&``."""
     return to_json(value, escape=False)
 
 
 def to_unescaped_json_pretty(value: Any) -> str:
-    """Return JSON with each item on its own line and ``<>&`` as they are."""
+    """Return JSON with each item on its own line, without escaping ``<>&``."""
     return to_json(value, indent="  ", escape=False)
 
 
@@ -137,19 +139,19 @@ def _json(value: Any, indent: str, line: str, *, escape: bool) -> Iterable[str]:
 
 
 def yaml_of(value: Any) -> str:
-    """Return YAML in yaml.v2's layout, without white space around."""
+    """Return YAML in yaml.v2's layout, without surrounding whitespace."""
     return to_yaml(_yaml_value(value, 0)).strip()
 
 
 class _YamlFloat(float):
-    """A float that YAML shows as Go does: ``1.2345678e+07``."""
+    """A float that is written to YAML in Go's format: ``1.2345678e+07``."""
 
     def __repr__(self) -> str:
         return float_text(self)
 
 
 def _yaml_value(value: Any, depth: int) -> Any:
-    """Return a value with floats that show as in Go, records in the order of fields."""
+    """Prepare a value for YAML: Go's float format, and record fields in order."""
     if depth > DEPTH_MAX:
         raise GoExecError(f"nested deeper than {DEPTH_MAX}")
     if isinstance(value, dict):
@@ -159,7 +161,7 @@ def _yaml_value(value: Any, depth: int) -> Any:
         items = cast("Sequence[Any]", value)
         return [_yaml_value(item, depth + 1) for item in items]
     if isinstance(value, msgspec.Struct):
-        # Without names of their own, fields have them in small letters.
+        # Go lowercases the names of fields that have no YAML tag.
         return Ordered(
             (name.lower(), _yaml_value(item, depth + 1))
             for name, item in struct_values(value)
@@ -192,7 +194,7 @@ def _table(table: dict[str, Any], path: tuple[str, ...], lines: list[str]) -> No
         name = ".".join(map(_toml_key, here))
         head = "  " * (len(here) - 1)
         if isinstance(value, dict):
-            # A line is left free before the outermost tables alone.
+            # A blank line precedes only top-level tables.
             if not path:
                 lines.append("")
             lines.append(f"{head}[{name}]")
@@ -206,7 +208,7 @@ def _table(table: dict[str, Any], path: tuple[str, ...], lines: list[str]) -> No
 def _parts(
     table: dict[str, Any],
 ) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
-    """Return what is written in a table's own lines, and the tables in it."""
+    """Split a table into its direct values and its subtables."""
     direct: list[tuple[str, Any]] = []
     below: list[tuple[str, Any]] = []
     for pair in table.items():

@@ -1,10 +1,10 @@
-"""What is wrong with a Go template."""
+"""Syntax errors of Go templates."""
 
 from __future__ import annotations
 
 
 class GoSyntaxError(Exception):
-    """The text is no template; ``line`` counts from 1."""
+    """The text is not a valid template; ``line`` counts from 1."""
 
     def __init__(self, line: int, text: str) -> None:
         self.line = line

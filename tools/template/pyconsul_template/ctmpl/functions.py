@@ -1,4 +1,4 @@
-"""The functions of Go templates, by consul-template's names."""
+"""The table of Go template functions, under consul-template's names."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from pyconsul_template.functions import helpers as shared
 PLUGIN_GROUP = "pyconsul_template.plugins"
 PLUGIN_TIMEOUT_S = 30.0
 PLUGIN_ERROR_BYTES = 1000
-"""What is told of a plugin's errors: their end."""
+"""Number of trailing bytes of a plugin's stderr to include in an error."""
 PLUGIN_BYTES_MAX = Limit(16 * 1024 * 1024, "template_plugin_bytes")
-"""What a plugin prints; the template is refused."""
+"""Bytes of output from a plugin; more output fails the render."""
 
 _VAULT = ("secret", "secrets", "vault", "pkiCert")
 _NOMAD = (
@@ -40,7 +40,7 @@ _ALIASES = {"key_exists": "keyExists", "key_or_default": "keyOrDefault"}
 
 
 class Environment:
-    """What the functions of one template share."""
+    """State shared by the functions of one template."""
 
     def __init__(
         self,
@@ -58,33 +58,35 @@ class Environment:
         self._writes: list[Write] = []
 
     def begin(self) -> None:
-        """Start a render."""
+        """Reset the scratch values and queued writes for a new render."""
         self._scratch.values.clear()
         self._writes.clear()
 
     def commit(self) -> tuple[Written, ...]:
-        """Write what ``writeToFile`` was given; for a complete render only."""
+        """Perform the queued ``writeToFile`` calls; use only after a complete
+        render.
+        """
         return tuple(filter(None, map(apply_write, self._writes)))
 
     def scratch(self) -> Scratch:
-        """Return the values the template keeps."""
+        """Return the template's ``scratch`` store."""
         return self._scratch
 
     def execute_template(self, name: str, value: Any = None) -> str:
-        """Return the text of a definition."""
+        """Render the named ``define`` block and return its output."""
         return self.execute(name, value)
 
     def write_to_file(self, *args: str) -> str:
-        """Note a file to write; it is written when the render is complete."""
+        """Queue a file to be written when the render is complete."""
         self._writes.append(parse_write(args, self._file_root))
         return ""
 
 
 def plugin(name: str, *args: Any) -> Any:
-    """Return what a Python plugin gives, or what a program prints; no shell.
+    """Return the result of a Python plugin or the output of a program.
 
-    A plugin is an entry point of the group ``pyconsul_template.plugins``; white
-    space around what a program prints is cut.
+    A plugin is an entry point in the group ``pyconsul_template.plugins``. A program
+    runs without a shell, and whitespace around its output is stripped.
     """
     if (own := _entry_point(name)) is not None:
         return own(*args)
@@ -103,7 +105,7 @@ def plugin(name: str, *args: Any) -> Any:
 
 @cache
 def _entry_point(name: str) -> Callable[..., Any] | None:
-    """Return an installed package's plugin; ``None`` when there is none so named."""
+    """Return the installed plugin with this name, or ``None``."""
     if "/" in name:
         return None
     from importlib.metadata import entry_points
@@ -114,7 +116,7 @@ def _entry_point(name: str) -> Callable[..., Any] | None:
 
 
 def _parse_csv(*words: str) -> Any:
-    # Imported when called: few templates read CSV.
+    # Imported lazily because few templates read CSV.
     from pyconsul_template.functions.formats import parse_csv
 
     return parse_csv(*words)
@@ -175,7 +177,7 @@ def _in(values: Any, value: Any) -> bool:
 
 
 _PURE: dict[str, tuple[Callable[..., Any], str]] = {
-    # Built in; the operators among them are the compiler's.
+    # Built-in functions; the compiler implements the operators.
     **dict.fromkeys(("and", "or"), (_operator, "aa*")),
     "not": (_operator, "a"),
     "eq": (_operator, "aa*"),
@@ -190,7 +192,7 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
     "js": (builtins.js, "a*"),
     "urlquery": (builtins.urlquery, "a*"),
     "call": (builtins.call, "aa*"),
-    # Texts
+    # Strings
     "base64Encode": (shared.base64_encode, "s"),
     "base64Decode": (helpers.base64_decode, "s"),
     "base64URLEncode": (shared.base64_url_encode, "s"),
@@ -213,7 +215,7 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
     "regexReplaceAll": (helpers.regex_replace_all, "sss"),
     "indent": (shared.indent, "is"),
     "timestamp": (helpers.timestamp, "ss??"),
-    # Reading and writing values
+    # Parsing and encoding
     "parseBool": (helpers.parse_bool, "s"),
     "parseFloat": (helpers.parse_float, "s"),
     "parseInt": (helpers.parse_int, "s"),
@@ -246,13 +248,13 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
     "loop": (helpers.loop, "aa?"),
     # Numbers
     **{name: (function, "aa") for name, function in helpers.ARITHMETIC.items()},
-    # The machine
+    # Host environment
     "env": (_env, "s"),
     "mustEnv": (_must_env, "s"),
     "envOrDefault": (_env, "ss"),
     "plugin": (plugin, "sa*"),
     "sockaddr": (sockaddr.evaluate, "s*"),
-    # Looking at values
+    # Debugging
     "spew_dump": (_dump, "a*"),
     "spew_sdump": (_dump, "a*"),
     "spew_print": (print_values, "a*"),
@@ -275,7 +277,9 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
 
 
 def function_table(environment: Environment) -> Mapping[str, Function]:
-    """Return all functions of one template, denied ones as refusals."""
+    """Return one template's functions; denylisted functions raise an error when
+    called.
+    """
     lookups = environment.lookups
     table = _PURE | {
         "key": (lookups.key, "s"),
@@ -294,7 +298,7 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "caRoots": (lookups.ca_roots, ""),
         "caLeaf": (lookups.ca_leaf, "s"),
         "peerings": (lookups.peerings, "s*"),
-        # Ours, as in Jinja2
+        # pyconsul extensions, also available in Jinja2
         "kv": (lookups.kv, "s"),
         "query": (lookups.query, "s"),
         "checks": (lookups.checks, "s?"),
@@ -317,13 +321,13 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
     found: dict[str, Function] = {}
     for name, (apply, kinds) in table.items():
         if any(fnmatch.fnmatchcase(name, p) for p in environment.denied):
-            apply = _refusal(name)
+            apply = _denied_function(name)
         found[name] = Function(name, cast("Callable[..., Any]", apply), kinds)
     return found
 
 
-def _refusal(name: str) -> Callable[..., Any]:
-    def refuse(*_args: Any) -> Any:
+def _denied_function(name: str) -> Callable[..., Any]:
+    def deny(*_args: Any) -> Any:
         raise GoExecError(f"{name} is denied by function_denylist")
 
-    return refuse
+    return deny

@@ -1,4 +1,4 @@
-"""Helpers whose rules for Go's values differ from those of the Jinja2 side."""
+"""Template helpers whose Go semantics differ from their Jinja2 counterparts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _MISPLACED = re.compile(r"(?<![0-9a-fA-FxX])_|_(?![0-9a-fA-F])")
 
 
 def _int64(value: int) -> Long:
-    """Return a whole number as 64 bits hold it."""
+    """Wrap an integer to the signed 64-bit range."""
     return Long((value + WORD // 2) % WORD - WORD // 2)
 
 
@@ -54,7 +54,9 @@ def _number(name: str, value: Any) -> int | float:
 def _arithmetic(
     name: str, compute: Callable[[Any, Any], Any]
 ) -> Callable[[Any, Any], Any]:
-    """Return a function of the second and the first operand."""
+    """Return a template function that takes its operands in reverse order, for
+    pipes.
+    """
 
     def apply(b: Any, a: Any) -> Any:
         left, right = _number(name, a), _number(name, b)
@@ -78,7 +80,7 @@ def _divided(a: float, b: float) -> float:
 
 def _remainder(a: float, b: float) -> int:
     if not (isinstance(a, int) and isinstance(b, int)):
-        raise GoExecError("modulo: only whole numbers have a remainder")
+        raise GoExecError("modulo: both operands must be integers")
     if not b:
         raise GoExecError("runtime error: integer divide by zero")
     return a - b * int(shared.divide(b, a))
@@ -96,7 +98,7 @@ ARITHMETIC = {
 
 
 def _clean(value: Any) -> Any:
-    """Return a JSON value whose strings have U+FFFD for what is no Unicode."""
+    """Replace lone surrogates in a JSON value's strings with U+FFFD."""
     if isinstance(value, str):
         return _SURROGATES.sub("\ufffd", value)
     if isinstance(value, list):
@@ -119,7 +121,7 @@ def _json_constant(text: str) -> float:
 
 
 def parse_json(text: str) -> Any:
-    """Return a JSON value, all numbers floats; ``{}`` for an empty text."""
+    """Parse JSON with all numbers as floats; an empty string gives ``{}``."""
     if not text:
         return {}
     try:
@@ -154,17 +156,17 @@ def _parsed_int(name: str, function: str, pattern: str, text: str) -> int:
 
 
 def parse_int(text: str) -> Long:
-    """Return a whole number; 0 for an empty text."""
+    """Parse a signed 64-bit integer; an empty string gives 0."""
     return Long(_parsed_int("parseInt", "ParseInt", r"[+-]?[0-9]+", text))
 
 
 def parse_uint(text: str) -> Unsigned:
-    """Return a whole number from 0; 0 for an empty text."""
+    """Parse an unsigned 64-bit integer; an empty string gives 0."""
     return Unsigned(_parsed_int("parseUint", "ParseUint", r"[0-9]+", text))
 
 
 def parse_float(text: str) -> float:
-    """Return a number; 0 for an empty text."""
+    """Parse a float; an empty string gives 0."""
     if not text:
         return 0.0
     start = f"parseFloat: strconv.ParseFloat: parsing {quoted(text)}"
@@ -181,7 +183,7 @@ def parse_float(text: str) -> float:
 
 
 def parse_bool(text: str) -> bool:
-    """Return a boolean; false for an empty text."""
+    """Parse a boolean; an empty string gives false."""
     try:
         return shared.parse_bool(text)
     except shared.HelperError:
@@ -191,17 +193,17 @@ def parse_bool(text: str) -> bool:
 
 
 def split(separator: str, text: str) -> Strings:
-    """Return the parts of a text without white space around; none for nothing."""
+    """Strip a string and split it at ``separator``; an empty string gives no parts."""
     return Strings(shared.split(separator, text.strip()))
 
 
 def join(separator: str, values: Any) -> str:
-    """Return strings as one."""
+    """Join strings with a separator."""
     return bounded(separator.join(values))
 
 
 def split_to_map(items: str, inner: str, text: str) -> dict[str, Any]:
-    """Return ``a=1,b=2`` as a map; a part without ``inner`` is left out."""
+    """Parse ``a=1,b=2`` into a map, skipping parts without the separator ``inner``."""
     parts = split(items, text)
     if not inner:
         return {"": parts[-1]} if parts else {}
@@ -252,8 +254,8 @@ _TITLE_WORD = re.compile(
 def to_title(text: str) -> str:
     """Return the text with the first letter of each word in upper case.
 
-    One mark between letters ends no word, as in ``it's``. The first letter is the
-    first that has a capital: ``1st`` becomes ``1St``.
+    A single punctuation mark between letters does not end a word, as in ``it's``. The
+    first letter is the first character that has an upper case: ``1st`` becomes ``1St``.
     """
     return _TITLE_WORD.sub(lambda word: _titled(word[0]), text)
 
@@ -269,7 +271,7 @@ def to_upper(text: str) -> str:
     """Return the text in upper case, letter by letter."""
     if text.isascii():
         return text.upper()
-    return "".join(_one(char, char.upper()) for char in text)
+    return "".join(_single_char(char, char.upper()) for char in text)
 
 
 def to_lower(text: str) -> str:
@@ -279,17 +281,21 @@ def to_lower(text: str) -> str:
     return "".join(char.lower()[:1] for char in text)
 
 
-def _one(char: str, changed: str) -> str:
-    """Return a changed letter, or the letter where Go knows no single one for it."""
+def _single_char(char: str, changed: str) -> str:
+    """Return ``changed`` if it is one character; otherwise keep ``char``, as Go
+    does.
+    """
     return changed if len(changed) == 1 else char
 
 
 def loop(first: Any, stop: Any = None) -> Loop:
-    """Return the numbers from 0, or from ``first``, up to before the last."""
+    """Return the integers from 0 or ``first`` up to, but excluding, the last
+    argument.
+    """
     start, end = (0, first) if stop is None else (first, stop)
     low, high = _loop_bound(start), _loop_bound(end)
     if high - low > shared.REPEAT_MAX:
-        raise GoExecError(f"loop: over {shared.REPEAT_MAX} turns")
+        raise GoExecError(f"loop: over {shared.REPEAT_MAX} iterations")
     return Loop(range(low, high))
 
 
@@ -302,7 +308,7 @@ def _loop_bound(value: Any) -> int:
 
 
 def contains(value: Any, values: Any) -> bool:
-    """Return whether a list has a value, a map a key, or a string a part."""
+    """Return whether ``value`` is an item of a list, a key of a map or a substring."""
     if isinstance(values, str):
         return isinstance(value, str) and value in values
     if isinstance(values, list | tuple):
@@ -319,12 +325,12 @@ def contains_all(needles: list[Any], values: Any) -> bool:
 
 
 def contains_any(needles: list[Any], values: Any) -> bool:
-    """Return whether a needle is in the list."""
+    """Return whether any needle is in the list."""
     return any(contains(needle, values) for needle in needles)
 
 
 def timestamp(layout: str = "", zone: str = "UTC") -> str:
-    """Return the time of a zone: RFC 3339, ``"unix"``, or by a Go layout."""
+    """Format the current time in ``zone`` as RFC 3339, ``"unix"`` or a Go layout."""
     now = datetime.now(UTC)
     if layout == "unix":
         return str(int(now.timestamp()))
@@ -337,7 +343,7 @@ def timestamp(layout: str = "", zone: str = "UTC") -> str:
 
 
 def merge_map(low: dict[str, Any], high: dict[str, Any]) -> dict[str, Any]:
-    """Return both maps as one; what the first has stays, unless it is empty."""
+    """Merge two maps recursively; non-empty values of the first map take precedence."""
     merged = dict(low)
     for key, value in high.items():
         old = merged.get(key)
@@ -351,28 +357,30 @@ def merge_map(low: dict[str, Any], high: dict[str, Any]) -> dict[str, Any]:
 
 
 def merge_map_override(low: dict[str, Any], high: dict[str, Any]) -> dict[str, Any]:
-    """Return both maps as one; what the second has wins."""
+    """Merge two maps; values of the second map take precedence."""
     return shared.merge_map(low, high)
 
 
 def explode(pairs: Sequence[Any] | None) -> dict[str, Any]:
-    """Return pairs as nested maps; no pairs are an empty map."""
+    """Convert KV pairs to nested maps; no pairs give an empty map."""
     return explode_map({pair.key: pair.value for pair in pairs or ()})
 
 
 def explode_map(flat: dict[str, Any]) -> dict[str, Any]:
-    """Return a map of ``a/b`` keys as nested maps; a key ``a/`` is a map, too."""
+    """Convert a map with ``a/b`` keys to nested maps; a key ``a/`` also becomes a
+    map.
+    """
     root: dict[str, Any] = {}
     for key in keys_sorted(flat):
         here = root
-        *folders, leaf = key.split("/")
-        for folder in folders:
-            below = here.setdefault(folder, {})
+        *segments, leaf = key.split("/")
+        for segment in segments:
+            below = here.setdefault(segment, {})
             if not isinstance(below, dict):
                 raise GoExecError(f"explode: {key} is below a key with a value")
             here = cast("dict[str, Any]", below)
         if isinstance(here.get(leaf), dict):
-            raise GoExecError(f"explode: {key} is both a key and a folder")
+            raise GoExecError(f"explode: {key} is both a key and a prefix")
         if leaf:
             here[leaf] = flat[key]
     return root
@@ -384,7 +392,9 @@ def replace_all(old: str, new: str, text: str) -> str:
 
 
 def by_key(found: Any) -> dict[str, Any]:
-    """Return pairs by top folder, then by the rest of the key, which is theirs."""
+    """Group KV pairs by their first path segment, and remove it from each pair's
+    key.
+    """
     return {
         top: {
             rest: msgspec.structs.replace(pair, key=rest)

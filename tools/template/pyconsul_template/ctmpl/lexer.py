@@ -1,8 +1,7 @@
-"""Tokens of a Go template.
+"""Split a Go template into tokens.
 
-Texts, and what is between the delimiters of actions. Whether white space is before
-a token matters, for ``.a .b`` and ``.a.b`` differ. Source: the documentation of
-text/template.
+Tokens are literal text and the contents of actions. Whitespace before a token matters,
+because ``.a .b`` and ``.a.b`` differ. Source: the documentation of text/template.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from msgspec import Struct
 from pyconsul_template.ctmpl.errors import GoSyntaxError
 
 TEXT_CHARS_MAX = 16 * 1024 * 1024
-"""A longer template is refused."""
+"""Maximum length of a template; a longer template is rejected."""
 _WHITE = " \t\r\n"
 
 
 class Kind:
-    """What a token is: the names of groups below, and some more."""
+    """Token types. Most are also group names in the token pattern below."""
 
-    # No Enum: templates have hundreds of thousands of tokens.
+    # Not an Enum, for speed: templates can have hundreds of thousands of tokens.
     TEXT = "TEXT"
     RIGHT = "RIGHT"
     STRING = "STRING"
@@ -52,7 +51,7 @@ class Token(Struct, gc=False):
     text: str
     at: int
     is_apart: bool = False
-    """Whether there is white space before it in its action."""
+    """Whether whitespace precedes the token within its action."""
 
 
 _WORDS = {
@@ -82,7 +81,7 @@ _TERMINATORS = frozenset((*" \t\r\n.,|:)(", ""))
 
 @lru_cache(16)
 def _pattern(right: str) -> re.Pattern[str]:
-    """Return what finds the next token of an action that ends with ``right``."""
+    """Return the regex for the next token of an action that ends with ``right``."""
     end = re.escape(right)
     white = rf"(?:(?!{end})[ \t\r\n])*" if right[0] in _WHITE else r"[ \t\r\n]*"
     # Without white space before it, a minus does not trim.
@@ -91,7 +90,7 @@ def _pattern(right: str) -> re.Pattern[str]:
 
 
 def line_of(text: str, at: int) -> int:
-    """Return the line, from 1, of an offset."""
+    """Return the 1-based line number of an offset."""
     return text.count("\n", 0, at) + 1
 
 
@@ -104,10 +103,10 @@ def line_starts(text: str) -> list[int]:
 
 
 def tokens(text: str, left: str, right: str) -> tuple[list[Token], GoSyntaxError]:
-    """Return the tokens of a template, and what is wrong behind the last of them.
+    """Return a template's tokens and the error that follows the last token.
 
-    A parser that comes so far raises the error; a template without errors ends
-    with ``Kind.END``. Raises ``GoSyntaxError`` for a text that is too long.
+    The parser raises that error if it gets that far. The tokens of a valid template end
+    with ``Kind.END``. Raises ``GoSyntaxError`` if the text is too long.
     """
     if len(text) > TEXT_CHARS_MAX:
         raise GoSyntaxError(1, f"template is over {TEXT_CHARS_MAX} characters")
@@ -162,7 +161,7 @@ def _after_comment(text: str, at: int, right: str) -> tuple[int, bool]:
 
 
 def _add_action(found: list[Token], text: str, at: int, right: str) -> int:
-    """Add the tokens of one action up to its right delimiter; return its end."""
+    """Append one action's tokens; return the offset after its right delimiter."""
     depth = 0
     match_at = _pattern(right).match
     while True:

@@ -1,7 +1,7 @@
-"""What is wrong with a Go template whatever the data: fields that a record has not.
+"""Find references to nonexistent record fields in a Go template, without data.
 
-As ``jinja/lint.py``, also in parts that only run with data. What the dot and the
-variables stand for is followed through ``range``, ``with`` and ``index``.
+Like ``jinja/lint.py``, this also covers branches that run only with data. The types of
+the dot and of variables are tracked through ``range``, ``with`` and ``index``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pyconsul_template.data.lookup_types import GIVEN, Records
 
 
 def misuses(tree: Tree) -> list[tuple[int, str]]:
-    """Return line and text of each field that cannot be."""
+    """Return the line and error message for each reference to a nonexistent field."""
     reader = _Reader()
     for body in (tree.body, *tree.definitions.values()):
         reader.body(body, None)
@@ -39,7 +39,7 @@ class _Reader:
         self._variables: dict[int, Records | None] = {}
 
     def body(self, body: Iterable[Node], dot: Records | None) -> None:
-        """Read nodes for which the dot stands for ``dot``."""
+        """Check nodes in which the dot has the record type ``dot``."""
         for node in body:
             match node:
                 case Action():
@@ -67,7 +67,7 @@ class _Reader:
         for command in pipe.commands:
             found = self._command(command, dot, found)
         for variable in pipe.declared:
-            # One that is set again may have either.
+            # A reassigned variable might hold either type.
             before = found if pipe.declares else self._variables.get(variable.slot)
             self._variables[variable.slot] = found if before == found else None
         return found

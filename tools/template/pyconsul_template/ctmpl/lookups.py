@@ -1,4 +1,4 @@
-"""Lookups that only Go templates have, and those that differ there."""
+"""Lookups that exist only in Go templates or behave differently there."""
 
 from __future__ import annotations
 
@@ -14,23 +14,29 @@ class GoLookups(MoreLookups):
     """The lookup functions of a Go template."""
 
     def go_ls(self, prefix: str) -> Any:
-        """Return the pairs with no slash behind the prefix, as consul-template does."""
+        """Return the KV pairs with no slash after the prefix, as consul-template
+        does.
+        """
         return self.ls(prefix, raw=True)
 
     def go_safe_ls(self, prefix: str) -> Any:
-        """Return ``ls``, waiting until there is a pair."""
+        """Like ``go_ls``, but block rendering until at least one pair exists."""
         return self.ls(prefix, raw=True, safe=True)
 
     def go_tree(self, prefix: str) -> Any:
-        """Return all pairs whose key begins so, as consul-template does."""
+        """Return all KV pairs whose key starts with the prefix, as consul-template
+        does.
+        """
         return self.tree(prefix, raw=True)
 
     def go_safe_tree(self, prefix: str) -> Any:
-        """Return ``tree``, waiting until there is a pair."""
+        """Like ``go_tree``, but block rendering until at least one pair exists."""
         return self.tree(prefix, raw=True, safe=True)
 
     def go_node(self, name: str = "", dc: str = "") -> Any:
-        """Return a node with its services; an unknown one is true but empty."""
+        """Return a node with its services; an unknown node gives an empty, truthy
+        record.
+        """
         found = self.node(name, dc=dc.removeprefix("@"))
         return NodeNotFound() if found is None else found
 
@@ -45,7 +51,7 @@ class GoLookups(MoreLookups):
 
 
 def unsupported(name: str, needs: str) -> Any:
-    """Return a function that says why it is not there."""
+    """Return a stub function that reports the unsupported product that it needs."""
 
     def refuse(*_args: Any) -> Any:
         raise GoExecError(f"{name} needs {needs}, which is not supported")

@@ -1,8 +1,9 @@
-"""Which loops of a Go template say the same as long as they go through the same list.
+"""Find the loops of a Go template whose output can be cached.
 
-The body of such a loop reads its own items alone, so the list a lookup gives is
-all its text is made of. A list of records is kept until its data changes, and so
-may the text be: after a change of one service among a thousand, one loop runs.
+The body of such a loop reads only its own items, so its output depends only on the list
+that the lookup returns. That list is cached until its data changes, and the output can
+be cached for as long. When one service among a thousand changes, only one loop runs
+again.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from pyconsul_template.ctmpl.nodes import (
 )
 
 LISTS = frozenset(("service", "connect", "services", "nodes", "tree", "safeTree"))
-"""Functions that give the same list while their data is the same."""
+"""Lookups that return the same list object while their data is unchanged."""
 VALUES = frozenset(
     (
         *("and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index"),
@@ -41,33 +42,40 @@ VALUES = frozenset(
         *("parseBool", "parseInt", "parseFloat", "sha256Hex", "md5sum"),
     )
 )
-"""Functions whose value is made of their arguments alone."""
+"""Pure functions, whose result depends only on their arguments."""
 
 Kept = dict[Any, tuple[Any, str, int]]
-"""A loop's texts by what the lookup was asked, each with its list and the turns of
-the loops in it."""
+"""A loop's cache: lookup arguments to the list, the output and the iteration count of
+nested loops.
+"""
 KEPT_MAX = 16_384
-"""Lists of one loop; over it, all are forgotten."""
+"""Maximum number of entries in one loop's cache; a full cache is cleared."""
 
 
-def keep(kept: Kept, key: Any, items: Any, parts: Iterable[str], turns: int) -> str:
-    """Return the text of parts, kept as that of a list."""
+def keep(
+    cache: Kept, key: Any, items: Any, parts: Iterable[str], iterations: int
+) -> str:
+    """Join ``parts``, cache the text as the loop's output for ``items``, and return
+    it.
+    """
     text = "".join(parts)
     if items.__class__ is list:
-        if len(kept) >= KEPT_MAX:
-            kept.clear()
-        kept[key] = items, text, turns
+        if len(cache) >= KEPT_MAX:
+            cache.clear()
+        cache[key] = items, text, iterations
     return text
 
 
 def asked(node: Branch) -> Command | None:
-    """Return the lookup that a loop goes through if its text can be kept."""
+    """Return the lookup that a loop iterates over if the loop is cacheable, else
+    None.
+    """
     if node.kind != "range" or len(node.pipe.commands) != 1:
         return None
     command = node.pipe.commands[0]
     first, *rest = command.args
     is_list = isinstance(first, Function) and first.name in LISTS
-    # Two variables: the numbers would have to be counted all the same.
+    # A loop with an index variable is not cached: the index must still be counted.
     if not is_list or len(node.pipe.declared) > 1:
         return None
     if any(isinstance(argument, Pipe | Function | Nil) for argument in rest):
@@ -78,7 +86,7 @@ def asked(node: Branch) -> Command | None:
 
 
 def has_loop(nodes: list[Node]) -> bool:
-    """Whether there is a loop in a body."""
+    """Return whether a block contains a loop."""
     return any(
         node.kind == "range" or has_loop([*node.body, *(node.otherwise or ())])
         for node in nodes
@@ -87,7 +95,7 @@ def has_loop(nodes: list[Node]) -> bool:
 
 
 def jumps_of(nodes: list[Node]) -> set[str]:
-    """Return which jumps in a body leave it."""
+    """Return which of ``break`` and ``continue`` jump out of a block."""
     found: set[str] = set()
     for node in nodes:
         if isinstance(node, Jump):
@@ -99,7 +107,9 @@ def jumps_of(nodes: list[Node]) -> set[str]:
 
 
 def _nodes(nodes: list[Node], own: set[int]) -> bool:
-    """Whether a body is made of its dot and own variables; finds more of these."""
+    """Return whether a block uses only its dot and ``own``; add its variables to
+    ``own``.
+    """
     return all(_node(node, own) for node in nodes)
 
 
@@ -132,7 +142,7 @@ def _pipe(pipe: Pipe, own: set[int]) -> bool:
 def _command(command: Command, own: set[int]) -> bool:
     first, *rest = command.args
     if isinstance(first, Chain) and rest:
-        return False  # A method.
+        return False  # A method call.
     return all(_value(node, own) for node in command.args)
 
 

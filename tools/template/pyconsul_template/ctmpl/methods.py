@@ -1,4 +1,4 @@
-"""Methods that templates may call: those of ``scratch`` and of tags."""
+"""The methods that Go templates can call on ``scratch`` and on tag lists."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyconsul_template.errors import GoExecError
 
 
 class Scratch:
-    """Values a template keeps while it runs; setters print nothing."""
+    """A template's key/value store for one render; its setters print nothing."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -26,7 +26,7 @@ class Scratch:
         return key in self.values
 
     def get(self, key: str) -> Any:
-        """Return a value, nil when there is none: ``scratch.Get``."""
+        """Return a value, or nil if the key is not set: ``scratch.Get``."""
         return self.values.get(key)
 
     def set(self, key: str, value: Any) -> str:
@@ -35,7 +35,7 @@ class Scratch:
         return ""
 
     def set_new(self, key: str, value: Any) -> str:
-        """Set a value unless there is one: ``scratch.SetX``."""
+        """Set a value unless the key exists: ``scratch.SetX``."""
         self.values.setdefault(key, value)
         return ""
 
@@ -45,12 +45,12 @@ class Scratch:
         return ""
 
     def map_set_new(self, key: str, name: str, value: Any) -> str:
-        """Set a value in a map unless there is one: ``scratch.MapSetX``."""
+        """Set a value in a map unless the name exists: ``scratch.MapSetX``."""
         self._map(key).setdefault(name, value)
         return ""
 
     def map_values(self, key: str) -> list[Any]:
-        """Return a map's values by their sorted names: ``scratch.MapValues``."""
+        """Return a map's values sorted by name: ``scratch.MapValues``."""
         found = self._map(key)
         return [found[name] for name in keys_sorted(found)]
 
@@ -73,7 +73,7 @@ _SCRATCH: dict[str, tuple[Callable[..., Any], int]] = {
 
 
 def call_method(target: Any, name: str, *args: Any) -> Any:
-    """Call a method with arguments; raises ``GoExecError`` when there is none."""
+    """Call a method on a template value; raise ``GoExecError`` if it does not exist."""
     if target is PENDING:
         return target
     if isinstance(target, Scratch) and name in _SCRATCH:

@@ -1,4 +1,4 @@
-"""The tree of a Go template. ``at`` is an offset into its text."""
+"""The syntax tree of a Go template. ``at`` is an offset into the template text."""
 
 from __future__ import annotations
 
@@ -8,64 +8,66 @@ from msgspec import Struct, field
 
 
 class Node(Struct):
-    """Anything in the tree."""
+    """The base class of all syntax tree nodes."""
 
     at: int
 
 
 class Literal(Node):
-    """A constant; ``text`` is how it is written, ``value`` what it is."""
+    """A constant, with its source ``text`` and its parsed ``value``."""
 
     text: str
     value: Any
 
 
 class Nil(Node):
-    """``nil``."""
+    """The ``nil`` keyword."""
 
 
 class Dot(Node):
-    """``.``."""
+    """The dot (``.``), which refers to the current value."""
 
 
 class Variable(Node):
-    """``$x``; ``slot`` is its number among all of the template, 0 for ``$``."""
+    """A variable such as ``$x``; ``slot`` is its index in the template, 0 for ``$``."""
 
     name: str
     slot: int
 
 
 class Function(Node):
-    """A function's name."""
+    """A reference to a template function by name."""
 
     name: str
 
 
 class Chain(Node):
-    """Fields of a value: ``.a.b``, ``$x.a``, ``(pipe).a``."""
+    """A chain of field accesses: ``.a.b``, ``$x.a``, ``(pipe).a``."""
 
     base: Node
     fields: list[str]
 
 
 class Command(Node):
-    """An operand, or something to call with its arguments."""
+    """One pipeline stage: an operand, or a function or method with its arguments."""
 
     args: list[Node]
     text: str = ""
 
 
 class Pipe(Node):
-    """Commands, each fed with the result of the one before; may set variables."""
+    """A pipeline, in which each command gets the previous result; it can set
+    variables.
+    """
 
     commands: list[Command]
     declared: list[Variable] = field(default_factory=list[Variable])
     declares: bool = True
-    """Whether the variables are new here, not set again."""
+    """Whether the variables are declared (``:=``) rather than reassigned (``=``)."""
 
 
 class Text(Node):
-    """Literal output."""
+    """Literal text that is copied to the output."""
 
     text: str
 
@@ -77,31 +79,31 @@ class Action(Node):
 
 
 class Branch(Node):
-    """``if``, ``with`` or ``range``."""
+    """An ``if``, ``with`` or ``range`` block."""
 
     kind: str
     pipe: Pipe
     body: list[Node]
     otherwise: list[Node] | None
     chained: bool = False
-    """Whether it is an ``else if``."""
+    """Whether the block is an ``else if`` or ``else with``."""
 
 
 class Jump(Node):
-    """``break`` or ``continue``."""
+    """A ``break`` or ``continue`` action."""
 
     kind: str
 
 
 class Call(Node):
-    """``{{template "name" pipe}}``."""
+    """A call to a named template: ``{{template "name" pipe}}``."""
 
     name: str
     pipe: Pipe | None
 
 
 class Tree(Struct):
-    """A template file: its own body and those of its definitions."""
+    """A parsed template file: its main body and the bodies of its ``define`` blocks."""
 
     text: str
     body: list[Node]

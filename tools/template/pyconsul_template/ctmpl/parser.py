@@ -1,8 +1,8 @@
-"""Tree of a Go template, from its tokens.
+"""Parse the tokens of a Go template into a syntax tree.
 
-Follows the documented grammar of text/template, with ``break`` and ``continue``,
-``else with`` and ranges over integers. Unknown functions and variables are
-errors here, with their line. Nesting is limited, as the tree becomes Python.
+The parser follows the documented grammar of text/template, including ``break``,
+``continue``, ``else with`` and ranges over integers. It reports unknown functions and
+variables with their line. Nesting is limited because the tree is compiled to Python.
 """
 
 from __future__ import annotations
@@ -31,13 +31,15 @@ from pyconsul_template.ctmpl.nodes import (
 )
 
 BLOCKS_MAX = 60
-"""Control structures within each other."""
+"""Maximum nesting depth of control structures."""
 RANGES_MAX = 18
-"""Loops within each other."""
+"""Maximum nesting depth of loops."""
 CHAIN_MAX = 100
-"""Branches by ``else if``, counted with those of the blocks around."""
+"""Maximum number of ``else if`` branches, including the branches of enclosing
+blocks.
+"""
 PARENS_MAX = 40
-"""Parentheses within each other."""
+"""Maximum nesting depth of parentheses."""
 
 _OPERANDS = frozenset(
     (
@@ -48,9 +50,9 @@ _OPERANDS = frozenset(
 
 
 def parse(text: str, functions: Collection[str], left: str, right: str) -> Tree:
-    """Return the tree of a template; raises ``GoSyntaxError``.
+    """Return a template's syntax tree, or raise ``GoSyntaxError``.
 
-    ``functions`` are the names that may be called.
+    ``functions`` are the names that the template can call.
     """
     return _Parser(text, functions, left, right).tree()
 
@@ -61,14 +63,14 @@ class _Parser:
     ) -> None:
         self._text = text
         self._functions = functions
-        self._tokens, self._broken = tokens(text, left, right)
+        self._tokens, self._lexer_error = tokens(text, left, right)
         self._next = 0
         self._farthest = 0
-        """The last token looked at: its line is that of an error."""
+        """Index of the last token examined; errors report its line."""
         self._slots = 0
         self._scope: list[Variable] = []
         self._definitions: dict[str, list[Node]] = {}
-        self._filled: set[str] = set()
+        self._non_empty: set[str] = set()
         """Definitions that are not empty."""
         self._blocks = 0
         self._ranges = 0
@@ -82,7 +84,7 @@ class _Parser:
             if not (end.text == "else" and self._peek().text == "if"):
                 self._close(end.text)
             raise self._error(f"unexpected {{{{{end.text}}}}}")
-        if "" in self._filled and not _is_empty(body):
+        if "" in self._non_empty and not _is_empty(body):
             raise self._error('multiple definition of template ""')
         return Tree(self._text, body, self._definitions)
 
@@ -98,12 +100,12 @@ class _Parser:
         return token
 
     def _peek(self) -> Token:
-        """Return the next token, not taken."""
+        """Return the next token without consuming it."""
         at = self._next
         try:
             token = self._tokens[at]
         except IndexError:
-            raise self._broken from None
+            raise self._lexer_error from None
         if at > self._farthest:
             self._farthest = at
         return token
@@ -122,9 +124,9 @@ class _Parser:
     # Structure
 
     def _list(self, ends: tuple[str, ...]) -> tuple[list[Node], Token | None]:
-        """Return nodes up to ``{{end}}`` or ``{{else}}`` and that keyword.
+        """Return the nodes up to ``{{end}}`` or ``{{else}}``, and that keyword.
 
-        Without ``ends`` the end of the text is where to stop.
+        If ``ends`` is empty, the end of the text also ends the list.
         """
         found: list[Node] = []
         while True:
@@ -206,9 +208,9 @@ class _Parser:
         if _is_empty(body):
             self._definitions.setdefault(name, body)
             return
-        if name in self._filled:
+        if name in self._non_empty:
             raise self._error(f'multiple definition of template "{name}"')
-        self._filled.add(name)
+        self._non_empty.add(name)
         self._definitions[name] = body
 
     def _enter(self, word: Token) -> None:
@@ -241,9 +243,10 @@ class _Parser:
         return Branch(word.at, word.text, pipe, body, otherwise, chained=depth > 0)
 
     def _leave_body(self, mark: int) -> None:
-        """Let names mean again what they did before the body, for its ``else``.
+        """Restore the variables that the body shadowed, before its ``else`` branch.
 
-        A name that only the body has is no error there until it is used, as in Go.
+        As in Go, a variable declared only in the body is not a parse error in that
+        branch.
         """
         outer = {variable.name for variable in self._scope[:mark]}
         self._scope[mark:] = [v for v in self._scope[mark:] if v.name not in outer]
@@ -252,7 +255,7 @@ class _Parser:
         token = self._peek()
         if token.kind == Kind.KEYWORD and token.text == word.text != "range":
             self._take()
-            # ``else if`` closes both with its own end.
+            # The nested ``else if`` consumes the ``end`` that closes both blocks.
             return [self._chained(token)]
         self._close("else")
         otherwise, last = self._list(("end",))
@@ -264,7 +267,7 @@ class _Parser:
         return otherwise
 
     def _chained(self, word: Token) -> Branch:
-        """Return an ``else if``; a long run of them is flat in Python."""
+        """Parse an ``else if``; a chain of them compiles to flat ``elif`` branches."""
         self._chain += 1
         if self._chain > CHAIN_MAX:
             raise self._error(f"over {CHAIN_MAX} branches of one {word.text}")
@@ -298,7 +301,7 @@ class _Parser:
         return pipe
 
     def _declarations(self, context: str, names: list[Token]) -> bool:
-        """Take ``$a, $b :=``; return whether the variables are new."""
+        """Consume ``$a, $b :=``; return whether the variables are newly declared."""
         while True:
             start = self._next
             variable = self._peek()
@@ -348,7 +351,7 @@ class _Parser:
                 if token.is_apart and operand is not None:
                     continue
                 raise self._unexpected(token, "operand")
-            # What follows may be the end, as Go has it.
+            # As in Go, the action can end right after the pipe character.
             self._take()
             break
         if not args:

@@ -1,8 +1,8 @@
-"""Long lists of a Go template's statements in pieces, each a function of its own.
+"""Split long statement lists of a Go template into separately compiled functions.
 
-Python needs much memory to compile one function of 60,000 statements, and little
-for hundreds of small ones. A statement that sets variables of others, or leaves a
-loop around it, stays where it is.
+Python needs much memory to compile one function of 60,000 statements, but little for
+hundreds of small functions. A statement that sets an outer variable or jumps out of an
+enclosing loop stays in the enclosing function.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from pyconsul_template.ctmpl.nodes import (
 )
 
 PIECE_NODES = 256
-"""Statements of a piece."""
+"""Maximum number of statements in one piece."""
 
 
 class Piece(Struct):
-    """Statements one after the other."""
+    """A run of consecutive statements."""
 
     nodes: list[Node] = field(default_factory=list[Node])
     slots: set[int] = field(default_factory=set[int])
-    """The variables that they take from outside."""
+    """The slots of the outer variables that the statements read."""
     is_apart: bool = True
-    """Whether they can be a function of their own."""
+    """Whether the statements can be compiled as a separate function."""
 
 
 def pieces(nodes: list[Node]) -> Iterator[Piece]:
-    """Yield all statements in their order; a short list is one piece, not apart."""
+    """Split statements into pieces, in order; a short list is one inline piece."""
     if len(nodes) <= 2 * PIECE_NODES:
         yield Piece(nodes, is_apart=False)
         return
@@ -58,7 +58,7 @@ def pieces(nodes: list[Node]) -> Iterator[Piece]:
 
 
 class _Uses:
-    """What a statement has to do with the variables and loops around it."""
+    """Finds the outer variables and loops that a statement depends on."""
 
     def __init__(self) -> None:
         self.taken: set[int] = set()
@@ -105,7 +105,7 @@ class _Uses:
             if pipe.declares and self._blocks:
                 self._own.add(variable.slot)
             elif variable.slot not in self._own:
-                # Those behind it see what it sets.
+                # Later statements read the variable that this statement sets.
                 self.is_bound = True
 
     def _value(self, node: Node) -> None:

@@ -1,8 +1,8 @@
-"""``printf`` in Go's words: verbs, flags, width, precision, argument indexes.
+"""Go's ``printf``: verbs, flags, width, precision and argument indexes.
 
-Misuse is not an error but part of the text: ``%!d(string=x)``, ``%!d(BADINDEX)``,
-``%!s(MISSING)`` and ``%!(EXTRA int=1)``. How one value prints by one verb is in
-``verbs.py``. Source: the documentation of fmt.
+As in Go, a bad format raises no error but appears in the output: ``%!d(string=x)``,
+``%!d(BADINDEX)``, ``%!s(MISSING)`` and ``%!(EXTRA int=1)``. ``verbs.py`` formats the
+individual values. Source: the documentation of fmt.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pyconsul_template.ctmpl.values import bounded, printed, type_name
 from pyconsul_template.ctmpl.verbs import Spec, formatted
 
 NUMBER_MAX = 1_000_000
-"""A greater width or precision is none."""
+"""Maximum width or precision; a greater value is invalid."""
 _DIGITS = frozenset("0123456789")
 
 
@@ -121,13 +121,13 @@ class _Printf:
             return None
         digits = layout[start:at].lstrip("0")
         if len(digits) > 8 or int(digits[:-1] or 0) > NUMBER_MAX:
-            # So long a number takes the rest of the layout with it.
+            # An overlong number consumes the rest of the format string.
             self._at = end
             return None
         return int(digits or 0)
 
     def _index(self) -> bool:
-        """Take ``[3]``; return whether there was one."""
+        """Consume an argument index such as ``[3]``; return whether there was one."""
         if self._char() != "[":
             return False
         self._is_reordered = True

@@ -18,7 +18,7 @@ def _version(text: str) -> _Version:
     match = _VERSION.fullmatch(text.strip())
     if match is None:
         raise GoExecError(f"Invalid Semantic Version: {text!r}")
-    # A pre-release comes before its release; numbers before words.
+    # A pre-release sorts before its release, and numeric parts sort before words.
     parts = (
         tuple(
             (0, int(part), "") if part.isdigit() else (1, 0, part)
@@ -31,7 +31,7 @@ def _version(text: str) -> _Version:
 
 
 def semver(text: str) -> Labelled:
-    """Return a version's parts; it prints as the whole version."""
+    """Parse a version into a record of its parts that prints as the full version."""
     match = _VERSION.fullmatch(text.strip())
     major, minor, patch, _ = _version(text)
     before, build = (match[4] or "", match[5] or "") if match else ("", "")

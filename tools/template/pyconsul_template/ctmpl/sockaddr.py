@@ -1,4 +1,4 @@
-"""``sockaddr``: this machine's addresses, by go-sockaddr's templates."""
+"""The ``sockaddr`` function: select host addresses with go-sockaddr templates."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from pyconsul_template.errors import GoExecError
 
 
 def evaluate(*texts: str) -> str:
-    """Return what a template's action gives: ``GetPrivateIP``, pipelines of filters."""
-    # Imported when called: few templates ask.
+    """Evaluate a go-sockaddr expression, such as ``GetPrivateIP`` or a filter
+    pipeline.
+    """
+    # Imported lazily because few templates use it.
     from pyconsul_client.formats.sockaddr import SockaddrError, evaluate
     from pyconsul_client.system.interfaces import interfaces
 

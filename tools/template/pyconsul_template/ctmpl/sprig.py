@@ -1,6 +1,6 @@
-"""The common functions of sprig, called ``sprig_<name>``; others are unknown.
+"""The most common sprig functions, which templates call as ``sprig_<name>``.
 
-Source: sprig's documentation. The value worked on is the last argument.
+Source: sprig's documentation. The input value is the last argument.
 """
 
 from __future__ import annotations
@@ -35,33 +35,33 @@ REPEAT_MAX = 1_000_000
 
 
 def list_of(value: Any) -> list[Any]:
-    """Return a list's elements, none for nil."""
+    """Return a copy of a list, or ``[]`` for nil; other types raise ``GoExecError``."""
     if isinstance(value, list | tuple):
         return list(cast("Sequence[Any]", value))
     if value is None:
         return []
-    raise GoExecError(f"a {type_name(value)} is no list")
+    raise GoExecError(f"a {type_name(value)} is not a list")
 
 
 def map_of(value: Any) -> dict[str, Any]:
-    """Return a map, nothing else."""
+    """Return the value if it is a map; otherwise raise ``GoExecError``."""
     if isinstance(value, dict):
         return cast("dict[str, Any]", value)
-    raise GoExecError(f"a {type_name(value)} is no map")
+    raise GoExecError(f"a {type_name(value)} is not a map")
 
 
 def text_of(value: Any) -> str:
-    """Return a value as it prints, nothing for nil."""
+    """Format a value as ``%v`` does; nil gives an empty string."""
     return "" if value is None else printed(value)
 
 
 def same(a: Any, b: Any) -> bool:
-    """Return whether values are equal and of one type: 1 is not 1.0."""
+    """Return whether two values are equal and have the same type: 1 is not 1.0."""
     return a.__class__ is b.__class__ and a == b
 
 
 def is_among(value: Any, values: Iterable[Any]) -> bool:
-    """Return whether one of the values is the same."""
+    """Return whether ``values`` contains an equal value of the same type."""
     return any(same(value, other) for other in values)
 
 
@@ -73,7 +73,7 @@ def _strings(value: Any) -> Strings:
 
 
 def whole(value: Any) -> int:
-    """Return a whole number, 0 for what is none."""
+    """Convert a value to an integer; an inconvertible value gives 0."""
     if isinstance(value, bool):
         return int(value)
     if isinstance(value, int):
@@ -84,7 +84,9 @@ def whole(value: Any) -> int:
 
 
 def _whole_text(text: str) -> int:
-    """Return a number as Go writes it: ``0x1f``, ``017``, ``1_000``, ``2.0``."""
+    """Parse an integer in Go syntax (``0x1f``, ``017``, ``1_000``, ``2.0``), or return
+    0.
+    """
     if text.isdecimal() and text[0] != "0":
         return found if (found := int(text[:20])) < helpers.WORD // 2 else 0
     value = number_value(re.sub(r"\.0*$", "", text))
@@ -92,7 +94,7 @@ def _whole_text(text: str) -> int:
 
 
 def real(value: Any) -> float:
-    """Return a number, 0 for what is none."""
+    """Convert a value to a float; an inconvertible value gives 0."""
     if isinstance(value, str):
         try:
             return helpers.parse_float(value)
@@ -128,7 +130,7 @@ def _unset(found: Any, key: str) -> Any:
 def _repeat(count: Any, text: str) -> str:
     times = whole(count)
     if not 0 <= times <= REPEAT_MAX or times * len(text) > 64 * REPEAT_MAX:
-        raise GoExecError(f"repeat: {times} times is too much")
+        raise GoExecError(f"repeat: count {times} is out of range")
     return text * times
 
 
@@ -228,7 +230,7 @@ def _joined(separator: str, values: Any) -> str:
 
 
 def moment_of(value: Any) -> datetime:
-    """Return a time, or the one that is so many seconds after 1970."""
+    """Convert a time or a Unix timestamp to a ``datetime``."""
     if isinstance(value, datetime):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -236,7 +238,7 @@ def moment_of(value: Any) -> datetime:
             return datetime.fromtimestamp(value, UTC)
         except (ValueError, OverflowError, OSError) as error:
             raise GoExecError(f"{error}") from None
-    raise GoExecError(f"a {type_name(value)} is no time")
+    raise GoExecError(f"a {type_name(value)} is not a time")
 
 
 def _date(layout: str, moment: Any) -> str:
@@ -369,7 +371,7 @@ def _sort_alpha(values: Any) -> Strings:
 
 
 def _title(text: str) -> str:
-    """Return the text with each letter that follows none in upper case."""
+    """Uppercase the first character of each word."""
     return re.sub(
         r"(?<!\w)\w", lambda m: found if len(found := m[0].title()) == 1 else m[0], text
     )
@@ -379,7 +381,7 @@ def _decimal(text: str) -> int:
     return int(text) if re.fullmatch(r"[+-]?[0-9]{1,18}", text) else 0
 
 
-# Without ``must`` in their names, these have a value for what is wrong.
+# Unlike their ``must`` variants, these functions return a value for invalid input.
 
 
 def _base64_decode(text: str) -> str:
@@ -460,7 +462,7 @@ def _now() -> datetime:
 
 
 TABLE: dict[str, tuple[Callable[..., Any], str]] = {
-    # Choices
+    # Defaults and conditions
     "default": (_default, "aa?"),
     "ternary": (_ternary, "aab"),
     "coalesce": (_coalesce, "a*"),
@@ -502,7 +504,7 @@ TABLE: dict[str, tuple[Callable[..., Any], str]] = {
     "pick": (_pick, "as*"),
     "omit": (_omit, "as*"),
     "dig": (_dig, "a*"),
-    # Texts
+    # Strings
     "trim": (str.strip, "s"),
     "trimAll": (shared.trim, "ss"),
     "trimPrefix": (shared.trim_prefix, "ss"),

@@ -1,7 +1,7 @@
-"""Sprig's whole set: the common functions at hand, the others when called.
+"""The full table of sprig functions; uncommon functions are imported on first call.
 
-What makes keys or random values is refused by name: its result would be another
-at each render, so the file would never come to rest.
+Functions that generate keys or random values raise an error. Their result would differ
+on each render, so the file would never stop changing.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ _VALUES = {
     "toDate": ("to_date", "ss"),
     "mustToDate": ("must_to_date", "ss"),
 }
-_REFUSED = (
+_UNSUPPORTED = (
     *("randAlphaNum", "randAlpha", "randAscii", "randNumeric", "randBytes"),
     *("randInt", "shuffle", "uuidv4", "genPrivateKey", "derivePassword"),
     *("buildCustomCert", "genCA", "genCAWithKey", "genSelfSignedCert"),
@@ -113,7 +113,7 @@ _ALIASES = {
 Entry = tuple[Callable[..., Any], str]
 
 
-def _later(module: str, name: str) -> Callable[..., Any]:
+def _lazy(module: str, name: str) -> Callable[..., Any]:
     """Return a function whose module is imported when it is called."""
 
     def call(*args: Any) -> Any:
@@ -123,14 +123,14 @@ def _later(module: str, name: str) -> Callable[..., Any]:
     return call
 
 
-def _refused(name: str) -> Callable[..., Any]:
-    def refuse(*_args: Any) -> Any:
+def _unsupported(name: str) -> Callable[..., Any]:
+    def fail(*_args: Any) -> Any:
         raise GoExecError(
-            f"sprig_{name} makes keys or random values, or asks the network,"
-            " which is not supported"
+            f"sprig_{name} generates keys or random values, or uses the network, "
+            "which is not supported"
         )
 
-    return refuse
+    return fail
 
 
 def _table() -> dict[str, Entry]:
@@ -139,15 +139,15 @@ def _table() -> dict[str, Entry]:
         "swapcase": (str.swapcase, "s"),
         "mustFromJson": (helpers.parse_json, "s"),
         "mustRegexMatch": (helpers.regex_match, "ss"),
-        **{name: (_refused(name), "a*") for name in _REFUSED},
+        **{name: (_unsupported(name), "a*") for name in _UNSUPPORTED},
     }
     for module, entries in (("sprig_texts", _TEXTS), ("sprig_values", _VALUES)):
         for name, (function, kinds) in entries.items():
-            found[name] = _later(module, function), kinds
+            found[name] = _lazy(module, function), kinds
     for alias, name in _ALIASES.items():
         found[alias] = found[name]
     return found
 
 
 TABLE = _table()
-"""By sprig's names: what to call, and the kinds of its arguments."""
+"""Maps each sprig function name to its implementation and parameter types."""

@@ -1,7 +1,7 @@
-"""Sprig's less common functions of texts: case, wrapping, codes, paths, URLs.
+"""Less common sprig string functions: case, wrapping, encodings, paths and URLs.
 
-Imported when a template calls one. Source: sprig's documentation. The value
-worked on is the last argument.
+This module is imported when a template calls one of them. Source: sprig's
+documentation. The input value is the last argument.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ _MARK = "..."
 
 
 def abbrev(width: Any, text: str) -> str:
-    """Return a text of at most ``width`` characters, ``...`` for what is cut."""
+    """Truncate a string to ``width`` characters, ending with ``...`` if it is cut."""
     size = whole(width)
     return text if size < 4 or len(text) <= size else text[: size - 3] + _MARK
 
 
 def abbrev_both(left: Any, right: Any, text: str) -> str:
-    """Return ``right`` characters from ``left`` on, ``...`` for what is cut."""
+    """Return ``right`` characters from offset ``left``, marking cuts with ``...``."""
     offset, size = whole(left), whole(right)
     if size < 4 or (offset > 0 and size < 7) or len(text) <= size:
         return text
@@ -57,7 +57,7 @@ def abbrev_both(left: Any, right: Any, text: str) -> str:
 
 
 def substring(start: Any, end: Any, text: str) -> str:
-    """Return the characters from ``start`` up to before ``end``."""
+    """Return the characters from ``start`` up to, but excluding, ``end``."""
     first, last = whole(start), whole(end)
     if first < 0:
         return text[: max(last, 0)]
@@ -67,7 +67,7 @@ def substring(start: Any, end: Any, text: str) -> str:
 
 
 def plural(one: str, many: str, count: Any) -> str:
-    """Return the word for one, or that for many."""
+    """Return ``one`` if ``count`` is 1, and ``many`` otherwise."""
     return one if whole(count) == 1 else many
 
 
@@ -92,16 +92,17 @@ def kebab_case(text: str) -> str:
 
 
 def camel_case(text: str) -> str:
-    """Return ``http_server`` as ``HttpServer``.
+    """Convert ``http_server`` to ``HttpServer``.
 
-    Of several marks between words one goes; those around the text stay.
+    One separator is removed from each run between words. Leading and trailing
+    separators stay.
     """
     words = re.sub(r"[^\s_-]+", _camel_word, text)
     return re.sub(r"(?<=[^\s_-])([\s_-]*)[\s_-](?=[^\s_-])", r"\1", words)
 
 
 def _camel_word(word: re.Match[str]) -> str:
-    """Return a word with one capital where it began with several."""
+    """Capitalize a word, and lowercase the rest of a leading run of capitals."""
     text = word[0]
     end = 1
     while text[0].isupper() and text[end : end + 1].isupper():
@@ -110,12 +111,12 @@ def _camel_word(word: re.Match[str]) -> str:
 
 
 def wrap(width: Any, text: str) -> str:
-    """Return the text in lines of ``width``; a longer word stays whole."""
+    """Wrap text at ``width`` columns without breaking longer words."""
     return _wrapped(whole(width), "\n", text, cuts_words=False)
 
 
 def wrap_with(width: Any, line_end: str, text: str) -> str:
-    """Return the text in parts of ``width``, longer words cut."""
+    """Wrap text at ``width`` columns with ``line_end``, breaking longer words."""
     return _wrapped(whole(width), line_end, text, cuts_words=True)
 
 
@@ -142,7 +143,9 @@ def _wrapped(width: int, line_end: str, text: str, *, cuts_words: bool) -> str:
 
 
 def split_n(separator: str, count: Any, text: str) -> StringMap:
-    """Return at most ``count`` parts as ``_0``, ``_1``, ..."""
+    """Split a string into at most ``count`` parts, as a map with keys ``_0``,
+    ``_1``...
+    """
     most = whole(count)
     if not most:
         return StringMap()
@@ -153,7 +156,7 @@ def split_n(separator: str, count: Any, text: str) -> StringMap:
 
 
 def sequence(*values: Any) -> str:
-    """Return the numbers that ``seq`` prints, in a line: ``[first [step]] last``."""
+    """Return the space-separated numbers of the Unix ``seq [first [step]] last``."""
     numbers = [whole(value) for value in values]
     match numbers:
         case [last]:
@@ -171,16 +174,16 @@ def sequence(*values: Any) -> str:
     return " ".join(map(str, found))
 
 
-# Codes
+# Encodings and checksums
 
 
 def base32_encode(text: str) -> str:
-    """Return base32."""
+    """Encode a string as base32."""
     return base64.b32encode(go_bytes(text)).decode()
 
 
 def base32_decode(text: str) -> str:
-    """Return the text of base32; of a wrong one, what is wrong, as sprig does."""
+    """Decode base32; as in sprig, invalid input returns the error message."""
     try:
         return go_text(base64.b32decode(go_bytes(text)))
     except (binascii.Error, ValueError) as error:
@@ -201,7 +204,7 @@ def adler32(text: str) -> str:
 
 
 def regex_literal(pattern: str, text: str, replacement: str) -> str:
-    """Return the text with each match replaced; ``$1`` is no group."""
+    """Replace each match with a literal string, without expanding ``$1``."""
     return replaced(text, compile_regex(pattern).matches(text), [replacement])
 
 
@@ -216,7 +219,7 @@ def regex_split(pattern: str, text: str, count: Any) -> Strings:
     for (begin, end), *_ in compiled.matches(text):
         if 0 < most <= len(found) + 1:
             break
-        # As in Go: an empty match at the start or the end parts nothing.
+        # As in Go, an empty match at the start or the end does not split.
         if end == 0 or begin == end == len(text):
             continue
         found.append(text[start:begin])
@@ -226,7 +229,7 @@ def regex_split(pattern: str, text: str, count: Any) -> Strings:
 
 
 def regex_quote(text: str) -> str:
-    """Return the text as a pattern that matches it."""
+    """Escape the regex metacharacters in a string."""
     return re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text)
 
 
@@ -241,7 +244,7 @@ def path_base(text: str) -> str:
 
 
 def path_clean(text: str) -> str:
-    """Return the shortest name of the same path."""
+    """Return the shortest equivalent path."""
     found = posixpath.normpath(text) if text else "."
     return "/" + found.lstrip("/") if found.startswith("//") else found
 
@@ -267,7 +270,7 @@ def is_absolute(text: str) -> bool:
 
 
 def url_parse(text: str) -> dict[str, Any]:
-    """Return a URL's parts."""
+    """Parse a URL into a map of its components."""
     try:
         parts = urlsplit(text)
         hostname = parts.hostname or ""
@@ -288,9 +291,9 @@ def url_parse(text: str) -> dict[str, Any]:
 
 
 def url_join(found: Any) -> str:
-    """Return the URL of such parts."""
+    """Build a URL from a map of components, as returned by ``url_parse``."""
     if not isinstance(found, dict):
-        raise GoExecError(f"a {type_name(found)} is no map")
+        raise GoExecError(f"a {type_name(found)} is not a map")
     parts = cast("dict[str, Any]", found)
 
     def part(name: str, before: str = "", after: str = "") -> str:

@@ -1,7 +1,7 @@
-"""Sprig's less common functions of numbers, lists, maps, types and times.
+"""Less common sprig functions for numbers, lists, maps, types and times.
 
-Imported when a template calls one. Source: sprig's documentation. The value
-worked on is the last argument.
+This module is imported when a template calls one of them. Source: sprig's
+documentation. The input value is the last argument.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def _exact(value: Any) -> Decimal:
 
 
 def _exactly(compute: Callable[[Decimal, Decimal], Decimal]) -> Callable[..., float]:
-    """Return a function of floats computed in decimal digits: 1.1 + 2.2 is 3.3."""
+    """Return a float function that uses decimal arithmetic, so 1.1 + 2.2 is 3.3."""
 
     def apply(first: Any, *others: Any) -> float:
         found = _exact(first)
@@ -54,27 +54,27 @@ divide_floats = _exactly(lambda a, b: a / b)
 
 
 def add_one_float(value: Any) -> float:
-    """Return the value and 1."""
+    """Return the value plus 1, as a float."""
     return add_floats(value, 1)
 
 
 def greatest_float(*values: Any) -> float:
-    """Return the greatest."""
+    """Return the largest value, as a float."""
     return max(map(real, values))
 
 
 def least_float(*values: Any) -> float:
-    """Return the least."""
+    """Return the smallest value, as a float."""
     return min(map(real, values))
 
 
 def ceiling(value: Any) -> float:
-    """Return the next whole number."""
+    """Round a value up to an integer, returned as a float."""
     return _rounded(value, math.ceil)
 
 
 def floor(value: Any) -> float:
-    """Return the whole number before."""
+    """Round a value down to an integer, returned as a float."""
     return _rounded(value, math.floor)
 
 
@@ -84,7 +84,7 @@ def _rounded(value: Any, compute: Callable[[float], int]) -> float:
 
 
 def rounded(value: Any, places: Any, half: Any = 0.5) -> float:
-    """Return a number of so many places; from ``half`` on it is rounded up."""
+    """Round to ``places`` decimals; a fraction of at least ``half`` rounds up."""
     number, scale = float(real(value)), 10.0 ** whole(places)
     scaled = number * scale
     if not math.isfinite(scaled) or not scale:
@@ -94,7 +94,7 @@ def rounded(value: Any, places: Any, half: Any = 0.5) -> float:
 
 
 def octal(value: Any) -> Long:
-    """Return the number that octal digits stand for."""
+    """Parse octal digits; invalid input gives 0."""
     text = str(value)
     return Long(int(text, 8) if re.fullmatch(r"[+-]?[0-7]{1,21}", text) else 0)
 
@@ -103,7 +103,9 @@ def octal(value: Any) -> Long:
 
 
 def slice_of(values: Any, *bounds: Any) -> list[Any]:
-    """Return the elements from the first bound up to before the second."""
+    """Return the list elements from the first bound up to, but excluding, the
+    second.
+    """
     found = list_of(values)
     numbers = [whole(bound) for bound in bounds]
     start, end = [*numbers, *(0, len(found))[len(numbers) :]][:2]
@@ -113,10 +115,10 @@ def slice_of(values: Any, *bounds: Any) -> list[Any]:
 
 
 def chunks(size: Any, values: Any) -> list[list[Any]]:
-    """Return the list in lists of so many elements."""
+    """Split a list into lists of ``size`` elements."""
     found, count = list_of(values), whole(size)
     if count < 1:
-        raise GoExecError("chunk: the size has to be above 0")
+        raise GoExecError("chunk: the size must be greater than 0")
     return [found[at : at + count] for at in range(0, len(found), count)]
 
 
@@ -129,7 +131,7 @@ def pluck(key: str, *maps: Any) -> list[Any]:
 
 
 def merge_overwrite(target: Any, *sources: Any) -> Any:
-    """Return the maps as the first one; values of later ones win."""
+    """Merge maps recursively into ``target``; later values take precedence."""
     found = map_of(target)
     for source in sources:
         for key, value in map_of(source).items():
@@ -145,7 +147,7 @@ def merge_overwrite(target: Any, *sources: Any) -> Any:
 
 
 def deep_copy(value: Any) -> Any:
-    """Return a copy; lists and maps in it are copies, too."""
+    """Return a deep copy of a value."""
     return copy.deepcopy(value)
 
 
@@ -161,7 +163,7 @@ _KINDS = {
 
 
 def kind_of(value: Any) -> str:
-    """Return what a value is in Go: ``string``, ``slice``, ``map``, ..."""
+    """Return a value's Go kind, such as ``string``, ``slice`` or ``map``."""
     if isinstance(value, dict):
         return "map"
     if isinstance(value, list | tuple):
@@ -174,7 +176,7 @@ def kind_of(value: Any) -> str:
 
 
 def kind_is(kind: str, value: Any) -> bool:
-    """Return whether a value is of a kind."""
+    """Return whether a value has the given Go kind."""
     return kind == kind_of(value)
 
 
@@ -184,12 +186,12 @@ def type_of(value: Any) -> str:
 
 
 def type_is(name: str, value: Any) -> bool:
-    """Return whether a value's type has a name."""
+    """Return whether a value has the Go type ``name``."""
     return name == type_of(value)
 
 
 def type_is_like(name: str, value: Any) -> bool:
-    """Return whether a value, or what it points to, has a type."""
+    """Return whether a value has the Go type ``name`` or is a pointer to it."""
     return type_of(value) in (name, f"*{name}")
 
 
@@ -197,12 +199,12 @@ def type_is_like(name: str, value: Any) -> bool:
 
 
 def to_raw_json(value: Any) -> str:
-    """Return JSON with ``<>&`` as they are."""
+    """Return JSON without escaping ``<>&``."""
     return encode.to_unescaped_json(value)
 
 
 def expand_environment(text: str) -> str:
-    """Return the text with ``$NAME`` and ``${NAME}`` from the environment."""
+    """Replace ``$NAME`` and ``${NAME}`` with the values of environment variables."""
     return re.sub(
         r"\$(?:\{(\w+)\}|([A-Za-z_]\w*))",
         lambda found: os.environ.get(found[1] or found[2], ""),
@@ -211,7 +213,7 @@ def expand_environment(text: str) -> str:
 
 
 def environment(name: str) -> str:
-    """Return a variable of the environment."""
+    """Return an environment variable, or an empty string if it is unset."""
     return os.environ.get(name, "")
 
 
@@ -219,7 +221,7 @@ def environment(name: str) -> str:
 
 
 def _zone(name: str) -> tzinfo | None:
-    """Return a time zone by name; ``Local`` is ``None``, an unknown one UTC."""
+    """Return the named time zone: ``None`` for ``Local``, UTC for an unknown name."""
     if name == "Local":
         return None
     try:
@@ -229,27 +231,27 @@ def _zone(name: str) -> tzinfo | None:
 
 
 def date_in_zone(layout: str, moment: Any, zone: str) -> str:
-    """Return a time of a zone by a Go layout."""
+    """Format a time in ``zone`` with a Go layout."""
     return gotime.formatted(moment_of(moment).astimezone(_zone(zone)), layout)
 
 
 def html_date(moment: Any) -> str:
-    """Return a time's day."""
+    """Format a time as a local ``YYYY-MM-DD`` date."""
     return gotime.formatted(moment_of(moment).astimezone(), "2006-01-02")
 
 
 def html_date_in_zone(moment: Any, zone: str) -> str:
-    """Return the day a time is in a zone."""
+    """Format a time as a ``YYYY-MM-DD`` date in ``zone``."""
     return date_in_zone("2006-01-02", moment, zone)
 
 
 def unix_epoch(moment: Any) -> str:
-    """Return the seconds since 1970."""
+    """Return a time as a Unix timestamp string."""
     return str(math.floor(moment_of(moment).timestamp()))
 
 
 def date_modify(span: str, moment: Any) -> datetime:
-    """Return a time moved by a Go duration; a wrong one moves it by nothing."""
+    """Add a Go duration to a time; an invalid duration leaves the time unchanged."""
     try:
         return must_date_modify(span, moment)
     except GoExecError:
@@ -257,7 +259,7 @@ def date_modify(span: str, moment: Any) -> datetime:
 
 
 def must_date_modify(span: str, moment: Any) -> datetime:
-    """Return a time moved by a Go duration."""
+    """Add a Go duration to a time; an invalid duration raises ``GoExecError``."""
     try:
         return moment_of(moment) + timedelta(seconds=_span(span))
     except OverflowError as error:
@@ -272,7 +274,7 @@ def _span(text: str) -> float:
 
 
 def ago(moment: Any) -> str:
-    """Return how long ago a time is, in whole seconds, as a Go duration."""
+    """Return the time elapsed since ``moment`` as a Go duration in whole seconds."""
     seconds = round((datetime.now(UTC) - moment_of(moment)).total_seconds())
     return format_duration(seconds * SECOND)
 
@@ -306,7 +308,7 @@ def duration_rounded(value: Any) -> str:
 
 
 def to_date(layout: str, text: str) -> datetime:
-    """Return the time a text stands for; of a wrong one year 1."""
+    """Parse a time with a Go layout; invalid input gives the zero time (year 1)."""
     try:
         return gotime.parsed(layout, text, None)
     except ValueError:
@@ -314,7 +316,7 @@ def to_date(layout: str, text: str) -> datetime:
 
 
 def must_to_date(layout: str, text: str) -> datetime:
-    """Return the time a text stands for, by a Go layout."""
+    """Parse a time with a Go layout; invalid input raises ``GoExecError``."""
     try:
         return gotime.parsed(layout, text, None)
     except ValueError as error:

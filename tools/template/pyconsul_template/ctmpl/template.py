@@ -1,4 +1,4 @@
-"""A Go template bound to a source of data, errors as ``file:line: text``."""
+"""A Go template bound to a data source. Errors have the form ``file:line: text``."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from pyconsul_template.errors import GoExecError, TemplateError
 from pyconsul_template.settings.plans import TemplateSource
 
 CALLS_MAX = 100
-"""Templates within each other by ``template`` and ``executeTemplate``."""
+"""Maximum nesting depth of ``template`` and ``executeTemplate`` calls."""
 TURNS_MAX = Limit(10_000_000, "template_turns")
-"""Turns of all loops of one Go template; the template is refused."""
+"""Loop iterations in one render of a Go template; more fail the render."""
 PROGRAMS_MAX = 64
-"""Compiled templates kept, by their text."""
+"""Maximum number of compiled templates in the cache, which is keyed by their text."""
 _programs: dict[tuple[str, str, str, bool], Program] = {}
 
 
@@ -41,11 +41,13 @@ class GoTemplate:
     """A compiled Go template."""
 
     def __init__(self, source: TemplateSource, data: Source) -> None:
-        """Compile; raises ``TemplateError`` for a missing file or wrong syntax."""
+        """Compile the template; raise ``TemplateError`` for a missing file or bad
+        syntax.
+        """
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
         self._lookups = GoLookups(data, source.file_root)
-        self._turns = 0
+        self._iterations = 0
         self._calls = 0
         self._environment = Environment(
             lookups=self._lookups,
@@ -63,7 +65,7 @@ class GoTemplate:
             return self.source.contents
         try:
             data = path.read_bytes()
-            # UTF-16 without a mark has no action that could be found.
+            # Reject UTF-16 without a BOM, in which no action would be recognized.
             errors = "strict" if b"\0" in data[:2] else "surrogateescape"
             return decoded(data, errors, keep_ends=True)
         except OSError as error:
@@ -80,7 +82,7 @@ class GoTemplate:
             raise TemplateError(self._label, error.line, error.text) from error
 
     def lint(self) -> list[TemplateError]:
-        """Return what is wrong whatever the data."""
+        """Return the template errors that can be found without data."""
         from pyconsul_template.ctmpl.lint import misuses
 
         found = misuses(self._parsed(self._text()))
@@ -89,7 +91,7 @@ class GoTemplate:
     def _compiled(self, functions: Mapping[str, Function]) -> Program:
         text, source = self._text(), self.source
         strict = source.error_on_missing_key
-        # A template is compiled once to be checked and again to be run.
+        # Cached because a template is compiled once for validation and again to run.
         key = text, source.left_delimiter, source.right_delimiter, strict
         known = _programs.get(key)
         if known is not None:
@@ -116,36 +118,35 @@ class GoTemplate:
             "X": _fail,
             **{own: {} for own in program.loops},
             "R": self._elements,
-            "S": self._spend,
-            "N": self._spent,
+            "S": self._count_iterations,
+            "N": self._iteration_count,
             "R2": self._pairs,
             "str": str,
             "int": int,
             "__builtins__": {},
         }
-        # The code was made from the tree alone: no text of the template is in it.
+        # The code was generated from the syntax tree and contains no template text.
         for code in program.codes:
             exec(code, names)
         return {name: names[python] for name, python in program.bodies.items()}
 
     def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> Rendered:
-        """Render with the data there is now; raises ``TemplateError``.
+        """Render with the currently available data; raise ``TemplateError`` on failure.
 
-        The dot is the ``item`` of ``variables``, nil when there is none.
-
-        An error while data is missing is no error: it comes from the missing data.
+        The dot is ``variables["item"]``, or nil. Errors are suppressed while data is
+        missing, because the missing data probably caused them.
         """
         lookups = self._lookups
         lookups.begin()
-        self._turns = self._calls = 0
+        self._iterations = self._calls = 0
         self._environment.begin()
         found: list[str] = []
         try:
             self._bodies[""](variables.get("item"), found.append, found.extend)
         except Exception as error:
-            # Whatever an operation raises is the template's error.
+            # Any exception from an operation is reported as a template error.
             if not lookups.is_held():
-                raise self._located(error) from error
+                raise self._template_error(error) from error
             found.clear()
         content = "".join(found).encode("utf-8", "surrogateescape")
         if len(content) > OUTPUT_BYTES_MAX:
@@ -159,23 +160,25 @@ class GoTemplate:
         return Rendered(content, lookups.outcome(), written)
 
     def failed(self) -> Outcome[Entry]:
-        """Return the outcome of the render that has just raised."""
+        """Return the queries used by the render that just raised an error."""
         return self._lookups.outcome(failed=True)
 
     def files(self) -> frozenset[Path]:
-        """Return the files the last render read by ``file``."""
+        """Return the files that the last render read with ``file``."""
         return self._lookups.files
 
     def limits(self) -> Mapping[Entry, float]:
-        """Return how long something may be absent: Go's calls have no word for it."""
+        """Return the key timeouts, which are empty because Go templates cannot set
+        them.
+        """
         return self._lookups.limits
 
     def parts(self) -> frozenset[Path]:
-        """Return the files the template is made of: its own."""
+        """Return the template's own file; Go templates include no other files."""
         own = self.source.path
         return frozenset() if own is None else frozenset((own,))
 
-    def _located(self, error: Exception) -> TemplateError:
+    def _template_error(self, error: Exception) -> TemplateError:
         place = self._program.place(error.__traceback__)
         text = str(error) or type(error).__name__
         if isinstance(error, UnboundLocalError):
@@ -190,7 +193,7 @@ class GoTemplate:
         text = f'executing "{place.definition}"{at}: {text}'
         return self._lookups.error(error, self._label, place.line, text)
 
-    # What the compiled code calls
+    # Callbacks for the compiled code
 
     def _call(
         self,
@@ -204,7 +207,7 @@ class GoTemplate:
             raise GoExecError(f'template "{name}" not defined')
         if self._calls >= CALLS_MAX:
             raise GoExecError(f"exceeded maximum template depth ({CALLS_MAX})")
-        self._spend(1)
+        self._count_iterations(1)
         self._calls += 1
         try:
             body(value, append, extend)
@@ -212,29 +215,29 @@ class GoTemplate:
             self._calls -= 1
 
     def _execute(self, name: str, value: Any) -> str:
-        """Return the text of a definition, for ``executeTemplate``."""
+        """Render a ``define`` block to a string, for ``executeTemplate``."""
         found: list[str] = []
         self._call(name, value, found.append, found.extend)
         return "".join(found)
 
-    def _spend(self, turns: int) -> None:
-        self._turns += turns
-        if self._turns > TURNS_MAX:
-            raise GoExecError(f"over {TURNS_MAX} turns of loops")
+    def _count_iterations(self, iterations: int) -> None:
+        self._iterations += iterations
+        if self._iterations > TURNS_MAX:
+            raise GoExecError(f"over {TURNS_MAX} loop iterations")
 
-    def _spent(self) -> int:
-        return self._turns
+    def _iteration_count(self) -> int:
+        return self._iterations
 
     def _elements(self, value: Any) -> Sequence[Any]:
         found: Sequence[Any] = value if value.__class__ is list else elements(value)
-        self._turns += len(found)
-        if self._turns > TURNS_MAX:
-            self._spend(0)
+        self._iterations += len(found)
+        if self._iterations > TURNS_MAX:
+            self._count_iterations(0)
         return found
 
     def _pairs(self, value: Any) -> Sequence[tuple[Any, Any]]:
         found = pairs(value)
-        self._spend(len(found))
+        self._count_iterations(len(found))
         return found
 
 

@@ -1,9 +1,9 @@
-"""Go's values in Python: fields, type names, comparison, ranges, printing.
+"""Go's value semantics in Python: fields, type names, comparison, ranges and printing.
 
-A Go string is ``str`` (bytes that are no UTF-8 as surrogates), a number ``int``
-or ``float``, a list ``list``, a map ``dict``, nil ``None``. ``Strings`` and
-``StringMap`` are lists and maps that hold only strings, which Go tells apart.
-Records are structs: always true, their fields by consul-template's names.
+A Go string is ``str`` (invalid UTF-8 bytes become surrogates), a number is ``int`` or
+``float``, a slice is ``list``, a map is ``dict`` and nil is ``None``. ``Strings`` and
+``StringMap`` hold only strings, because Go treats them as distinct types. Records are
+structs, which are always true and use consul-template's field names.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ from pyconsul_template.data.records import (
 from pyconsul_template.errors import GoExecError
 
 TEXT_MAX = 256 * 1024 * 1024
-"""Characters of one value; a larger one is refused."""
+"""Maximum number of characters in one value; a longer value is an error."""
 
 PLAIN_DIGITS_MAX = 6
-"""Places before the point from which on a float is written with an exponent."""
+"""A float with more digits than this before the point is printed with an exponent."""
 
 
 class Strings(list[str]):
-    """``[]string``."""
+    """Go's ``[]string`` type."""
 
     __slots__ = ()
 
 
 class StringMap(dict[str, Any]):
-    """``map[string]string``."""
+    """Go's ``map[string]string`` type."""
 
     __slots__ = ()
 
 
 class Labelled(dict[str, Any]):
-    """A struct that prints as a text of its own."""
+    """A Go struct, stored as a map of fields, that prints as ``label``."""
 
     __slots__ = ("label",)
 
@@ -64,19 +64,19 @@ class Labelled(dict[str, Any]):
 
 
 class Unsigned(int):
-    """``uint64``."""
+    """Go's ``uint64`` type."""
 
 
 class Byte(Unsigned):
-    """``uint8``."""
+    """Go's ``uint8`` type."""
 
 
 class Long(int):
-    """``int64``."""
+    """Go's ``int64`` type."""
 
 
 class Loop:
-    """What ``loop`` gives: numbers, a Go channel."""
+    """The result of ``loop``: a range of numbers that behaves like a Go channel."""
 
     __slots__ = ("numbers",)
 
@@ -84,12 +84,12 @@ class Loop:
         self.numbers = numbers
 
     def __str__(self) -> str:
-        # A channel prints as its address, which is as good as any other.
+        # Go prints a channel as its address, so any plausible address will do.
         return f"0xc{id(self) & 0xFFFFFFFFF:09x}"
 
 
 class NodeNotFound(msgspec.Struct, frozen=True):
-    """What ``node`` gives for an unknown one: true, and without a node."""
+    """The result of ``node`` for an unknown node: truthy, with a nil ``Node``."""
 
     node: None = msgspec.field(name="Node", default=None)
     services: tuple[NodeService, ...] = msgspec.field(name="Services", default=())
@@ -186,7 +186,7 @@ FIELD_ORDER: dict[type, tuple[str, ...]] = {
 
 
 class Fields(dict[type, Getter]):
-    """How to read one field name of a value, by the value's class."""
+    """A cache of the getters for one field name, keyed by the value's class."""
 
     def __init__(self, name: str, *, strict: bool, is_first: bool) -> None:
         super().__init__()
@@ -342,12 +342,12 @@ ge = _ordered("ge", lambda a, b: not a < b)
 
 
 def go_bytes(text: str) -> bytes:
-    """Return a string's bytes."""
+    """Encode a Go string to its bytes, restoring invalid UTF-8 from surrogates."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def go_text(raw: bytes) -> str:
-    """Return the string of bytes."""
+    """Decode bytes to a Go string, keeping invalid UTF-8 as surrogates."""
     return raw.decode("utf-8", "surrogateescape")
 
 
@@ -355,7 +355,7 @@ def go_text(raw: bytes) -> str:
 
 
 def elements(value: Any) -> Sequence[Any]:
-    """Return what ``range`` with at most one variable goes through."""
+    """Return the elements that a ``range`` with at most one variable iterates over."""
     kind = value.__class__
     if kind is list or kind is tuple or kind is Strings:
         return value
@@ -372,7 +372,9 @@ def elements(value: Any) -> Sequence[Any]:
 
 
 def pairs(value: Any) -> Sequence[tuple[Any, Any]]:
-    """Return what ``range`` with two variables goes through."""
+    """Return the (key, element) pairs that a ``range`` with two variables iterates
+    over.
+    """
     kind = value.__class__
     if kind is list or kind is tuple or kind is Strings:
         return list(enumerate(cast("Sequence[Any]", value)))
@@ -394,7 +396,7 @@ def pairs(value: Any) -> Sequence[tuple[Any, Any]]:
 
 
 def float_text(value: float) -> str:
-    """Return a float as ``%v`` prints it: the shortest text that reads back."""
+    """Format a float as ``%v`` does, with the shortest text that round-trips."""
     if not math.isfinite(value):
         return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"
     mantissa, _, exponent = float.__repr__(value).partition("e")
@@ -409,7 +411,8 @@ def float_text(value: float) -> str:
     if not digits:
         return sign + "0"
     power = point - 1
-    # As recorded: 12345678 from JSON prints as 1.2345678e+07, 100000 in full.
+    # Observed in consul-template: 12345678 from JSON prints as 1.2345678e+07, but
+    # 100000 prints in full.
     if power < -4 or power >= PLAIN_DIGITS_MAX:
         power_text = f"{abs(power):02d}"
         tail = f".{digits[1:]}" if len(digits) > 1 else ""
@@ -422,7 +425,7 @@ def float_text(value: float) -> str:
 
 
 def struct_values(value: msgspec.Struct) -> Iterable[tuple[str, Any]]:
-    """Return a record's fields, consul-template's names and values, in Go's order."""
+    """Yield a record's fields as (consul-template name, value), in Go's order."""
     kind = type(value)
     wire = dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
     for field in FIELD_ORDER.get(kind, kind.__struct_fields__):
@@ -464,7 +467,7 @@ def printed(value: Any) -> str:
 
 
 def shown(value: Any) -> str:
-    """Return a value as an action prints it: a pointer as what it points to."""
+    """Format a value as an action prints it; pointers are dereferenced."""
     if value is None:
         return "<no value>"
     if isinstance(value, Loop):
@@ -474,20 +477,22 @@ def shown(value: Any) -> str:
 
 
 def shown_if_possible(value: Any) -> Any:
-    """Return what is printed in a value's place: nothing and pointers are texts."""
+    """Convert nil and records to the text that an action prints; keep other values."""
     if isinstance(value, msgspec.Struct):
-        return _Shown(shown(value))
+        return _RecordText(shown(value))
     return shown(value) if value is None else value
 
 
-class _Shown(str):
-    """A record's text, which is no string among the operands of ``print``."""
+class _RecordText(str):
+    """A record's text, which ``print`` does not treat as a string when adding
+    spaces.
+    """
 
     __slots__ = ()
 
 
 def print_values(*values: Any) -> str:
-    """Return ``print``: a space between two operands when neither is a string."""
+    """Implement ``print``, which adds a space between two non-string operands."""
     found: list[str] = []
     was_string = True
     for value in values:
@@ -500,12 +505,12 @@ def print_values(*values: Any) -> str:
 
 
 def println_values(*values: Any) -> str:
-    """Return ``println``: operands with spaces between, and a line end."""
+    """Implement ``println``: operands separated by spaces, followed by a newline."""
     return bounded(" ".join(map(printed, values)) + "\n")
 
 
 def bounded(text: str) -> str:
-    """Return a text that is not too long to go on with."""
+    """Return the text, or raise ``GoExecError`` if it exceeds ``TEXT_MAX``."""
     if len(text) > TEXT_MAX:
         raise GoExecError(f"text is over {TEXT_MAX} characters")
     return text

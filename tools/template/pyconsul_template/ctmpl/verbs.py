@@ -1,4 +1,4 @@
-"""How one value prints by one verb of ``printf``, with flags, width, precision.
+"""Format one value with one ``printf`` verb, including flags, width and precision.
 
 Source: the documentation of fmt.
 """
@@ -35,12 +35,12 @@ class Spec(Struct):
     space: bool = False
     zero: bool = False
     names: bool = False
-    """``%+v``: structs with the names of their fields."""
+    """``%+v``: print structs with their field names."""
     syntax: bool = False
-    """``%#v``: as the value is written in Go."""
+    """``%#v``: print the value in Go syntax."""
 
     def set(self, flag: str) -> None:
-        """Take a flag; zeros do not go with ``-``."""
+        """Set one flag; ``-`` disables zero padding."""
         match flag:
             case "-":
                 self.minus, self.zero = True, False
@@ -54,7 +54,7 @@ class Spec(Struct):
                 self.zero = not self.minus
 
     def of_values(self) -> None:
-        """Read ``+`` and ``#`` as they are meant before ``v``."""
+        """Reinterpret the ``+`` and ``#`` flags for the ``v`` verb."""
         self.names, self.syntax = self.plus, self.sharp
         self.plus = self.sharp = False
 
@@ -64,14 +64,14 @@ _SYNTAX = Spec(syntax=True)
 
 
 def go_syntax(value: Any) -> str:
-    """Return a value as ``%#v`` prints it, nil with its type."""
+    """Format a value as ``%#v`` does; nil is printed with its type."""
     if value is None:
         return "interface {}(nil)"
     return formatted("v", value, _SYNTAX)
 
 
 def formatted(verb: str, value: Any, spec: Spec) -> str:
-    """Return an argument by a verb."""
+    """Format one ``printf`` argument with a verb."""
     if verb == "T":
         name = type_name(value)
         return _padded(_cut(name, spec) if value is not None else name, spec)
@@ -81,7 +81,7 @@ def formatted(verb: str, value: Any, spec: Spec) -> str:
 
 
 def _item(verb: str, value: Any, spec: Spec) -> str:
-    """Return a value within another one."""
+    """Format an element of a list, map or struct."""
     if value is None:
         return "interface {}(nil)" if spec.syntax else "<nil>"
     return _value(verb, value, spec)
@@ -105,7 +105,7 @@ def _value(verb: str, value: Any, spec: Spec) -> str:
         return _composite(verb, value, spec)
     if text is not None:
         return text
-    # The flags go on to hold for the value that is shown.
+    # The flags also apply to the value shown in the error text.
     return f"%!{verb}({type_name(value)}={_value('v', value, spec)})"
 
 
@@ -183,7 +183,7 @@ def _quoted_char(char: str, quote: str, *, ascii_only: bool) -> str:
 
 
 def _is_backquotable(text: str) -> bool:
-    """Return whether the text can stand between backquotes."""
+    """Return whether the text can be written as a raw string in backquotes."""
     return not any(
         char in "`\x7f\ufeff"
         or (char < " " and char != "\t")
@@ -279,7 +279,7 @@ def _float(verb: str, value: float, spec: Spec) -> str | None:
 
 
 def _digits_of(verb: str, value: float, precision: int | None) -> str:
-    """Return a float by a verb, without regard to flags and width."""
+    """Format a float with a verb, ignoring flags and width."""
     if not math.isfinite(value):
         return float_text(value)
     if verb in "xX":
@@ -301,7 +301,7 @@ def _digits_of(verb: str, value: float, precision: int | None) -> str:
 
 
 def _with_point(verb: str, text: str, precision: int | None) -> str:
-    """Return a number's text with a point, and for ``g`` with trailing zeros."""
+    """Apply the ``#`` flag: force a decimal point and, for ``g``, trailing zeros."""
     digits = 0
     if verb in "vgGxX":
         digits = 6 if precision is None else precision
@@ -332,7 +332,7 @@ def _hexadecimal(value: float, precision: int | None) -> str:
     exponent = int(power)
     part = part.rstrip("0")
     if value and whole == "0":
-        # Go shows subnormal numbers with a leading 1, too.
+        # Go also normalizes subnormal numbers to a leading 1.
         shift = len(part) * 4 - int(part, 16).bit_length() + 1
         exponent -= shift
         body = (int(part, 16) << shift) & ((1 << (len(part) * 4)) - 1)

@@ -1,7 +1,7 @@
-"""``writeToFile``: files a template writes beside its own output.
+"""The ``writeToFile`` function, with which a template writes additional files.
 
-Only below ``sandbox_path``, never through a symbolic link, and only once a
-render is complete.
+Files are written only under ``sandbox_path``, never through a symbolic link, and only
+after a complete render.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ from pyconsul_template.errors import GoExecError
 
 
 class Write(Struct, frozen=True):
-    """A file to write; ``user`` and ``group`` are ids, -1 to leave them."""
+    """A file to write; ``user`` and ``group`` are IDs, or -1 to leave them
+    unchanged.
+    """
 
     path: Path
     user: int
@@ -33,7 +35,7 @@ class Write(Struct, frozen=True):
 
 
 def parse_write(args: Sequence[str], root: Path | None) -> Write:
-    """Return the write that ``path user group perms [flags] content`` asks for."""
+    """Parse the ``writeToFile`` arguments ``path user group perms [flags] content``."""
     if len(args) > 6:
         raise GoExecError(f"writeToFile: want at most 6 arguments, got {len(args)}")
     name, user, group, perms = args[:4]
@@ -41,12 +43,12 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
     content = args[-1]
     if root is None:
         raise BadLookupError("writeToFile: the template has no sandbox_path")
-    # The folder may be reached by links, the file itself may not be one.
+    # The directory path can contain symbolic links, but the file must not be one.
     path = Path(os.path.realpath(Path(name).parent)) / Path(name).name
     if not path.is_relative_to(os.path.realpath(root)) or path.name in ("", ".."):
         raise GoExecError(f"writeToFile: {name} is outside sandbox_path {root}")
     if not re.fullmatch(r"0?[0-7]{3,4}", perms):
-        raise GoExecError(f"writeToFile: {perms!r} are no permissions")
+        raise GoExecError(f"writeToFile: invalid permissions {perms!r}")
     words = {word.strip() for word in flags.split(",") if word.strip()}
     if unknown := sorted(words - {"append", "newline"}):
         raise GoExecError(f"writeToFile: unknown flag {unknown[0]!r}")
@@ -81,9 +83,9 @@ def _group(name: str) -> int:
 
 
 def apply_write(write: Write) -> Written | None:
-    """Write the file; return what changed, ``None`` when it had that text.
+    """Write the file and return the change, or ``None`` if the content was unchanged.
 
-    Raises ``OSError``, also for a symbolic link.
+    Raises ``OSError`` on failure, including when the path is a symbolic link.
     """
     path = write.path
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)

@@ -1,1 +1,1 @@
-"""What is asked of Consul, and what a render saw of it."""
+"""Template data: queries to Consul, and tracking of the queries that a render used."""

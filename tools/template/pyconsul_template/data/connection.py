@@ -1,7 +1,7 @@
-"""What a run knows of Consul: its client and views, which outlive a reload.
+"""The Consul client and its views, which survive a configuration reload.
 
-A reload that asks the same agent in the same way finds all data there: nothing
-is fetched again, and an agent that is away then is no loss.
+If a reload leaves the connection settings unchanged, all data is reused. Nothing is
+fetched again, so the reload succeeds even while the agent is unreachable.
 """
 
 from __future__ import annotations
@@ -21,14 +21,15 @@ from pyconsul_template.settings.plans import Settings
 
 ONCE_POLL_S = 1.0
 POLL_S = 10.0
-"""Pause of views that cannot block, such as the datacenters'."""
+"""Seconds between polls of queries that cannot block, such as the datacenter list."""
 _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
 def same_for(settings: Settings) -> tuple[Any, ...]:
-    """Return what has to be equal for the data of two settings to be the same.
+    """Return a key that is equal for two settings that can share a connection.
 
-    Certificates count with their files: a reload is how a new one gets in use.
+    The key includes the certificate files' stamps, so a reload picks up new
+    certificates.
     """
     names = [name for name in Options.__slots__ if name != "ca_data"]
     options = settings.consul
@@ -38,19 +39,19 @@ def same_for(settings: Settings) -> tuple[Any, ...]:
     return (*values, *files, _lanes(settings), _rules(settings), is_shared)
 
 
-def _is_short(settings: Settings) -> bool:
+def _renders_once(settings: Settings) -> bool:
     return settings.once or settings.explain
 
 
 def _lanes(settings: Settings) -> int | None:
-    # One render needs no long polls: without lanes the views fetch, and poll for
-    # what is missing.
-    return 0 if _is_short(settings) else settings.connections or None
+    # A single render needs no blocking queries. With zero lanes, the views fetch once
+    # and poll for missing data.
+    return 0 if _renders_once(settings) else settings.connections or None
 
 
 def _rules(settings: Settings) -> Rules:
     return Rules(
-        poll_interval=ONCE_POLL_S if _is_short(settings) else POLL_S,
+        poll_interval=ONCE_POLL_S if _renders_once(settings) else POLL_S,
         wait=settings.query_wait_s,
         stale=settings.max_stale_s > 0,
         max_stale=settings.max_stale_s,
@@ -60,7 +61,7 @@ def _rules(settings: Settings) -> Rules:
 
 
 class Brain:
-    """The client and the views of one run or of several."""
+    """A Consul client and its views, shared by successive runs."""
 
     def __init__(
         self,
@@ -68,7 +69,7 @@ class Brain:
         on_change: Callable[[Query], None],
         on_error: Callable[[Query, Exception], None],
     ) -> None:
-        """``on_change`` and ``on_error`` are told of every view."""
+        """``on_change`` and ``on_error`` are called for every view."""
         self.same_for = same_for(settings)
         self.transport = HttpTransport(settings.consul, _lanes(settings))
         self.client = Client(options=settings.consul, transport=self.transport)
@@ -77,14 +78,14 @@ class Brain:
             on_change,
             on_error=lambda query, error, _: on_error(query, error),
             rules=_rules(settings),
-            # Followers wait for the leader's data: that is a long poll itself.
+            # Deduplication followers need a blocking query for the leader's data.
             patient=settings.dedup is None,
         )
         self.is_new = True
-        """Whether no run has had all its data yet."""
+        """Whether no run has received all its data yet."""
         self._opened = asyncio.Event()
         self._closing = asyncio.Event()
-        # A task of its own, as the views are left by who entered them.
+        # Use a separate task, because the task that enters the views must exit them.
         self.task = asyncio.create_task(self._hold())
 
     async def _hold(self) -> None:
@@ -93,7 +94,7 @@ class Brain:
                 self._opened.set()
                 await self._closing.wait()
         finally:
-            # Whoever waits for it looks at the task then.
+            # Wake the waiters on failure too; they then check the task.
             self._opened.set()
 
     async def opened(self) -> None:
@@ -101,6 +102,8 @@ class Brain:
         await self._opened.wait()
 
     async def aclose(self) -> None:
-        """Stop every view; what made them fail is raised by ``task`` alone."""
+        """Stop every view. Errors from the views are raised only by awaiting
+        ``task``.
+        """
         self._closing.set()
         await asyncio.gather(self.task, return_exceptions=True)

@@ -1,10 +1,10 @@
-"""De-duplication: one of many like instances asks Consul, the others read KV.
+"""Deduplication: one instance queries Consul, and identical instances read its results.
 
-Instances whose templates are the same share a folder below ``prefix``, named by
-a digest of the templates' text: ``lock`` says who leads, ``data/`` holds the
-leader's answers, compressed and in pieces a KV value can hold, ``data/head``
-their digest. Everybody renders by themselves, so the environment and local
-files may differ. What depends on the node asked is never shared.
+Instances with the same templates share a KV prefix under ``prefix``, named after a
+digest of the templates' text. ``lock`` elects the leader. ``data/`` holds the leader's
+results, compressed and split to fit KV values, and ``data/head`` holds their digest.
+Each instance renders its own files, so environments and local files can differ. Results
+that depend on the queried agent are never shared.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ log = logging.getLogger("pyconsul_template")
 VERSION = 1
 """Data of another version is ignored."""
 PIECE_BYTES = 256 * 1024
-"""Well under what a server takes in one value, 512 KiB."""
+"""Bytes per KV value, well under the server's limit of 512 KiB."""
 DATA_BYTES_MAX = 256 * 1024 * 1024
 COALESCE_S = 0.1
-"""Changes this close together are published as one."""
+"""Changes within this many seconds are published together."""
 RETRY_S = 1.0
 
 Key = tuple[str, tuple[tuple[str, str], ...]]
 
 
 class _Head(msgspec.Struct, frozen=True):
-    """``data/head``: what the pieces have to be."""
+    """The content of ``data/head``, which readers use to validate the pieces."""
 
     version: int
     pieces: int
@@ -49,7 +49,9 @@ class _Head(msgspec.Struct, frozen=True):
 
 
 class _Shared(msgspec.Struct, frozen=True):
-    """One answer of the leader; ``body`` is JSON as the agent has it."""
+    """One query result published by the leader; ``body`` is in the agent's JSON
+    format.
+    """
 
     path: str
     params: tuple[tuple[str, str], ...]
@@ -59,7 +61,7 @@ class _Shared(msgspec.Struct, frozen=True):
 
 
 def pack(shared: Iterable[_Shared]) -> dict[str, bytes]:
-    """Return the answers as KV values by name; ``head`` is to be written last."""
+    """Encode query results as KV values by name; ``head`` must be written last."""
     packed = zlib.compress(msgspec.json.encode(list(shared)), 1)
     pieces = [
         packed[at : at + PIECE_BYTES] for at in range(0, len(packed), PIECE_BYTES)
@@ -71,7 +73,9 @@ def pack(shared: Iterable[_Shared]) -> dict[str, bytes]:
 
 
 def unpack(values: Mapping[str, bytes]) -> dict[Key, _Shared] | None:
-    """Return the answers, ``None`` while the values do not belong together."""
+    """Decode the shared query results; return ``None`` if the values are
+    inconsistent.
+    """
     try:
         head = msgspec.json.decode(values["head"], type=_Head)
         if head.version != VERSION:
@@ -88,51 +92,51 @@ def unpack(values: Mapping[str, bytes]) -> dict[Key, _Shared] | None:
 
 
 def is_shareable(query: Query) -> bool:
-    """Whether the answer is the same whichever agent is asked."""
+    """Return whether a query has the same result on every agent."""
     return not query.path.startswith("/v1/agent/") and not any(
         name == "near" for name, _ in query.params
     )
 
 
 class SharedAnswer:
-    """The answer to one query: our own view's, or the leader's."""
+    """The result of one query, from this instance's view or from the leader."""
 
     __slots__ = ("_data", "_index", "_is_shared", "_query", "inner")
 
     def __init__(self, query: Query, inner: Answer | None) -> None:
         self._query = query
         self.inner = inner
-        """Our own view, ``None`` while we follow."""
+        """This instance's own view, or ``None`` while it is a follower."""
         self._is_shared = False
         self._data: Any = None
         self._index = 0
 
     @property
     def ready(self) -> bool:
-        """Whether an answer has come."""
+        """Whether a result has arrived."""
         return self._is_shared or (self.inner is not None and self.inner.ready)
 
     @property
     def data(self) -> Any:
-        """The decoded answer."""
+        """The decoded result."""
         if self.inner is not None and self.inner.ready:
             return self.inner.data
         return self._data
 
     @property
     def error(self) -> Exception | None:
-        """Why our own last question failed."""
+        """The error of this instance's last request, if it failed."""
         return None if self.inner is None else self.inner.error
 
     @property
     def index(self) -> int:
-        """The index of the data."""
+        """The Consul index of the result."""
         if self.inner is not None and self.inner.ready:
             return self.inner.index
         return self._index
 
     def share(self) -> _Shared | None:
-        """Return the answer for others, ``None`` while there is none."""
+        """Return the result in publishable form, or ``None`` if there is none yet."""
         if not self.ready:
             return None
         data = self.data
@@ -143,14 +147,14 @@ class SharedAnswer:
         return _Shared(query.path, query.params, self.index, body, data is None)
 
     def take(self, shared: _Shared) -> bool:
-        """Take the leader's answer; return whether it says anything new."""
+        """Store the leader's result; return whether the data changed."""
         data = decode(self._query, 404 if shared.missing else 200, bytes(shared.body))
         is_new = not self._is_shared or data != self._data
         self._is_shared, self._data, self._index = True, data, shared.index
         return is_new
 
     def follow(self) -> None:
-        """Give our own view up; its data stays."""
+        """Detach this instance's own view and keep its last data."""
         inner, self.inner = self.inner, None
         if inner is not None and inner.ready:
             self._is_shared = True
@@ -158,7 +162,7 @@ class SharedAnswer:
 
 
 class DedupViews:
-    """What the runner reads, instead of ``Views``."""
+    """A replacement for ``Views`` that shares query results between instances."""
 
     def __init__(
         self,
@@ -172,39 +176,39 @@ class DedupViews:
         self._views = views
         self._on_change = on_change
         self._plan = plan
-        self._folder = f"{plan.prefix.strip('/')}/{group_of(settings)}/"
-        self._data_query = client.queries.kv_prefix(f"{self._folder}data/")
-        self._answers: dict[Query, SharedAnswer] = {}
+        self._prefix = f"{plan.prefix.strip('/')}/{group_of(settings)}/"
+        self._data_query = client.queries.kv_prefix(f"{self._prefix}data/")
+        self._results: dict[Query, SharedAnswer] = {}
         self._bundle: dict[Key, _Shared] = {}
-        self._leads = False
+        self._is_leader = False
         self._dirty = asyncio.Event()
         self._published: dict[str, bytes] = {}
 
     def get(self, query: Query) -> SharedAnswer:
-        """Return the answer to a query. Never waits."""
-        answer = self._answers.get(query)
+        """Return the view of a query without blocking."""
+        answer = self._results.get(query)
         if answer is not None:
             return answer
-        is_own = self._leads or not is_shareable(query)
+        is_own = self._is_leader or not is_shareable(query)
         answer = SharedAnswer(query, self._views.get(query) if is_own else None)
         shared = self._bundle.get((query.path, query.params))
         if not is_own and shared is not None:
             answer.take(shared)
-        self._answers[query] = answer
+        self._results[query] = answer
         self._dirty.set()
         return answer
 
     def keep(self, queries: set[Query]) -> None:
-        """Forget all other queries."""
-        self._answers = {q: a for q, a in self._answers.items() if q in queries}
+        """Drop the views of all queries except ``queries``."""
+        self._results = {q: a for q, a in self._results.items() if q in queries}
         self._keep_views()
 
     def _keep_views(self) -> None:
-        own = {q for q, answer in self._answers.items() if answer.inner is not None}
+        own = {q for q, answer in self._results.items() if answer.inner is not None}
         self._views.keep(own | {self._data_query})
 
     def changed(self, query: Query) -> None:
-        """Take note of a change of one of our own views."""
+        """Handle a change in one of this instance's own views."""
         if query == self._data_query:
             self._read_bundle()
             return
@@ -212,12 +216,14 @@ class DedupViews:
         self._on_change(query)
 
     async def run(self, note: Callable[[bool], None]) -> None:
-        """Follow, and lead whenever we can, until cancelled."""
+        """Run as follower or leader until cancelled; ``note`` gets each leadership
+        change.
+        """
         note(False)
         self._views.get(self._data_query)
 
         async def work(lock: Lock) -> None:
-            log.info("de-duplication: this instance leads")
+            log.info("de-duplication: this instance is the leader")
             note(True)
             try:
                 await self._lead(lock)
@@ -229,16 +235,16 @@ class DedupViews:
         while True:
             try:
                 await self._client.lead(
-                    f"{self._folder}lock", work, name="pyconsul-template", rules=rules
+                    f"{self._prefix}lock", work, name="pyconsul-template", rules=rules
                 )
             except ClientError as error:
                 log.warning("de-duplication: %s", error)
                 await asyncio.sleep(RETRY_S)
 
     async def _lead(self, lock: Lock) -> None:
-        self._leads = True
+        self._is_leader = True
         self._published = {}
-        for query, answer in self._answers.items():
+        for query, answer in self._results.items():
             if answer.inner is None:
                 answer.inner = self._views.get(query)
         self._dirty.set()
@@ -250,9 +256,9 @@ class DedupViews:
             await self._publish()
 
     def _follow(self) -> None:
-        log.info("de-duplication: this instance follows")
-        self._leads = False
-        for query, answer in self._answers.items():
+        log.info("de-duplication: this instance is a follower")
+        self._is_leader = False
+        for query, answer in self._results.items():
             if is_shareable(query):
                 answer.follow()
         self._keep_views()
@@ -261,26 +267,26 @@ class DedupViews:
     async def _publish(self) -> None:
         shared = [
             one
-            for query, answer in self._answers.items()
+            for query, answer in self._results.items()
             if is_shareable(query) and (one := answer.share()) is not None
         ]
         shared.sort(key=lambda one: (one.path, one.params))
         values = pack(shared)
         for name, value in values.items():
             if self._published.get(name) != value:
-                await self._client.kv.put(f"{self._folder}data/{name}", value)
+                await self._client.kv.put(f"{self._prefix}data/{name}", value)
         for name in self._published.keys() - values.keys():
-            await self._client.kv.delete(f"{self._folder}data/{name}")
+            await self._client.kv.delete(f"{self._prefix}data/{name}")
         self._published = values
 
     def _read_bundle(self) -> None:
         pairs: list[KVPair] | None = self._views.get(self._data_query).data
-        start = len(self._folder) + len("data/")
+        start = len(self._prefix) + len("data/")
         found = unpack({pair.key[start:]: pair.raw for pair in pairs or ()})
-        if found is None or self._leads:
+        if found is None or self._is_leader:
             return
         self._bundle = found
-        for query, answer in list(self._answers.items()):
+        for query, answer in list(self._results.items()):
             shared = found.get((query.path, query.params))
             if answer.inner is None and shared is not None:
                 try:
@@ -293,7 +299,7 @@ class DedupViews:
 
 
 def group_of(settings: Settings) -> str:
-    """Return the digest that instances with the same templates have in common."""
+    """Return the digest that identifies instances with the same templates."""
     digest = hashlib.sha256()
     for plan in settings.templates:
         source = plan.source

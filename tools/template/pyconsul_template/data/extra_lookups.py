@@ -1,6 +1,6 @@
-"""Lookups beyond the catalog and KV: the mesh, queries, events, sessions.
+"""Lookups beyond the catalog and KV: service mesh, prepared queries, events, sessions.
 
-What has no record of its own comes as the agent's JSON: maps with its names.
+Results without a record type are returned as the agent's JSON, with its field names.
 """
 
 from __future__ import annotations
@@ -30,28 +30,27 @@ _AGENT = Query("/v1/agent/self", blocking=False)
 
 
 def _roots(found: Any) -> list[Any]:
-    """Return the roots with the field names of Go's record."""
+    """Return the CA roots with the field names that consul-template uses."""
     roots = cast("list[dict[str, Any]]", found["Roots"] or [] if found else [])
     return [root | {"RootCertPEM": root.get("RootCert", "")} for root in roots]
 
 
 def as_is(found: Any) -> Any:
-    """Return the answer, no list for none."""
+    """Return the query result unchanged, or an empty list if it is empty."""
     return found or []
 
 
-def _whole(found: Any) -> Any:
-    """Return the answer."""
+def _identity(found: Any) -> Any:
     return found
 
 
 def _first(found: Any) -> Any:
-    """Return the one element of a list, ``None`` when it is empty."""
+    """Return the first element of a list, or ``None`` if it is empty."""
     return found[0] if found else None
 
 
-def _executed(found: Any) -> list[Instance]:
-    """Return the instances a prepared query found, in its order."""
+def _query_instances(found: Any) -> list[Instance]:
+    """Return the instances in a prepared query's result, in their original order."""
     nodes: Any = found["Nodes"] if found else None
     return instances(msgspec.convert(nodes or [], list[ServiceEntry]))
 
@@ -60,7 +59,7 @@ class MoreLookups(Lookups):
     """All lookup functions of a template."""
 
     def table(self) -> Mapping[str, Callable[..., Any]]:
-        """Return the functions by the name templates call them."""
+        """Return the lookup functions by their template names."""
         return {
             **super().table(),
             "connect": self.connect,
@@ -91,7 +90,7 @@ class MoreLookups(Lookups):
         filter: str = "",
         peer: str = "",
     ) -> Any:
-        """Return the instances of a service that can be reached by the mesh."""
+        """Return the mesh-capable instances of a service."""
         if is_nameless(name):
             return nothing(name, [])
         status = status or ",".join(filters)
@@ -108,25 +107,31 @@ class MoreLookups(Lookups):
         return self._read(self._source.entry(_CA_ROOTS), _roots)
 
     def ca_leaf(self, service: str) -> Any:
-        """Return a service's certificate: ``CertPEM``, ``PrivateKeyPEM``, ..."""
+        """Return a service's leaf certificate, with ``CertPEM`` and
+        ``PrivateKeyPEM``.
+        """
         if not service:
             return nothing(service, None)
         query = Query(f"/v1/agent/connect/ca/leaf/{service}")
         return self._read(self._source.entry(query), as_is)
 
     def peerings(self, *_where: str) -> Any:
-        """Return the peerings."""
+        """Return the cluster peerings."""
         return self._read(self._source.entry(_PEERINGS), as_is)
 
     def query(self, name: str, *, dc: str = "", near: str = "", limit: int = 0) -> Any:
-        """Return the instances a prepared query finds, in its order; polled."""
+        """Return the instances that a prepared query finds, in its order. It is
+        polled.
+        """
         if not name:
             return nothing(name, [])
         given = (("near", near), ("limit", str(limit or "")))
-        return self._asked(f"/v1/query/{name}/execute", _executed, dc, given, True)
+        return self._read_path(
+            f"/v1/query/{name}/execute", _query_instances, dc, given, True
+        )
 
     def intentions(self) -> Any:
-        """Return the intentions."""
+        """Return all intentions."""
         return self._read(self._source.entry(_INTENTIONS), as_is)
 
     def intention(self, source: str, destination: str) -> Any:
@@ -139,30 +144,30 @@ class MoreLookups(Lookups):
         return next(same, None)
 
     def health_state(self, state: str, *, dc: str = "") -> Any:
-        """Return the checks in a state: ``critical``, ``any``, ..."""
+        """Return the health checks in a state, such as ``critical`` or ``any``."""
         return self.checks(state=state, dc=dc)
 
     def event(self, name: str | None = None) -> Any:
-        """Return the recent user events, or those of a name, the oldest first."""
+        """Return the recent user events, oldest first, optionally filtered by name."""
         if name is not None and not name:
             return nothing(name, [])
         return self._read(self._source.entry(self._queries.events(name or "")), as_is)
 
     def session(self, session_id: str, *, dc: str = "") -> Any:
-        """Return a session, or ``None`` when it has ended."""
+        """Return a session, or ``None`` if it does not exist."""
         if not session_id:
             return nothing(session_id, None)
-        return self._asked(f"/v1/session/info/{session_id}", _first, dc)
+        return self._read_path(f"/v1/session/info/{session_id}", _first, dc)
 
     def coordinate(self, node: str | None = None, *, dc: str = "") -> Any:
         """Return the network coordinates of a node's segments, or of all nodes."""
         if node is not None and not node:
             return nothing(node, [])
         path = f"/v1/coordinate/node/{node}" if node else "/v1/coordinate/nodes"
-        return self._asked(path, as_is, dc)
+        return self._read_path(path, as_is, dc)
 
     def agent_self(self) -> Any:
-        """Return what the agent says of itself; polled."""
+        """Return the local agent's ``/v1/agent/self`` data, which is polled."""
         return self._read(self._source.entry(_AGENT), as_is)
 
     def config_entry(self, kind: str, name: str, *, dc: str = "") -> Any:
@@ -176,12 +181,12 @@ class MoreLookups(Lookups):
         """Return the config entries of a kind."""
         if not kind:
             return nothing(kind, [])
-        return self._asked(f"/v1/config/{kind}", as_is, dc)
+        return self._read_path(f"/v1/config/{kind}", as_is, dc)
 
     def http_json(self, url: str, interval: str | float = "30s") -> Any:
-        """Return the JSON of a web server, asked again every ``interval``.
+        """Return the JSON document at a URL, polled every ``interval``.
 
-        ``interval`` is Go's duration or seconds, 1 s at least.
+        ``interval`` is a Go duration or a number of seconds, and is at least 1 second.
         """
         if not url:
             return nothing(url, None)
@@ -194,9 +199,9 @@ class MoreLookups(Lookups):
             seconds = parse_seconds(seconds)
         given = ((INTERVAL, str(max(float(seconds), 1.0))),)
         query = Query(url, given, blocking=False)
-        return self._read(self._source.entry(query), _whole)
+        return self._read(self._source.entry(query), _identity)
 
-    def _asked(
+    def _read_path(
         self,
         path: str,
         convert: Callable[[Any], Any],

@@ -1,4 +1,4 @@
-"""What a run is given in place of an agent: a file with keys, services and nodes."""
+"""The ``-data`` file, which supplies keys, services and nodes in place of an agent."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from pyconsul_template.data.source import Answer
 from pyconsul_template.errors import ConfigError
 
 NODE = "node"
-"""The node of instances that name none, unless there are ``nodes``."""
+"""The default node name for instances, if the file defines no ``nodes``."""
 
 
 class _Node(msgspec.Struct, forbid_unknown_fields=True):
@@ -45,7 +45,7 @@ class _Instance(msgspec.Struct, forbid_unknown_fields=True):
     status: str = "passing"
 
 
-class _Given(msgspec.Struct, forbid_unknown_fields=True):
+class _DataFile(msgspec.Struct, forbid_unknown_fields=True):
     kv: dict[str, Any] = {}
     services: dict[str, list[_Instance]] = {}
     nodes: dict[str, _Node | None] = {}
@@ -53,7 +53,7 @@ class _Given(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Known(msgspec.Struct):
-    """An answer that is there from the beginning."""
+    """A fixed query result that is ready immediately."""
 
     data: Any
     ready: bool = True
@@ -62,7 +62,7 @@ class Known(msgspec.Struct):
 
 
 def data_of(path: Path) -> FileData:
-    """Read a file; raises ``ConfigError``, which names what is wrong in it."""
+    """Load a data file; raise ``ConfigError`` if it is invalid."""
     text = read_text(path)
     try:
         if text.lstrip().startswith("{"):
@@ -79,7 +79,7 @@ def data_of(path: Path) -> FileData:
     if kv is not None and not isinstance(kv, dict):
         raise ConfigError(f"{path}: kv: expected keys with values")
     try:
-        given = msgspec.convert(plain(found), _Given)
+        given = msgspec.convert(plain(found), _DataFile)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{path}: {error}") from error
     return FileData(given, dict(keys_below(cast("object", kv))) if kv else {})
@@ -90,10 +90,10 @@ def _number(read: Callable[[str], object]) -> Callable[[str], Written]:
 
 
 class FileData:
-    """The views of a run without an agent; the same for every datacenter."""
+    """Serves queries from a data file, with the same data for every datacenter."""
 
-    def __init__(self, given: _Given, kv: dict[str, bytes]) -> None:
-        """``kv`` has the values by key."""
+    def __init__(self, given: _DataFile, kv: dict[str, bytes]) -> None:
+        """``kv`` maps full keys to their values."""
         self._datacenters = given.datacenters
         self._pairs = {
             key: KVPair(key=key, value=value or None, create_index=1, modify_index=1)
@@ -141,13 +141,13 @@ class FileData:
         return ServiceEntry(node=node, service=service, checks=[check])
 
     def get(self, query: Query) -> Answer:
-        """Return the answer to a query."""
-        return Known(self._answer(query))
+        """Return the result of a query."""
+        return Known(self._resolve(query))
 
     def keep(self, queries: set[Query]) -> None:
-        """Forget nothing: all there is was read."""
+        """Do nothing, because the data is static and there are no views to stop."""
 
-    def _answer(self, query: Query) -> Any:
+    def _resolve(self, query: Query) -> Any:
         name = query.path.removeprefix("/v1/").partition("/")[2]
         match query.kind:
             case Kind.KV_PAIR:
@@ -184,12 +184,18 @@ class FileData:
                     return {"Config": {"NodeName": self._own}}
                 return None
 
-    def _instances(self, name: str, asked: dict[str, str]) -> Iterator[ServiceEntry]:
-        if "filter" in asked:
-            raise BadLookupError("service: filter needs an agent, there is only -data")
+    def _instances(
+        self, name: str, query_params: dict[str, str]
+    ) -> Iterator[ServiceEntry]:
+        if "filter" in query_params:
+            raise BadLookupError(
+                "service: filter needs an agent and does not work with -data"
+            )
         for one in self._services.get(name, ()):
-            has_tag = "tag" not in asked or asked["tag"] in (one.service.tags or ())
-            if has_tag and ("passing" not in asked or one.status == "passing"):
+            has_tag = "tag" not in query_params or query_params["tag"] in (
+                one.service.tags or ()
+            )
+            if has_tag and ("passing" not in query_params or one.status == "passing"):
                 yield one
 
     def _one_node(self, name: str) -> NodeServices | None:

@@ -1,7 +1,7 @@
-"""``http_json``: JSON from any web server, asked again and again.
+"""The ``http_json`` lookup, which polls a URL for JSON.
 
-It is a view like those of Consul: templates that use it are rendered again when
-the answer has changed, and an outage leaves the last answer in place.
+A URL behaves like a Consul view: templates that use it are rendered again when the
+response changes, and the last response stays in use during an outage.
 """
 
 from __future__ import annotations
@@ -25,34 +25,38 @@ if TYPE_CHECKING:
     from pyconsul_template.data.source import ViewsLike
 
 FETCH_S = 10.0
-"""Longest time for an answer."""
+"""Request timeout in seconds."""
 RETRY_S = 1.0
-"""First pause after an error; it doubles up to the interval."""
+"""Initial retry delay in seconds; it doubles up to the polling interval."""
 ANSWER_BYTES_MAX = Limit(16 * 1024 * 1024, "template_answer_bytes")
-"""An answer of a URL that a template reads; it counts as a failure."""
+"""Bytes in the response of a URL that a template reads; a larger response counts as a
+failure.
+"""
 INTERVAL = "interval"
 
 
 def is_url(query: Query) -> bool:
-    """Whether a query is ``http_json``'s."""
+    """Return whether a query is an ``http_json`` URL rather than a Consul path."""
     return query.path.startswith(SCHEMES)
 
 
 class Fetched:
-    """The newest answer of a URL."""
+    """The latest response from a URL."""
 
     def __init__(self) -> None:
-        """Nothing was answered yet."""
+        """Start without a response."""
         self.ready = False
         self.data: Any = None
         self.error: Exception | None = None
         self.index = 0
-        """How many different answers there were."""
+        """The number of times that the response changed, including the first
+        response.
+        """
         self.body = b""
 
 
 class Fetches:
-    """The views of a run: those of Consul, and of URLs. An async context manager."""
+    """Adds polled URL views to Consul's views. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -60,7 +64,7 @@ class Fetches:
         on_change: Callable[[Query], None],
         on_error: Callable[[Query, Exception], None],
     ) -> None:
-        """``on_change`` and ``on_error`` are told of the URLs alone."""
+        """``on_change`` and ``on_error`` are called only for URL queries."""
         self._consul = consul
         self._on_change = on_change
         self._on_error = on_error
@@ -79,17 +83,17 @@ class Fetches:
         await self._stop(list(self._tasks))
 
     def get(self, query: Query) -> Answer:
-        """Return the view of a query, started when it is new."""
+        """Return the view of a query, starting it on first use."""
         if not is_url(query):
             return self._consul.get(query)
         found = self._found.get(query)
         if found is None:
             found = self._found[query] = Fetched()
-            self._tasks[query] = asyncio.create_task(self._ask(query, found))
+            self._tasks[query] = asyncio.create_task(self._poll(query, found))
         return found
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop all other views."""
+        """Stop the views of all queries except ``queries``."""
         for query in [query for query in self._found if query not in queries]:
             del self._found[query]
             self._tasks.pop(query).cancel()
@@ -101,7 +105,7 @@ class Fetches:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _ask(self, query: Query, found: Fetched) -> None:
+    async def _poll(self, query: Query, found: Fetched) -> None:
         interval = float(dict(query.params)[INTERVAL])
         pause = min(RETRY_S, interval)
         while True:
@@ -128,20 +132,22 @@ async def _fetch(url: str) -> bytes:
     if parts.query:
         target += f"?{parts.query}"
     host = parts.netloc.rpartition("@")[2]
-    # Nothing of the environment: Consul's token is not for others.
+    # Ignore the environment, so that the Consul token is not sent to other servers.
     options = resolve({}, address=f"{parts.scheme}://{host}")
     if parts.username is not None:
         options.auth = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
     transport = HttpTransport(options)
     try:
-        answer = await transport.fetch(target, FETCH_S)
+        response = await transport.fetch(target, FETCH_S)
     finally:
         await transport.aclose()
-    if answer.status != 200:
-        raise ApiError(answer.status, f"{shown(url)} answered {answer.status}")
-    if len(answer.body) > ANSWER_BYTES_MAX:
+    if response.status != 200:
+        raise ApiError(
+            response.status, f"{shown(url)} returned status {response.status}"
+        )
+    if len(response.body) > ANSWER_BYTES_MAX:
         raise ProtocolError(f"{shown(url)}: over {ANSWER_BYTES_MAX} bytes")
-    return answer.body
+    return response.body
 
 
 def _decoded(url: str, body: bytes) -> Any:
@@ -152,14 +158,14 @@ def _decoded(url: str, body: bytes) -> Any:
 
 
 def check_url(url: str) -> str:
-    """Return why a URL cannot be asked, empty when it can."""
+    """Return the reason why a URL is invalid, or ``""`` if it is valid."""
     if not url.startswith(SCHEMES):
         return "is not http:// or https://"
     if not url.isascii() or not url.isprintable() or " " in url:
-        return "holds characters that have to be %-encoded"
+        return "contains characters that must be %-encoded"
     try:
         parts = urlsplit(url)
         resolve({}, address=f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}")
     except (ValueError, OptionsError) as error:
         return str(error)
-    return "" if parts.hostname else "names no host"
+    return "" if parts.hostname else "has no host"

@@ -1,4 +1,4 @@
-"""Which records each lookup gives, so that templates can be checked without data."""
+"""The record type that each lookup returns, for linting templates without data."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from pyconsul_template.data.records import (
 
 
 class Records(Struct, frozen=True):
-    """A record, or with ``is_list`` a list of them."""
+    """The static type of a value: a record, or a list of records if ``is_list``."""
 
     kind: type[Struct]
     is_list: bool = True
 
     @property
     def one(self) -> Records:
-        """A record of the list."""
+        """The type of one element of the list."""
         return Records(self.kind, is_list=False)
 
     def wrong_field(self, name: str, *, is_go: bool = False) -> str:
-        """Return what is wrong with a field's name, empty when it is there."""
+        """Return an error message if the record lacks the field, or else ``""``."""
         if self.is_list or (hasattr(self.kind, name) and not is_go):
             return ""
         known = [own for own in spellings(self.kind) if own[0].isupper() or not is_go]
@@ -40,7 +40,7 @@ class Records(Struct, frozen=True):
         return f"{self.kind.__name__} has no field {name!r}{did_you_mean(name, known)}"
 
     def field(self, name: str) -> Records | None:
-        """Return the records of a field, ``None`` for what is not known."""
+        """Return the record type of a field, or ``None`` if it is unknown."""
         return _INNER.get((self.kind, spellings(self.kind).get(name, "")))
 
 
@@ -59,4 +59,4 @@ GIVEN: Mapping[str, Records] = {
     "node": Records(NodeDetail, is_list=False),
     "kv": Records(Pair, is_list=False),
 }
-"""By the names of the functions."""
+"""The return type of each lookup, by function name."""

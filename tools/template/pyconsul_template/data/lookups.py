@@ -1,9 +1,9 @@
-"""The functions by which a template reads Consul, the environment and files.
+"""The functions with which a template reads Consul, the environment and files.
 
-Each lookup notes the query it used. Data that is not there yet gives
-``PENDING`` and makes the render incomplete; so does a key that does not exist,
-unless the template says what to take instead. An empty name, as of a variable that
-is not set, finds nothing and asks nothing.
+Each lookup records the query that it used. Data that has not arrived yet gives
+``PENDING`` and makes the render incomplete. So does a missing key, unless the template
+supplies a default. An empty name, such as an unset variable, gives an empty result
+without a query.
 """
 
 from __future__ import annotations
@@ -50,13 +50,15 @@ from pyconsul_template.errors import (
 T = TypeVar("T")
 
 USES_MAX = 16_384
-"""Distinct ways of calling ``service`` remembered; over it, all are forgotten."""
+"""Maximum number of cached ``service`` argument combinations; a full cache is
+cleared.
+"""
 FILE_BYTES_MAX = Limit(16 * 1024 * 1024, "template_file_bytes")
-"""A file that a template reads; the template is refused."""
+"""Bytes in a file that a template reads; a larger file fails the render."""
 LOOKUP_FILTERS = ("key", "key_or_default", "key_exists", "ls", "tree", "service")
-"""Lookups that make sense after a pipe; the piped value is their first argument."""
+"""Lookups that also work as filters, with the piped value as their first argument."""
 KEYS_SHOWN = 3
-"""Keys that an error names at most: several may have the same value."""
+"""Maximum number of keys listed in an error; several keys can have the same value."""
 STATUSES = ("passing", "warning", "critical", "maintenance")
 _PASSING = frozenset(("passing",))
 _ANY = frozenset(STATUSES)
@@ -74,13 +76,13 @@ _SCOPE = re.compile(r"\?([\w\-]+=[\w.\-]*(?:&[\w\-]+=[\w.\-]*)*)(?=[@~|]|$)")
 
 
 class BadLookupError(Exception):
-    """A lookup was asked for something that cannot be."""
+    """A lookup was called with invalid arguments."""
 
 
 def unscoped(what: str, text: str) -> tuple[str, str]:
-    """Return what is asked for without its ``?name=value&...``, and the peer there.
+    """Remove ``?name=value&...`` from a lookup argument; return the rest and the peer.
 
-    Of the names of Consul Enterprise only the default values are taken.
+    Consul Enterprise parameters are accepted only with their default values.
     """
     match = _SCOPE.search(text)
     if match is None:
@@ -98,41 +100,45 @@ def unscoped(what: str, text: str) -> tuple[str, str]:
 
 
 def nothing(name: Any, value: Any) -> Any:
-    """Return ``value`` for an empty name, unless the name is only still to come."""
+    """Return ``value`` as the result for an empty name, or ``PENDING`` if it is
+    pending.
+    """
     return name if name is PENDING else value
 
 
 def is_nameless(service: str) -> bool:
-    """Whether what asks for a service has no name in it."""
+    """Return whether a service lookup argument lacks the service name."""
     return not service or service[0] in "@~|?"
 
 
 class Lookups:
-    """The lookup functions of one template, and what the current render used."""
+    """The lookup functions of one template, which track the current render's
+    queries.
+    """
 
     def __init__(self, source: Source, file_root: Path | None) -> None:
         self._source = source
         self._file_root = file_root
         self._queries = Queries()
-        self._services: dict[tuple[str | None, ...], _ServiceUse] = {}
+        self._services: dict[tuple[str | None, ...], _ServiceCall] = {}
         self.begin()
 
     def begin(self) -> None:
-        """Start a render with nothing used."""
+        """Reset the tracked queries and files for a new render."""
         self._used: set[Entry] = set()
         self._waiting: set[Entry] = set()
         self._missing: set[Entry] = set()
         self.files: frozenset[Path] = frozenset()
-        """Files the render read."""
+        """The files that the render read."""
         self.limits: dict[Entry, float] = {}
-        """Seconds that keys with a ``timeout`` may be absent."""
+        """Seconds for which each key with a ``timeout`` can be missing."""
 
     def is_held(self) -> bool:
-        """Whether something the render asked for is not there."""
+        """Return whether the render needs data that is pending or missing."""
         return bool(self._waiting or self._missing)
 
     def outcome(self, *, failed: bool = False) -> Outcome[Entry]:
-        """Return what the render used so far."""
+        """Return the queries that the render has used so far."""
         return Outcome(
             used=frozenset(self._used),
             waiting=frozenset(self._waiting),
@@ -141,7 +147,7 @@ class Lookups:
         )
 
     def table(self) -> Mapping[str, Callable[..., Any]]:
-        """Return the functions by the name templates call them."""
+        """Return the lookup functions by their template names."""
         return {
             "key": self.key,
             "key_or_default": self.key_or_default,
@@ -166,18 +172,22 @@ class Lookups:
     def error(
         self, error: Exception, path: str, line: int | None, text: str
     ) -> TemplateError:
-        """Return an error of the render, with the keys whose value is at fault."""
+        """Convert a render exception to a template error that lists the offending
+        keys.
+        """
         while isinstance(error, CallError) and isinstance(error.__cause__, CallError):
             error = error.__cause__
-        is_ours = isinstance(error.__cause__, BadLookupError)
-        if is_ours or not isinstance(error, GoExecError | UndefinedError | TypeError):
+        is_bad_lookup = isinstance(error.__cause__, BadLookupError)
+        if is_bad_lookup or not isinstance(
+            error, GoExecError | UndefinedError | TypeError
+        ):
             return TemplateError(path, line, text)
         values = error.values if isinstance(error, CallError) else ()
         texts = {value.strip() for value in values if isinstance(value, str)}
         return DataError(path, line, text, ", ".join(self._keys_of(texts)))
 
     def _keys_of(self, texts: set[str]) -> list[str]:
-        """Return the keys the render used whose value is one of these."""
+        """Return the keys used by the render whose value is in ``texts``."""
         found: set[str] = set()
         for entry in self._used:
             kind, data = entry.query.kind, entry.view.data
@@ -187,7 +197,7 @@ class Lookups:
                 found |= {p.key for p in data or () if text_of(p).strip() in texts}
         return [f"key {key}" for key in sorted(found)[:KEYS_SHOWN]]
 
-    # Lookups of Consul
+    # Consul lookups
 
     def key(
         self,
@@ -198,11 +208,11 @@ class Lookups:
         required: bool = False,
         timeout: str | float = 0,
     ) -> Any:
-        """Return a key's value; without a ``default`` an absent key is waited for.
+        """Return a key's value; without a ``default``, a missing key blocks rendering.
 
-        ``required`` makes an absent key an error at once, ``timeout`` one that is
-        absent for so long (Go's duration, or seconds). A default also stands for
-        an empty value, as in consul-template.
+        With ``required``, a missing key is an immediate error. With ``timeout`` (a Go
+        duration or seconds), it is an error after that time. As in consul-template, the
+        default also replaces an empty value.
         """
         entry = self._key_entry(path, dc)
         if entry is None:
@@ -226,7 +236,7 @@ class Lookups:
         return self.key(path, default, dc=dc)
 
     def key_exists(self, path: str, *, dc: str = "") -> Any:
-        """Return whether a key exists, be its value empty."""
+        """Return whether a key exists, even if its value is empty."""
         entry = self._key_entry(path, dc)
         if entry is None:
             return nothing(path, False)
@@ -235,7 +245,7 @@ class Lookups:
         return entry.view.data is not None
 
     def kv(self, path: str, *, dc: str = "") -> Any:
-        """Return a key's whole pair, waited for when absent."""
+        """Return a key's full KV pair; a missing key blocks rendering."""
         entry = self._key_entry(path, dc)
         if entry is None:
             return nothing(path, None)
@@ -248,9 +258,10 @@ class Lookups:
     def ls(
         self, prefix: str, *, dc: str = "", safe: bool = False, raw: bool = False
     ) -> Any:
-        """Return the pairs one level below a folder; ``safe`` waits for one.
+        """Return the KV pairs directly under a prefix.
 
-        ``raw`` takes any key that begins so.
+        ``safe`` blocks rendering while the prefix is empty. ``raw`` matches the prefix
+        as given, without appending a slash.
         """
         pairs = self._pairs(prefix, dc, raw=raw, safe=safe)
         if pairs is PENDING:
@@ -260,29 +271,29 @@ class Lookups:
     def tree(
         self, prefix: str, *, dc: str = "", safe: bool = False, raw: bool = False
     ) -> Any:
-        """Return all pairs below a folder, ``/`` for the whole store.
+        """Return all KV pairs under a prefix; ``/`` selects the whole store.
 
-        ``raw`` takes any key that begins so.
+        ``raw`` matches the prefix as given, without appending a slash.
         """
         return self._pairs(prefix, dc, raw=raw, safe=safe)
 
     def safe_ls(self, prefix: str, *, dc: str = "") -> Any:
-        """Return ``ls``, waiting until there is a pair."""
+        """Like ``ls``, but block rendering while the prefix is empty."""
         return self.ls(prefix, dc=dc, safe=True)
 
     def safe_tree(self, prefix: str, *, dc: str = "") -> Any:
-        """Return ``tree``, waiting until there is a pair."""
+        """Like ``tree``, but block rendering while the prefix is empty."""
         return self.tree(prefix, dc=dc, safe=True)
 
     def _pairs(self, prefix: str, dc: str, *, raw: bool, safe: bool) -> Any:
-        folder, dc = self._located("prefix", prefix, dc)
-        if not folder and not (prefix and prefix[0] == "/"):
+        key_prefix, dc = self._split_datacenter("prefix", prefix, dc)
+        if not key_prefix and not (prefix and prefix[0] == "/"):
             return nothing(prefix, [])
-        if folder and not raw and not folder.endswith("/"):
-            folder += "/"
-        query = self._queries.kv_prefix(folder, dc)
+        if key_prefix and not raw and not key_prefix.endswith("/"):
+            key_prefix += "/"
+        query = self._queries.kv_prefix(key_prefix, dc)
         entry = self._source.entry(query)
-        pairs = self._read(entry, relative_to(len(folder)))
+        pairs = self._read(entry, relative_to(len(key_prefix)))
         if pairs is PENDING or pairs or not safe:
             return pairs
         return self._absent(entry)
@@ -298,25 +309,25 @@ class Lookups:
         filter: str = "",
         peer: str = "",
     ) -> Any:
-        """Return a service's instances, the healthy ones unless a status is given.
+        """Return a service's instances; only passing ones unless a status is given.
 
-        ``name`` is ``[tag.]name[@dc][~near][|status,...]``, or with ``tag`` (be
-        it empty) just the name, which may then have dots. When ``tag.name`` has
-        no instance but there is a service of that whole name, it is meant.
-        ``status`` is ``any`` or a list of ``passing``, ``warning``, ``critical``,
-        ``maintenance``.
+        ``name`` is ``[tag.]name[@dc][~near][|status,...]``. If ``tag`` is given, even
+        as an empty string, ``name`` is only the name and can contain dots. If
+        ``tag.name`` matches no instance but a service has that full name, that service
+        is used. ``status`` is ``any`` or a list of ``passing``, ``warning``,
+        ``critical`` and ``maintenance``.
         """
         status = status or ",".join(filters)
         if peer:
             name = f"{name}?peer={peer}"
-        asked = name, tag, dc, near, status, filter
-        use = self._services.get(asked)
+        call_args = name, tag, dc, near, status, filter
+        use = self._services.get(call_args)
         if use is None or not use.entry.is_live:
             if is_nameless(name):
                 return nothing(name, [])
             if len(self._services) >= USES_MAX:
                 self._services.clear()
-            use = self._services[asked] = self._service_use(*asked)
+            use = self._services[call_args] = self._service_use(*call_args)
         entry = use.entry
         if use.data is entry.view.data is not None:
             self._used.add(entry)
@@ -332,8 +343,8 @@ class Lookups:
         use.data, use.found = entry.view.data, found
         return found
 
-    def _dotted(self, use: _ServiceUse, filter: str) -> Any:
-        """Return the instances of the service that has the tag in its name."""
+    def _dotted(self, use: _ServiceCall, filter: str) -> Any:
+        """Look up ``tag.name`` as a service name that contains a dot."""
         listed = self.services(dc=use.dc)
         if listed is PENDING:
             return listed
@@ -354,7 +365,7 @@ class Lookups:
         filter: str,
         *,
         by_mesh: bool = False,
-    ) -> _ServiceUse:
+    ) -> _ServiceCall:
         name, peer = unscoped("service", name)
         tags = [tag] if tag else []
         dotted = ""
@@ -382,7 +393,7 @@ class Lookups:
             query = replace(query, path=path)
         convert = instances if near else sorted_instances
         entry = self._source.entry(query)
-        return _ServiceUse(entry, convert, statuses, dotted, dc, near)
+        return _ServiceCall(entry, convert, statuses, dotted, dc, near)
 
     def services(self, where: str = "", *, tag: str = "", dc: str = "") -> Any:
         """Return the catalog's services by name; each prints as its name."""
@@ -397,14 +408,18 @@ class Lookups:
     def checks(
         self, service: str | None = None, *, state: str = "any", dc: str = ""
     ) -> Any:
-        """Return the checks of a service, or without one those in a state."""
+        """Return a service's health checks or, without a service, all checks in a
+        state.
+        """
         if not (state if service is None else service):
             return nothing(service, [])
         query = self._queries.checks(state, service or "", dc)
         return self._read(self._source.entry(query), check_list)
 
     def node(self, name: str = "", *, dc: str = "") -> Any:
-        """Return a node with its services, or ``None``; the agent's own unnamed."""
+        """Return a node with its services, or ``None``; the default is the agent's
+        node.
+        """
         found = self._parsed("node", _NODE, name)
         wanted = found["name"]
         if not wanted:
@@ -427,7 +442,7 @@ class Lookups:
 
     def datacenters(self, ignore_unreachable: bool = False) -> Any:
         """Return the known datacenters, the nearest first."""
-        del ignore_unreachable  # The answer only ever names known ones.
+        del ignore_unreachable  # The response lists only known datacenters.
         return self._read(self._source.entry(self._queries.datacenters()), names)
 
     # Lookups outside Consul
@@ -440,7 +455,7 @@ class Lookups:
         return default if value is None else value
 
     def must_env(self, name: str) -> str:
-        """Return an environment variable; unset is an error."""
+        """Return an environment variable; raise an error if it is unset."""
         return self.env(name, required=True)
 
     def file(self, name: str) -> str:
@@ -456,15 +471,17 @@ class Lookups:
             raise BadLookupError(f"file: {name} is over {FILE_BYTES_MAX} bytes")
         return decoded(path.read_bytes(), "surrogateescape", keep_ends=True)
 
-    # Recording
+    # Query tracking
 
     def _key_entry(self, path: str, dc: str) -> Entry | None:
         """Return a key's entry, ``None`` for an empty name."""
-        name, dc = self._located("key", path, dc)
+        name, dc = self._split_datacenter("key", path, dc)
         return self._source.entry(self._queries.kv_key(name, dc)) if name else None
 
-    def _located(self, what: str, path: str, dc: str) -> tuple[str, str]:
-        """Return name and datacenter; with the keyword, ``@`` is part of the name."""
+    def _split_datacenter(self, what: str, path: str, dc: str) -> tuple[str, str]:
+        """Split ``path@dc`` into key and datacenter; if ``dc`` is set, ``@`` is
+        literal.
+        """
         if dc or not path:
             return (path or "").removeprefix("/"), dc
         found = self._parsed(what, _KEY, path)
@@ -493,19 +510,20 @@ class Lookups:
         return PENDING
 
 
-class _ServiceUse(Struct):
-    """What one way of calling ``service`` comes to; found once, as parsing and
-    hashing a query cost more than using it."""
+class _ServiceCall(Struct):
+    """A parsed ``service`` call, cached because parsing and hashing dominate its
+    cost.
+    """
 
     entry: Entry
     convert: Callable[[Any], list[Instance]]
     statuses: frozenset[str]
     dotted: str = ""
-    """Tag and name as one name, when they were given with a dot."""
+    """The original ``tag.name`` string, if the argument contained a dot."""
     dc: str = ""
     near: str = ""
     data: Any = None
-    """The view's data that ``found`` was made of."""
+    """The view data from which ``found`` was computed."""
     found: list[Instance] | None = None
 
 

@@ -1,7 +1,7 @@
-"""The value of a lookup whose data is not there (yet).
+"""The placeholder value of a lookup whose data is not available yet.
 
-Every operation on it quietly gives it again, so that a template needs no
-guards; the render that met it is incomplete and its text is thrown away.
+Operations on it return the placeholder again, so templates need no guards. A render
+that encounters it is incomplete, and its output is discarded.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pyconsul_template.errors import CallError
 
 
 class Pending(Undefined):
-    """Absorbs attribute, item, call, arithmetic and iteration."""
+    """A placeholder for missing data that tolerates any access, call or arithmetic."""
 
     __slots__ = ()
 
@@ -23,7 +23,7 @@ class Pending(Undefined):
         return self
 
     def __getattr__(self, name: str) -> Any:
-        # Dunder probes (copying, coercion) must see an object without them.
+        # Protocol probes (copying, coercion) must not find dunder attributes.
         if name.startswith("__"):
             raise AttributeError(name)
         return self
@@ -70,9 +70,9 @@ PENDING = Pending(name="pending data")
 
 
 def absorbing(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return ``function`` giving ``PENDING`` when an argument is pending.
+    """Wrap ``function`` to return ``PENDING`` if a positional argument is pending.
 
-    What it raises becomes a ``CallError``.
+    Exceptions from the function are re-raised as ``CallError``.
     """
 
     def apply(*args: Any, **kwargs: Any) -> Any:

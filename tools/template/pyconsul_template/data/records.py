@@ -1,8 +1,8 @@
-"""What templates see of Consul's data: flat records with two spellings.
+"""The flat records in which templates see Consul's data.
 
-A field has a Python name (``s.address``, ``s.meta.zone``) and, resolved by the
-template environment through ``spellings``, consul-template's name (``s.Address``,
-``s.ServiceMeta``). Checks are the client library's own records.
+Each field has a Python name (``s.address``, ``s.meta.zone``) and a consul-template name
+(``s.Address``, ``s.ServiceMeta``), which the template environment resolves through
+``spellings``. Health checks use the client library's record type.
 """
 
 from __future__ import annotations
@@ -16,19 +16,21 @@ import msgspec
 from pyconsul_client.records import HealthCheck
 
 NO_MAP: Mapping[str, Any] = {}
-"""What records have where Consul says null: empty, and null again in Go's JSON."""
+"""Stands for a map that Consul returns as null. It is empty, and Go's JSON encodes it
+as null.
+"""
 
 
 @cache
 def spellings(kind: type[msgspec.Struct]) -> Mapping[str, str]:
-    """Return the field of every name a record's values go by, in both spellings."""
+    """Map a record type's Python and consul-template field names to its attributes."""
     fields = kind.__struct_fields__
     wire = dict(zip(kind.__struct_encode_fields__, fields, strict=True))
     return wire | {field: field for field in fields}
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """Return a hint at the nearest known name, empty when none is near."""
+    """Return a "did you mean" hint for the closest known name, or ``""``."""
     import difflib
 
     close = difflib.get_close_matches(name, sorted(known), 1)
@@ -36,14 +38,14 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, rename="pascal"):
-    """Base of the records; as JSON they carry consul-template's names."""
+    """The base class of records, which use consul-template's field names in JSON."""
 
 
 class Pair(Record, frozen=True, kw_only=True):
     """A KV pair; it prints as its value.
 
-    ``key`` is relative to the prefix asked for, ``path`` is whole. Bytes that
-    are no UTF-8 travel through ``value`` unharmed into the rendered file.
+    ``key`` is relative to the queried prefix, and ``path`` is the full key. Bytes that
+    are not valid UTF-8 pass through ``value`` unchanged into the rendered file.
     """
 
     path: str
@@ -60,15 +62,15 @@ class Pair(Record, frozen=True, kw_only=True):
 
     @property
     def raw(self) -> bytes:
-        """The value's bytes, as Consul has them."""
+        """The value's bytes, as stored in Consul."""
         return self.value.encode("utf-8", "surrogateescape")
 
 
 class Instance(Record, frozen=True, kw_only=True):
     """A service instance with its node and health.
 
-    ``address`` is the service's, else the node's; ``status`` is the worst of
-    the checks, or ``maintenance``; ``tags`` are sorted.
+    ``address`` is the service address, or the node address if that is empty. ``status``
+    is the worst check status, or ``maintenance``. ``tags`` are sorted.
     """
 
     node: str
@@ -114,7 +116,7 @@ class NodeRecord(Record, frozen=True, kw_only=True):
 
 
 class NodeService(Record, frozen=True, kw_only=True):
-    """A service as its node lists it."""
+    """A service registered on a node."""
 
     id: str = msgspec.field(name="ID")
     service: str

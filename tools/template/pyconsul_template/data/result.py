@@ -1,4 +1,4 @@
-"""What a render gives: its text, and what it saw of the data."""
+"""Render results: the output, and the queries that produced it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ Q = TypeVar("Q", bound=Hashable)
 
 NO_VARIABLES: Mapping[str, Any] = {}
 OUTPUT_BYTES_MAX = Limit(256 * 1024 * 1024, "template_output_bytes")
-"""A rendered text; a larger one is a template that does not end, and refused."""
+"""Bytes of output from one template; more output indicates a runaway template and fails
+the render.
+"""
 
 
 class Written(Struct, frozen=True):
@@ -25,44 +27,44 @@ class Written(Struct, frozen=True):
 
     path: Path
     old: bytes | None
-    """Its text before, ``None`` when there was no file."""
+    """The previous content, or ``None`` if the file did not exist."""
     is_appended: bool
-    """Whether its old text is still in it, and not in ``old``."""
+    """Whether the write appended, in which case ``old`` lacks the previous content."""
 
 
 class Rendered(Struct, frozen=True):
-    """A render: the text (meaningless unless complete) and what it used."""
+    """The output of a render, valid only if complete, and the queries that it used."""
 
     content: bytes
     outcome: Outcome[Entry]
     written: tuple[Written, ...] = ()
-    """What it changed beside its text."""
+    """The files that ``writeToFile`` changed."""
 
 
 class Outcome(Struct, Generic[Q], frozen=True):
-    """What one render asked for."""
+    """The queries that one render used, and whether the render was complete."""
 
     used: frozenset[Q]
     waiting: frozenset[Q]
-    """Queries that have no answer yet."""
+    """Queries that have no result yet."""
     missing: frozenset[Q]
-    """Queries answered with nothing, which the template cannot do without."""
+    """Queries with an empty result that the template requires, such as missing keys."""
     failed: bool = False
-    """The template itself is wrong; only a change of its data can help."""
+    """Whether the render raised an error; it is retried only when its data changes."""
 
     @property
     def complete(self) -> bool:
-        """Whether the text may be written."""
+        """Whether the output is complete and can be written."""
         return not (self.waiting or self.missing or self.failed)
 
 
 class Made(Struct, frozen=True):
-    """A render of all files; those that miss nothing are there."""
+    """The result of a ``for_each`` render; ``files`` holds only the complete files."""
 
     files: dict[Path, bytes]
     outcome: Outcome[Entry]
     names: frozenset[Path] | None
-    """The files of all items, ready or not; ``None`` while that is not known."""
+    """The paths of all items, complete or not; ``None`` while the items are unknown."""
     written: tuple[Written, ...] = ()
 
 
@@ -71,44 +73,48 @@ class TemplateLike(Protocol):
 
     @property
     def source(self) -> TemplateSource:
-        """Where its text is."""
+        """The template's file or inline text, and its options."""
         ...
 
     def render(self, variables: Mapping[str, Any] = ...) -> Rendered | Made:
-        """Render with the data there is now; raises ``TemplateError``."""
+        """Render with the currently available data; raise ``TemplateError`` on
+        failure.
+        """
         ...
 
     def failed(self) -> Outcome[Entry]:
-        """Return the outcome of the render that has just raised."""
+        """Return the queries used by the render that just raised an error."""
         ...
 
     def files(self) -> frozenset[Path]:
-        """Return the files the last render read."""
+        """Return the files that the last render read."""
         ...
 
     def limits(self) -> Mapping[Entry, float]:
-        """Return how long what the last render used may be absent, in seconds."""
+        """Return the seconds for which each key with a timeout can be missing."""
         ...
 
     def parts(self) -> frozenset[Path]:
-        """Return the files the template is made of."""
+        """Return the template's source files, including any included files."""
         ...
 
     def lint(self) -> list[TemplateError]:
-        """Return what is wrong whatever the data."""
+        """Return the template errors that can be found without data."""
         ...
 
 
 class OneTemplate(TemplateLike, Protocol):
-    """A template that makes one text."""
+    """A template that renders a single output, unlike a ``for_each`` template."""
 
     def render(self, variables: Mapping[str, Any] = ...) -> Rendered:
-        """Render with the data there is now; raises ``TemplateError``."""
+        """Render with the currently available data; raise ``TemplateError`` on
+        failure.
+        """
         ...
 
 
 class Output(Struct, frozen=True):
-    """What a template made, for who keeps it; ``index`` is its place in the run."""
+    """A template's render result, with its plan and its index in the configuration."""
 
     index: int
     plan: TemplatePlan

@@ -1,7 +1,7 @@
-"""From the client's views to the records templates see.
+"""Convert the client's views to the records that templates see.
 
-Each converter turns the data of one kind of query into template values; the
-result is kept until the view has other data, however many templates ask.
+Each converter turns the data of one query type into template values. The result is
+cached for all templates until the view's data changes.
 """
 
 from __future__ import annotations
@@ -34,39 +34,39 @@ T = TypeVar("T")
 
 
 class Answer(Protocol):
-    """What a view shows."""
+    """The latest result of a watched query."""
 
     @property
     def ready(self) -> bool:
-        """Whether an answer has come."""
+        """Whether a result has arrived."""
         ...
 
     @property
     def data(self) -> Any:
-        """The decoded answer."""
+        """The decoded result."""
         ...
 
     @property
     def error(self) -> Exception | None:
-        """Why the last question failed."""
+        """The error of the last request, if it failed."""
         ...
 
     @property
     def index(self) -> int:
-        """The index of the data, 0 when it has none."""
+        """The Consul index of the result, or 0 if it has none."""
         ...
 
 
 class Reader(Protocol):
-    """Gives the view of a query, started when it is new; never waits."""
+    """Provides the view of a query without blocking."""
 
     def get(self, query: Query) -> Answer:
-        """Return the view."""
+        """Return the view of a query, starting it on first use."""
         ...
 
 
 class NoData:
-    """A reader whose every answer is still to come; for parsing alone."""
+    """A reader that never has data, for validating templates without an agent."""
 
     ready = False
     data: Any = None
@@ -74,15 +74,15 @@ class NoData:
     index = 0
 
     def get(self, query: Query) -> Answer:
-        """Return the view that never has an answer."""
+        """Return a view that is never ready."""
         del query
         return self
 
 
 class Entry:
-    """One query with its view; compared by identity, so sets of it are cheap."""
+    """A query with its view. Entries compare by identity, so sets of them are cheap."""
 
-    __slots__ = ("_kept", "changed_at", "is_live", "query", "view")
+    __slots__ = ("_cache", "changed_at", "is_live", "query", "view")
 
     def __init__(self, query: Query, view: Answer) -> None:
         self.query = query
@@ -90,43 +90,43 @@ class Entry:
         self.is_live = True
         """Whether the view is still kept up to date."""
         self.changed_at = time.monotonic() if view.ready else None
-        """When the data last changed, or we found it there, in monotonic time."""
-        self._kept: dict[Callable[[Any], Any], tuple[Any, Any]] = {}
+        """The monotonic time at which the data last changed or was first seen."""
+        self._cache: dict[Callable[[Any], Any], tuple[Any, Any]] = {}
 
     def __repr__(self) -> str:
         return f"<Entry {describe(self.query)}>"
 
     def converted(self, convert: Callable[[Any], T]) -> T:
-        """Return the converted data, computed once for the same data."""
+        """Return ``convert(data)``, cached until the view's data changes."""
         data = self.view.data
-        kept = self._kept.get(convert)
-        if kept is not None and kept[0] is data:
-            return kept[1]
+        cached = self._cache.get(convert)
+        if cached is not None and cached[0] is data:
+            return cached[1]
         value = convert(data)
-        self._kept[convert] = data, value
+        self._cache[convert] = data, value
         return value
 
 
 class Source:
-    """The data of all templates: one entry a distinct query."""
+    """The data source of all templates, with one entry per distinct query."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._entries: dict[Query, Entry] = {}
 
     def entry(self, query: Query) -> Entry:
-        """Return the query's entry, its view started when it is new."""
+        """Return the query's entry, starting its view on first use."""
         entry = self._entries.get(query)
         if entry is None:
             entry = self._entries[query] = Entry(query, self._reader.get(query))
         return entry
 
     def find(self, query: Query) -> Entry | None:
-        """Return the query's entry, ``None`` when nobody asked for it."""
+        """Return the query's entry, or ``None`` if no template uses the query."""
         return self._entries.get(query)
 
     def keep(self, wanted: set[Entry]) -> set[Query]:
-        """Forget all other entries; return the queries that are left."""
+        """Drop all entries except ``wanted``; return the remaining queries."""
         for query, entry in list(self._entries.items()):
             if entry not in wanted:
                 entry.is_live = False
@@ -140,7 +140,7 @@ def text_of(pair: KVPair) -> str:
 
 
 def pair_of(pair: KVPair, key: str) -> Pair:
-    """Return a pair whose key is ``key`` relative to what was asked for."""
+    """Convert a KV pair to a template record with the relative key ``key``."""
     return Pair(
         path=pair.key,
         key=key,
@@ -154,13 +154,16 @@ def pair_of(pair: KVPair, key: str) -> Pair:
 
 
 def whole_pair(pair: KVPair) -> Pair:
-    """Return the pair of a ``kv`` lookup."""
+    """Convert a KV pair to a template record with its full key, for ``kv``."""
     return pair_of(pair, pair.key)
 
 
 @lru_cache(256)
 def relative_to(length: int) -> Callable[[list[KVPair] | None], list[Pair]]:
-    """Return the converter of pairs below a prefix of ``length``; no folders."""
+    """Return a converter that strips a ``length``-character prefix from KV pairs' keys.
+
+    The converter skips keys that end with a slash.
+    """
 
     def convert(found: list[KVPair] | None) -> list[Pair]:
         pairs = ((pair, pair.key[length:].lstrip("/")) for pair in found or ())
@@ -170,17 +173,17 @@ def relative_to(length: int) -> Callable[[list[KVPair] | None], list[Pair]]:
 
 
 def sorted_tags(tags: Iterable[str] | None) -> tuple[str, ...]:
-    """Return tags in order."""
+    """Return the tags as a sorted tuple."""
     return tuple(sorted(tags)) if tags else ()
 
 
 def instances(entries: list[ServiceEntry] | None) -> list[Instance]:
-    """Return the instances in the agent's order."""
+    """Convert service entries to instances, keeping the agent's order."""
     return [_instance(entry) for entry in entries or ()]
 
 
 def sorted_instances(entries: list[ServiceEntry] | None) -> list[Instance]:
-    """Return the instances by node, then ID."""
+    """Convert service entries to instances, sorted by node and then ID."""
     found = instances(entries)
     found.sort(key=lambda instance: (instance.node, instance.id))
     return found
@@ -217,7 +220,7 @@ def _instance(entry: ServiceEntry) -> Instance:
 
 
 def service_names(services: dict[str, list[str]] | None) -> list[ServiceName]:
-    """Return the catalog's services by name."""
+    """Return the catalog's services, sorted by name."""
     return [
         ServiceName(name=name, tags=sorted_tags(tags))
         for name, tags in sorted((services or {}).items())
@@ -225,7 +228,7 @@ def service_names(services: dict[str, list[str]] | None) -> list[ServiceName]:
 
 
 def node_record(node: CatalogNode) -> NodeRecord:
-    """Return one node."""
+    """Convert a catalog node to a template record."""
     return NodeRecord(
         id=node.id,
         node=node.node,
@@ -242,7 +245,7 @@ def nodes_as_given(found: list[CatalogNode] | None) -> list[NodeRecord]:
 
 
 def nodes_sorted(found: list[CatalogNode] | None) -> list[NodeRecord]:
-    """Return the nodes by name."""
+    """Return the nodes, sorted by name."""
     return sorted(nodes_as_given(found), key=lambda node: node.node)
 
 
@@ -267,12 +270,12 @@ def node_detail(found: NodeServices | None) -> NodeDetail | None:
 
 
 def check_list(found: list[HealthCheck] | None) -> list[HealthCheck]:
-    """Return checks by node, then ID."""
+    """Return the checks, sorted by node and then ID."""
     return sorted(found or (), key=lambda check: (check.node, check.check_id))
 
 
 def names(found: list[str] | None) -> list[str]:
-    """Return the names; none for nothing."""
+    """Return a list of names, replacing ``None`` with an empty list."""
     return found or []
 
 
@@ -292,11 +295,11 @@ _PATH = re.compile(
 
 
 SCHEMES = ("http://", "https://")
-"""How the path of a query begins that is not Consul's."""
+"""Path prefixes that mark a query as an external URL."""
 
 
 def shown(url: str) -> str:
-    """Return a URL without what may be secret in it."""
+    """Return a URL without its credentials and query string, which might be secret."""
     from urllib.parse import urlsplit
 
     parts = urlsplit(url)
@@ -304,7 +307,7 @@ def shown(url: str) -> str:
 
 
 def describe(query: Query) -> str:
-    """Return a query as the user knows it: ``service web (passing)``."""
+    """Describe a query for users, for example ``service web (passing)``."""
     label = _LABELS.get(query.kind)
     if label is None:
         return shown(query.path) if query.path.startswith(SCHEMES) else query.path
@@ -316,8 +319,8 @@ def describe(query: Query) -> str:
 
 
 class ViewsLike(Reader, Protocol):
-    """What the runner needs of ``pyconsul_client``'s ``Views``."""
+    """The part of ``pyconsul_client``'s ``Views`` interface that the runner uses."""
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop all other views."""
+        """Stop the views of all queries except ``queries``."""
         ...

@@ -1,1 +1,3 @@
-"""When to render which template: the core, its shell, limits."""
+"""Render scheduling: the sans-IO engine, the runner that drives it, and key
+timeouts.
+"""

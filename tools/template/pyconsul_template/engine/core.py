@@ -1,18 +1,18 @@
-"""When to render which template: the dependency engine, without any I/O.
+"""The dependency engine, which decides when to render each template. It does no I/O.
 
-A render reports the queries it used (``Outcome``). The engine keeps, for each
-template, that set, and says after a change which templates are due:
+A render reports the queries that it used (``Outcome``). The engine stores that set for
+each template and determines which templates are due after a change:
 
-* A template is not rendered while one of its queries was never answered, for
-  its output would be thrown away; the last answer makes it due. Rendering,
-  learning new queries and waiting for them repeats until a render is complete.
-* A complete render replaces the set of queries; an incomplete one only adds to
-  it, because a loop over data not yet there hides what its body will ask.
-* With a ``Wait``, a template that was rendered once is due ``min`` seconds after
-  the last change, never later than ``max`` seconds after the first.
+* A template is not rendered while one of its queries has no result yet, because its
+  output would be discarded. The last result makes it due. Rendering, discovering new
+  queries and waiting for them repeats until a render is complete.
+* A complete render replaces the set of queries. An incomplete render only adds to it,
+  because a loop over pending data hides the queries in its body.
+* With a ``Wait``, a template that has been rendered before is due ``min`` seconds after
+  the last change, but at most ``max`` seconds after the first.
 
-``now`` is monotonic time in seconds. Work is O(templates using the query) for a
-change and O(1) for everything else but ``wanted`` and ``next_timer``.
+``now`` is monotonic time in seconds. A change costs O(templates using the query).
+Everything else is O(1), except ``wanted`` and ``next_timer``.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from pyconsul_template.data.result import Outcome, Q
 from pyconsul_template.settings.plans import Wait
 
 HELD_REPORT_AFTER_S = 10.0
-"""A template that waits this long is reported with the names it waits for."""
+"""Seconds after which a blocked template is reported, with the data that it waits
+for.
+"""
 HELD_REPORT_EVERY_S = 60.0
 CAUSES_MAX = 8
-"""Changed queries remembered for the log line of a render."""
+"""Maximum number of changed queries to list in a render's log line."""
 
 
 class _Template(Struct, Generic[Q]):
@@ -41,7 +43,7 @@ class _Template(Struct, Generic[Q]):
     is_changed: bool = True
     first_change: float | None = None
     last_change: float = 0.0
-    held_since: float | None = None
+    blocked_since: float | None = None
     report_at: float = 0.0
     causes: dict[Q, None] = field(default_factory=dict[Q, None])
 
@@ -60,19 +62,19 @@ class Engine(Generic[Q]):
     """The state of all templates, addressed by their index in the configuration."""
 
     def __init__(self, waits: Sequence[Wait | None], now: float) -> None:
-        self._templates = [_Template[Q](wait, held_since=now) for wait in waits]
+        self._templates = [_Template[Q](wait, blocked_since=now) for wait in waits]
         for template in self._templates:
             template.report_at = now + HELD_REPORT_AFTER_S
         self._users: dict[Q, set[int]] = {}
         self._changed = set(range(len(waits)))
         self._unrendered = len(waits)
         self.has_dropped = False
-        """Whether ``wanted`` has shrunk; for the caller to clear."""
+        """Whether ``wanted`` has shrunk. The caller resets this flag."""
 
     def changed(self, query: Q, now: float) -> bool:
-        """Take note that ``query`` has a new answer (or its first).
+        """Record that ``query`` has a new result, or its first.
 
-        Returns whether a template may be due, now or by its timer.
+        Returns whether a template might be due, now or when its timer expires.
         """
         may_be_due = False
         for index in self._users.get(query, ()):
@@ -85,7 +87,7 @@ class Engine(Generic[Q]):
         return may_be_due
 
     def touch(self, index: int, now: float) -> None:
-        """Ask for a render although no query changed (a watched file did)."""
+        """Schedule a render because a watched file, rather than a query, changed."""
         self._touch(index, self._templates[index], now)
 
     def _touch(self, index: int, template: _Template[Q], now: float) -> None:
@@ -119,12 +121,12 @@ class Engine(Generic[Q]):
         template.first_change = None
         self._changed.discard(index)
         if outcome.complete:
-            template.held_since = None
+            template.blocked_since = None
             if not template.is_rendered:
                 template.is_rendered = True
                 self._unrendered -= 1
-        elif template.held_since is None:
-            template.held_since = now
+        elif template.blocked_since is None:
+            template.blocked_since = now
             template.report_at = now + HELD_REPORT_AFTER_S
         causes = tuple(template.causes)
         template.causes = {}
@@ -138,31 +140,31 @@ class Engine(Generic[Q]):
             self.has_dropped = True
 
     def wanted(self) -> set[Q]:
-        """Return every query some template needs; all others may be dropped."""
+        """Return the queries that any template needs; all others can be dropped."""
         return set(self._users)
 
     def is_rendered(self, index: int) -> bool:
-        """Whether a template was complete once."""
+        """Return whether a template has been rendered completely at least once."""
         return self._templates[index].is_rendered
 
     def due_at(self, index: int) -> float | None:
-        """Return when a template is to be rendered; ``None`` for nothing to do."""
+        """Return when a template's next render is due, or ``None`` if none is."""
         return self._templates[index].due_at()
 
     def all_rendered(self) -> bool:
-        """Whether each template was complete once."""
+        """Return whether every template has been rendered completely at least once."""
         return self._unrendered == 0
 
     def is_idle(self) -> bool:
-        """Whether every template is rendered and no change is outstanding."""
+        """Return whether every template is rendered and no change is outstanding."""
         return self._unrendered == 0 and not self._changed
 
     def all_fetched(self) -> bool:
-        """Whether no template waits for a first answer or for a render."""
+        """Return whether no template is waiting for a first result or for a render."""
         return not self._changed and not any(t.waiting for t in self._templates)
 
     def missing(self) -> dict[int, frozenset[Q]]:
-        """Return, by template, what is absent or not yet answered."""
+        """Return the missing or pending queries of each blocked template, by index."""
         return {
             index: template.missing | template.waiting
             for index, template in enumerate(self._templates)
@@ -170,29 +172,35 @@ class Engine(Generic[Q]):
         }
 
     def held_for(self, now: float) -> float:
-        """Return for how many seconds the longest held template is held."""
-        since = [t.held_since for t in self._templates if t.held_since is not None]
+        """Return the longest time, in seconds, that any template has been blocked."""
+        since = [
+            t.blocked_since for t in self._templates if t.blocked_since is not None
+        ]
         return max((now - at for at in since), default=0.0)
 
     def reports(self, now: float) -> dict[int, frozenset[Q]]:
-        """Return the held templates to tell the user about now, with their needs."""
+        """Return the blocked templates that are due for a warning, with their
+        queries.
+        """
         due: dict[int, frozenset[Q]] = {}
         for index, template in enumerate(self._templates):
             needs = template.missing | template.waiting
-            if template.held_since is None or not needs or template.report_at > now:
+            if template.blocked_since is None or not needs or template.report_at > now:
                 continue
             template.report_at = now + HELD_REPORT_EVERY_S
             due[index] = needs
         return due
 
     def next_timer(self) -> float | None:
-        """Return when ``due`` or ``reports`` may next have something; may be past."""
+        """Return when the next render or warning is due; the time can be in the
+        past.
+        """
         times = [
             at
             for index in self._changed
             if (at := self._templates[index].due_at()) is not None
         ]
-        times += [t.report_at for t in self._templates if t.held_since is not None]
+        times += [t.report_at for t in self._templates if t.blocked_since is not None]
         return min(times, default=None)
 
     def users(self, query: Q) -> Iterable[int]:

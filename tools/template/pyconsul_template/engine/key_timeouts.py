@@ -1,4 +1,4 @@
-"""Small looks of the runner: at files, at names, at how long a key may be absent."""
+"""Timeouts for missing keys, and formatting of the queries that block a template."""
 
 from __future__ import annotations
 
@@ -7,21 +7,23 @@ from collections.abc import Iterable, Mapping
 from pyconsul_template.data.source import Entry, describe
 
 NAMES_MAX = 20
-"""Missing things named in one message."""
+"""Maximum number of missing queries to list in one message."""
 
 
 def named(entries: Iterable[Entry]) -> str:
-    """Return the entries' names in order, not too many of them."""
+    """Return a sorted, comma-separated list of up to ``NAMES_MAX`` query
+    descriptions.
+    """
     names = sorted(describe(entry.query) for entry in entries)
     more = len(names) - NAMES_MAX
     return ", ".join(names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 class Limits:
-    """How long keys may be absent: ``key(..., timeout=...)``. Times in seconds."""
+    """Tracks the deadlines set by ``key(..., timeout=...)``. Times are in seconds."""
 
     def __init__(self) -> None:
-        """No key has a limit."""
+        """Start without deadlines."""
         self._at: dict[tuple[int, Entry], tuple[float, float]] = {}
 
     def note(
@@ -31,7 +33,9 @@ class Limits:
         limits: Mapping[Entry, float],
         now: float,
     ) -> None:
-        """Take what a template's render missed, and what of it has a limit."""
+        """Start deadlines for a template's missing keys, and clear those of found
+        keys.
+        """
         for key in [
             key for key in self._at if key[0] == index and key[1] not in absent
         ]:
@@ -41,13 +45,15 @@ class Limits:
                 self._at.setdefault((index, entry), (now + limit_s, limit_s))
 
     def passed(self, now: float) -> str:
-        """Return what is absent for too long, empty when nothing is."""
+        """Describe the keys whose deadline has passed; return ``""`` if there are
+        none.
+        """
         late = {e: limit for (_, e), (at, limit) in self._at.items() if at <= now}
         return "; ".join(
-            f"{describe(entry.query)} is absent for {limit:g}s"
+            f"{describe(entry.query)} has been missing for {limit:g}s"
             for entry, limit in late.items()
         )
 
     def next_timer(self) -> float | None:
-        """Return when the next limit is over."""
+        """Return the earliest deadline, or ``None`` if there is none."""
         return min((at for at, _ in self._at.values()), default=None)

@@ -1,7 +1,7 @@
-"""The shell around the engine: views wake it, it renders, writes and runs commands.
+"""The I/O driver of the engine: render on view changes, write files and run commands.
 
-One pass renders every template that is due, replaces the files that differ,
-and then runs each distinct command of those once, in the configuration's order.
+One pass renders every template that is due and replaces the files that differ. It then
+runs each distinct command of those templates once, in configuration order.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from pyconsul_template.settings.plans import Settings
 log = logging.getLogger("pyconsul_template")
 
 OUTAGE_CHECK_S = 2.0
-"""How often folders of templates are looked at, and failing queries reported."""
+"""Seconds between scans of template directories and reports of failing queries."""
 
 
 class Runner:
@@ -50,19 +50,19 @@ class Runner:
         on_fetched: Callable[[], None] = lambda: None,
         on_pass: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """Prepare nothing yet.
+        """Set up the runner; ``prepare`` compiles the templates later.
 
-        ``on_fetched`` is told when all data came once; ``on_pass``, after each
-        pass from the one that completed the last template, what the changed
-        files do to the children: ``none``, ``reload`` or ``restart``.
+        ``on_fetched`` is called when all data has arrived. Once every template has been
+        rendered, ``on_pass`` is called after each pass with the action that the changed
+        files require of the children: ``none``, ``reload`` or ``restart``.
         """
         self._on_fetched = on_fetched
         self._on_pass = on_pass
         self._settings = settings
-        self._limits = Limits()
+        self._key_timeouts = Limits()
         self._listings: dict[Path, frozenset[str]] = {}
         self.on_folder: Callable[[], None] = lambda: None
-        """Called when a folder of templates has other files."""
+        """Called when files are added to or removed from a template directory."""
         self._wake = anyio.Event()
         self._views: ViewsLike | None = None
         self._source: Source | None = None
@@ -76,19 +76,21 @@ class Runner:
         self._outage = False
         self._checks_at = 0.0
         self._failures: dict[Query, int] = {}
-        self._given_up: str | None = None
+        self._fatal_error: str | None = None
         self.goes_on = False
-        """Whether the files are there from a run before the last reload."""
+        """Whether the files were already rendered by a run before the last reload."""
         self.renders = 0
-        """Renders done, complete or not."""
+        """The number of renders, including incomplete ones."""
 
     @property
     def settings(self) -> Settings:
-        """What is run."""
+        """The settings of this run."""
         return self._settings
 
     def changed(self, query: Query) -> None:
-        """Note a change of a view; wakes the runner in the same loop turn."""
+        """Record a view's change and wake the runner in the same event loop
+        iteration.
+        """
         entry = None if self._source is None else self._source.find(query)
         if entry is None:
             return
@@ -97,22 +99,24 @@ class Runner:
             self._wake.set()
 
     def failed(self, query: Query, error: Exception) -> None:
-        """Note a question without an answer; too many in a row end the run."""
+        """Record a failed request; too many consecutive failures abort the run."""
         self._failures[query] = failures = self._failures.get(query, 0) + 1
         if self._settings.attempts and failures >= self._settings.attempts:
-            self._given_up = f"{describe(query)}: given up after {failures}: {error}"
+            self._fatal_error = (
+                f"{describe(query)}: gave up after {failures} attempts: {error}"
+            )
             if self._views is not None:
-                self._views.keep(set())  # Nothing is asked once more.
+                self._views.keep(set())  # Prevent any further request.
             self._wake.set()
 
     def failures(self, query: Query) -> int:
-        """Return how often in a row a query was not answered, up to now."""
+        """Return the current number of consecutive failures of a query."""
         found = None if self._source is None else self._source.find(query)
         is_failing = found is not None and found.view.error is not None
         return self._failures.get(query, 0) if is_failing else 0
 
     def follow(self, last: Runner) -> None:
-        """Go on where the runner before a reload was stopped."""
+        """Take over the state of the runner that a configuration reload replaced."""
         self.goes_on = last.goes_on or last.engine.all_rendered()
         self.delivery.child_action = last.delivery.child_action
         self.delivery.variables.follow(last.delivery.variables)
@@ -121,7 +125,7 @@ class Runner:
         self._wake.set()
 
     async def watch_files(self) -> None:
-        """Notice changes of the files that templates are made of, or read."""
+        """Watch the templates' source files and the files that they read."""
         self._files.add(folder.path for folder in self._settings.folders)
         await self._files.tell(self._note_files)
 
@@ -145,14 +149,14 @@ class Runner:
         assert self._source is not None
         self._views.keep(self._source.keep(self.engine.wanted()))
 
-    def _parts(self, template: TemplateLike) -> frozenset[Path]:
-        """Return the files the template itself is made of."""
+    def _watched_sources(self, template: TemplateLike) -> frozenset[Path]:
+        """Return the template's source files, if template watching is enabled."""
         return template.parts() if self._settings.watch_templates else frozenset()
 
     async def run(self) -> None:
-        """Render for ever, or with ``once`` until all is rendered.
+        """Render indefinitely or, with ``once``, until every template is rendered.
 
-        Raises ``RunError`` or ``TemplateError`` when the run cannot go on.
+        Raises ``RunError`` or ``TemplateError`` on a fatal error.
         """
         try:
             await self._run()
@@ -173,7 +177,9 @@ class Runner:
             with anyio.fail_after(timeout):
                 await self._loop()
         except TimeoutError:
-            raise RunError(f"no end after {timeout:g}s; {self._needs()}") from None
+            raise RunError(
+                f"timed out after {timeout:g}s; {self._describe_blocked()}"
+            ) from None
 
     async def _loop(self) -> None:
         while True:
@@ -194,9 +200,9 @@ class Runner:
                 with anyio.move_on_after(delay):
                     await self._wake.wait()
             else:
-                # Let the views' tasks run even when passes follow one another.
+                # Yield to the views' tasks even when passes run back to back.
                 await anyio.lowlevel.checkpoint()
-            self._look_around()
+            self._housekeeping()
 
     # One pass
 
@@ -221,15 +227,15 @@ class Runner:
             self.engine.rendered(index, template.failed(), now)
             state.error = str(error)
             had_output = state.rendered_at or self.goes_on
-            may_pass = isinstance(error, DataError) and had_output
-            if self._settings.once or (plan.error_fatal and not may_pass):
+            is_recoverable = isinstance(error, DataError) and had_output
+            if self._settings.once or (plan.error_fatal and not is_recoverable):
                 raise error from None
-            log.error("%s; the old output stays", error)
+            log.error("%s; keeping the previous output", error)
             return
         finally:
-            self._files.add(template.files() | self._parts(template))
+            self._files.add(template.files() | self._watched_sources(template))
         causes = self.engine.rendered(index, made.outcome, now)
-        self._limits.note(index, made.outcome.missing, template.limits(), now)
+        self._key_timeouts.note(index, made.outcome.missing, template.limits(), now)
         is_first = not state.rendered_at
         if made.outcome.complete:
             state.rendered_at = time.time()
@@ -240,13 +246,13 @@ class Runner:
 
         await self.delivery.take(index, made, causes, is_first=is_first)
 
-    # What time brings
+    # Timers
 
     def _next_timer(self) -> float:
         timers = (
             self.engine.next_timer(),
             self.delivery.next_timer(self.engine),
-            self._limits.next_timer(),
+            self._key_timeouts.next_timer(),
         )
         times = [self._checks_at, *(timer for timer in timers if timer is not None)]
         if self._settings.missing_timeout_s:
@@ -256,17 +262,19 @@ class Runner:
                 times.append(now + self._settings.missing_timeout_s - held)
         return min(times)
 
-    def _look_around(self) -> None:
-        """Do what is due by the clock: reports, outages, watched files."""
+    def _housekeeping(self) -> None:
+        """Do periodic work: report blocked templates and outages, and check watched
+        files.
+        """
         now = anyio.current_time()
-        if self._given_up is not None:
-            raise RunError(self._given_up)
+        if self._fatal_error is not None:
+            raise RunError(self._fatal_error)
         for index, needs in self.engine.reports(now).items():
             name = self._settings.templates[index].name
             log.warning("%s waits for %s", name, named(needs))
         changed, self._changed_files = self._changed_files, set()
         if changed or now >= self._checks_at:
-            self._look_at_folders()
+            self._scan_directories()
         for path in changed:
             self._file_changed(path, now)
         if now >= self._checks_at:
@@ -275,12 +283,12 @@ class Runner:
 
     def _file_changed(self, path: Path, now: float) -> None:
         for index, template in enumerate(self._templates):
-            if path in self._parts(template):
-                self._open_again(index, now)
+            if path in self._watched_sources(template):
+                self._reload_template(index, now)
             elif path in template.files():
                 self.engine.touch(index, now)
 
-    def _look_at_folders(self) -> None:
+    def _scan_directories(self) -> None:
         for folder in self._settings.folders:
             if not self._settings.watch_templates:
                 return
@@ -291,10 +299,10 @@ class Runner:
                 continue
             if found != self._listings.get(folder.path, folder.found):
                 self._listings[folder.path] = found
-                log.warning("%s: templates came or went", folder.path)
+                log.warning("%s: templates were added or removed", folder.path)
                 self.on_folder()
 
-    def _open_again(self, index: int, now: float) -> None:
+    def _reload_template(self, index: int, now: float) -> None:
         assert self._source is not None
         plan = self._settings.templates[index]
         try:
@@ -303,10 +311,10 @@ class Runner:
             self.states[index].source_error = str(error)
             if self._settings.dies_on_reload_error:
                 raise
-            log.error("%s; the old template stays in use", error)
+            log.error("%s; keeping the previous template", error)
             return
         self.states[index].source_error = ""
-        log.warning("%s: the template was read again", plan.name)
+        log.warning("%s: the template was reloaded", plan.name)
         self.engine.touch(index, now)
 
     def _report_outage(self) -> None:
@@ -316,25 +324,26 @@ class Runner:
         self._failures = {q: n for q, n in self._failures.items() if q in failing}
         if errors and not self._outage:
             log.warning(
-                "%d of %d queries fail, files stay as they are; for one: %s",
+                "%d of %d queries are failing, output files are not updated; first "
+                "error: %s",
                 *(len(errors), len(wanted), errors[0]),
             )
         elif self._outage and not errors:
-            log.warning("all queries are answered again")
+            log.warning("all queries succeed again")
         self._outage = bool(errors)
 
     def _give_up_on_missing(self) -> None:
         settings, engine = self._settings, self.engine
         if settings.fail_on_missing and engine.all_fetched() and engine.missing():
-            raise RunError(self._needs())
+            raise RunError(self._describe_blocked())
         limit = settings.missing_timeout_s
         if limit and engine.held_for(anyio.current_time()) >= limit:
-            raise RunError(f"given up after {limit:g}s; {self._needs()}")
-        if late := self._limits.passed(anyio.current_time()):
-            raise RunError(f"given up: {late}")
+            raise RunError(f"gave up after {limit:g}s; {self._describe_blocked()}")
+        if late := self._key_timeouts.passed(anyio.current_time()):
+            raise RunError(f"gave up: {late}")
 
-    def _needs(self) -> str:
-        """Return what each held template waits for."""
+    def _describe_blocked(self) -> str:
+        """Describe the data that each blocked template is waiting for."""
         parts = [
             f"{self._settings.templates[index].name} waits for {named(needs)}"
             for index, needs in self.engine.missing().items()

@@ -1,7 +1,7 @@
-"""Functions few templates use: CSV, order, the filters of Ansible, networks.
+"""Rarely used functions: CSV, sorting, Ansible's filters and IP addresses.
 
-Imported when a template names one of them (``on_demand``). A wrong value raises
-``HelperError`` with the function's name.
+This module is imported when a template mentions one of them (``on_demand``). An invalid
+value raises ``HelperError`` with the function's name.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ INDENT_MAX = 16
 def parse_csv(
     *given: str, header: bool = False, delimiter: str = ""
 ) -> list[list[str]] | list[dict[str, str]]:
-    """Return the rows of a CSV text, the last argument, as lists of texts.
+    """Parse the last argument as CSV and return its rows as lists of strings.
 
-    With ``header`` each row is a map by the names in the first one. In a Go
-    template the word ``"header"`` and the delimiter stand before the text.
+    With ``header``, each row is a map keyed by the first row. In a Go template, the
+    word ``"header"`` and the delimiter come before the text.
     """
     if not given:
-        raise HelperError("parse_csv: want a text")
+        raise HelperError("parse_csv: missing the text argument")
     *words, text = given
     for word in words:
         if word == "header":
@@ -43,7 +43,7 @@ def parse_csv(
             delimiter = word
     delimiter = delimiter or ","
     if len(delimiter) != 1 or delimiter in '"\r\n':
-        raise HelperError(f"parse_csv: {delimiter!r} is no delimiter")
+        raise HelperError(f"parse_csv: {delimiter!r} is not a valid delimiter")
     try:
         rows = [
             row
@@ -71,25 +71,25 @@ def parse_csv(
 
 
 def sort_by(names: str, values: Any) -> list[Any]:
-    """Return a list ordered by fields, ``"node,-port"``: a minus is descending.
+    """Sort a list by fields, such as ``"node,-port"``; a minus sorts descending.
 
-    ``meta.zone`` is a field of a field. What has none comes first, then numbers,
-    then texts; what is equal stays in its order.
+    ``meta.zone`` selects a nested field. Missing values sort first, then numbers, then
+    strings. The sort is stable.
     """
     if isinstance(values, str | Mapping) or not isinstance(values, Iterable):
         kind = type(cast("object", values)).__name__
-        raise HelperError(f"sort_by: a {kind} is no list")
+        raise HelperError(f"sort_by: a {kind} is not a list")
     found = list(cast("Iterable[Any]", values))
     for word in reversed(names.split(",")):
         path = word.strip().removeprefix("-").split(".")
         found.sort(
-            key=lambda value: _place(_inside(value, path)),
+            key=lambda value: _sort_key(_nested_field(value, path)),
             reverse=word.strip().startswith("-"),
         )
     return found
 
 
-def _inside(value: Any, path: list[str]) -> Any:
+def _nested_field(value: Any, path: list[str]) -> Any:
     for name in path:
         if isinstance(value, Mapping):
             value = cast("Mapping[str, Any]", value).get(name)
@@ -103,7 +103,7 @@ def _inside(value: Any, path: list[str]) -> Any:
     return value
 
 
-def _place(value: Any) -> tuple[int, float, str]:
+def _sort_key(value: Any) -> tuple[int, float, str]:
     if value is None:
         return 0, 0, ""
     if isinstance(value, int | float):
@@ -111,31 +111,33 @@ def _place(value: Any) -> tuple[int, float, str]:
     return 2, 0, str(value)
 
 
-# As Ansible has them: the value first
+# Ansible's filters, which take the value as their first argument
 
 
 def from_json(value: str) -> Any:
-    """Return the value of a JSON text."""
+    """Parse a JSON string."""
     return parse_json(value)
 
 
 def from_yaml(value: str) -> Any:
-    """Return the value of a YAML text, an empty map for an empty one."""
+    """Parse a YAML string; an empty string gives an empty map."""
     from pyconsul_client.formats.yaml_load import parse_yaml
 
     return parse_yaml(value)
 
 
 def to_nice_json(value: Any, indent: int = 4, sort_keys: bool = True) -> str:
-    """Return JSON for people."""
+    """Return indented, human-readable JSON."""
     if not 0 <= indent <= INDENT_MAX:
-        raise HelperError(f"to_nice_json: indent {indent} is not to {INDENT_MAX}")
+        raise HelperError(
+            f"to_nice_json: indent {indent} is not between 0 and {INDENT_MAX}"
+        )
     plain = json.loads(HELPERS["to_unescaped_json"](value)) if sort_keys else value
     return json.dumps(plain, indent=indent, sort_keys=sort_keys, ensure_ascii=False)
 
 
 def to_nice_yaml(value: Any) -> str:
-    """Return YAML, with a line end."""
+    """Return YAML with a trailing newline."""
     return HELPERS["to_yaml"](value) + "\n"
 
 
@@ -176,7 +178,7 @@ def regex_search(
     ignorecase: bool = False,
     multiline: bool = False,
 ) -> str | list[str | None] | None:
-    """Return the first match, or its groups ``'\\1'`` as a list; ``None`` for none."""
+    r"""Return the first match, a list of its ``groups`` (``'\1'``), or ``None``."""
 
     def compute() -> str | list[str | None] | None:
         regex = compile_python(pattern, _flags(ignorecase, multiline))
@@ -201,7 +203,7 @@ def regex_search(
 def regex_findall(
     value: str, pattern: str, *, ignorecase: bool = False, multiline: bool = False
 ) -> list[Any]:
-    """Return all matches, or where the pattern has groups those of each."""
+    """Return all matches or, if the pattern has groups, the groups of each match."""
     flags = _flags(ignorecase, multiline)
 
     def compute() -> list[Any]:
@@ -215,12 +217,12 @@ def regex_findall(
 
 
 def b64encode(value: str) -> str:
-    """Return base64."""
+    """Encode a string as base64."""
     return HELPERS["base64_encode"](value)
 
 
 def b64decode(value: str) -> str:
-    """Return the text of base64."""
+    """Decode a base64 string."""
     return HELPERS["base64_decode"](value)
 
 
@@ -259,11 +261,12 @@ _IP_TESTS: Mapping[str, Callable[[Ip], bool]] = {
 
 
 def ipaddr(value: Any, query: str | int = "") -> Any:
-    """Return what ``query`` asks of an address or network, ``None`` when it is none.
+    """Filter or query an IP address or network, like Ansible's ``ipaddr``.
 
-    A list gives those of its elements that are right. Without a query, or with
-    ``ipv4``, ``private`` and the like, that is the value itself; a network keeps
-    those in it; a number is so many-th address of the value's network.
+    An invalid value gives ``None``, and a list gives the results for its matching
+    elements. No query, or a test such as ``ipv4`` or ``private``, returns a matching
+    value unchanged. A network query keeps the addresses inside it. An integer selects
+    the n-th address of the value's network.
     """
     if not isinstance(value, str) and isinstance(value, Iterable):
         items = cast("Iterable[Any]", value)
@@ -273,10 +276,10 @@ def ipaddr(value: Any, query: str | int = "") -> Any:
         ip = ipaddress.ip_interface(str(value))
     except ValueError:
         return None
-    return _ip_answer(str(value), ip, query)
+    return _query_ip(str(value), ip, query)
 
 
-def _ip_answer(value: str, ip: Ip, query: str | int) -> Any:
+def _query_ip(value: str, ip: Ip, query: str | int) -> Any:
     if isinstance(query, int):
         try:
             return f"{ip.network[query]}/{ip.network.prefixlen}"
@@ -289,5 +292,7 @@ def _ip_answer(value: str, ip: Ip, query: str | int) -> Any:
     try:
         network = ipaddress.ip_network(query)
     except ValueError:
-        raise HelperError(f"ipaddr: {query!r} is no query and no network") from None
+        raise HelperError(
+            f"ipaddr: {query!r} is neither a query nor a network"
+        ) from None
     return value if ip.version == network.version and ip.ip in network else None

@@ -1,4 +1,4 @@
-"""Times by Go's layouts, such as ``2006-01-02T15:04:05Z07:00``."""
+"""Parse and format times with Go layouts, such as ``2006-01-02T15:04:05Z07:00``."""
 
 from __future__ import annotations
 
@@ -107,9 +107,9 @@ _WORDS = {
 
 
 def parsed(layout: str, text: str, zone: tzinfo | None = UTC) -> datetime:
-    """Return the time that ``text`` gives by a layout; raises ``ValueError``.
+    """Parse ``text`` with a Go layout; raise ``ValueError`` if it does not match.
 
-    ``zone`` is that of a text without one; ``None`` is the machine's own.
+    ``zone`` applies if the text has no time zone; ``None`` means the local zone.
     """
     pattern, at = "", 0
     fields: dict[str, str] = {}
@@ -120,12 +120,12 @@ def parsed(layout: str, text: str, zone: tzinfo | None = UTC) -> datetime:
         fields[f"f{number}"] = kind
         pattern += f"(?P<f{number}>{digits})"
         if match[0] in ("05", "5"):
-            # As in Go, digits behind the seconds need no place in the layout.
+            # As in Go, fractional seconds are accepted even if the layout has none.
             pattern += r"(?P<more>[.,]\d+)?" if "more" not in fields else ""
             fields["more"] = "fraction"
     found = re.fullmatch(pattern + re.escape(layout[at:]), text, re.ASCII)
     if found is None:
-        raise ValueError(f"{text!r} is no time by the layout {layout!r}")
+        raise ValueError(f"{text!r} does not match the time layout {layout!r}")
     given = {kind: found[name] for name, kind in fields.items() if found[name]}
     moment = _moment(given)
     offset = given.get("offset")
@@ -171,7 +171,7 @@ def _moment(given: dict[str, str]) -> datetime:
 
 
 def formatted(moment: datetime, layout: str) -> str:
-    """Return a time by a layout."""
+    """Format a time with a Go layout."""
 
     def element(match: re.Match[str]) -> str:
         text = match[0]

@@ -1,4 +1,4 @@
-"""Lists as maps of lists: by tag, by port, by key, by metadata."""
+"""Group lists into maps by tag, port, key or metadata."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from msgspec.structs import replace
 
 
 class HelperError(Exception):
-    """A helper was given a value it cannot take."""
+    """A template helper was called with an invalid value."""
 
 
 def parse_int(text: str) -> int:
-    """Return a whole number, 0 for an empty text."""
+    """Parse a signed 64-bit integer; an empty string gives 0."""
     is_right = re.fullmatch(r"[+-]?[0-9]{1,19}|", text)
     if not is_right or not -(1 << 63) <= int(text or "0") < 1 << 63:
-        raise HelperError(f"parse_int: {text!r} is no whole number")
+        raise HelperError(f"parse_int: {text!r} is not an integer")
     return int(text or "0")
 
 
 def by_tag(instances: Iterable[Any]) -> dict[str, list[Any]]:
-    """Return services or instances by tag, tags sorted."""
+    """Group services or instances by tag, with the tags sorted."""
     groups: dict[str, list[Any]] = {}
     for instance in instances:
         for tag in instance.tags:
@@ -31,7 +31,7 @@ def by_tag(instances: Iterable[Any]) -> dict[str, list[Any]]:
 
 
 def by_port(instances: Iterable[Any]) -> dict[int, list[Any]]:
-    """Return instances by port, ports sorted."""
+    """Group instances by port, with the ports sorted."""
     groups: dict[int, list[Any]] = {}
     for instance in instances:
         groups.setdefault(instance.port, []).append(instance)
@@ -39,7 +39,9 @@ def by_port(instances: Iterable[Any]) -> dict[int, list[Any]]:
 
 
 def by_key(pairs: Iterable[Any]) -> dict[str, dict[str, Any]]:
-    """Return pairs by top folder, then by the rest of the key, which is theirs."""
+    """Group KV pairs by their first path segment, and remove it from each pair's
+    key.
+    """
     groups: dict[str, dict[str, Any]] = {}
     for pair in pairs:
         top, slash, rest = pair.key.partition("/")
@@ -51,10 +53,11 @@ def by_key(pairs: Iterable[Any]) -> dict[str, dict[str, Any]]:
 def by_meta(
     names: str, instances: Iterable[Any], *, raw: bool = False
 ) -> dict[str, list[Any]]:
-    """Return instances by service metadata ``"zone,weight|int"``, joined with ``_``.
+    """Group instances by service metadata fields, such as ``"zone,weight|int"``.
 
-    What is no letter or digit becomes ``_``; not with ``raw``, or for one name
-    ``"zone|raw"``, where a missing value is empty.
+    The group key joins the values with ``_`` and replaces characters other than letters
+    and digits with ``_``. ``raw``, or ``"zone|raw"`` for one field, keeps values
+    unchanged and makes a missing value empty.
     """
     groups: dict[str, list[Any]] = {}
     for instance in instances:

@@ -1,10 +1,10 @@
-"""Helper functions of templates: pure values in, values out.
+"""Pure helper functions for templates.
 
-Each is registered once, in consul-template's argument order (the value last), and
-serves both as a function, ``split(",", s)``, and as a filter, ``s | split(",")``.
-``HELPERS`` has them under their Python names, ``aliases`` adds consul-template's
-camelCase ones. A wrong value raises ``HelperError`` with the helper's name.
-Source: consul-template's documented helpers.
+Each helper is registered once, in consul-template's argument order (the value last). It
+works both as a function, ``split(",", s)``, and as a filter, ``s | split(",")``.
+``HELPERS`` has the Python names, and ``camel_case`` gives consul-template's names. An
+invalid value raises ``HelperError`` with the helper's name. Source: consul-template's
+documented helpers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ REPEAT_MAX = 100_000
 
 
 def _plain(value: object) -> Any:
-    """Return ``value`` as JSON's own types, keys as in consul-template."""
+    """Convert a value to built-in JSON types, with consul-template's field names."""
     return msgspec.to_builtins(
         value, str_keys=True, enc_hook=lambda other: _iterated(other)
     )
@@ -78,12 +78,12 @@ def to_json_pretty(value: object) -> str:
 
 
 def to_unescaped_json(value: object) -> str:
-    """Return compact JSON with ``<>&`` as they are."""
+    """Return compact JSON without escaping ``<>&``."""
     return _to_json(value, indent=None, escape=False)
 
 
 def to_unescaped_json_pretty(value: object) -> str:
-    """Return JSON indented by two with ``<>&`` as they are."""
+    """Return JSON indented by two spaces, without escaping ``<>&``."""
     return _to_json(value, indent=2, escape=False)
 
 
@@ -92,7 +92,7 @@ def _to_yaml(value: object) -> str:
 
 
 def _with_lists(value: Any) -> Any:
-    """Return JSON's own types with lists for the tuples of records."""
+    """Replace the tuples in a JSON-like value with lists, recursively."""
     if isinstance(value, dict):
         found = cast("dict[str, Any]", value)
         return {key: _with_lists(item) for key, item in found.items()}
@@ -102,7 +102,7 @@ def _with_lists(value: Any) -> Any:
 
 
 def parse_json(text: str) -> Any:
-    """Return the value of a JSON text, ``{}`` for an empty one."""
+    """Parse a JSON string; an empty string gives ``{}``."""
     if not text:
         return {}
     try:
@@ -112,27 +112,27 @@ def parse_json(text: str) -> Any:
 
 
 def parse_bool(text: str) -> bool:
-    """Return a Go boolean (``1 t true 0 f false``), false for an empty text."""
+    """Parse a Go boolean (``1 t true 0 f false``); an empty string gives false."""
     if text in ("1", "t", "T", "TRUE", "true", "True"):
         return True
     if text in ("", "0", "f", "F", "FALSE", "false", "False"):
         return False
-    raise HelperError(f"parse_bool: {text!r} is no boolean")
+    raise HelperError(f"parse_bool: {text!r} is not a boolean")
 
 
 def parse_uint(text: str) -> int:
-    """Return a whole number from 0, 0 for an empty text."""
+    """Parse an unsigned 64-bit integer; an empty string gives 0."""
     if not re.fullmatch(r"[0-9]{1,20}|", text) or int(text or "0") >= 1 << 64:
-        raise HelperError(f"parse_uint: {text!r} is no whole number from 0")
+        raise HelperError(f"parse_uint: {text!r} is not an unsigned integer")
     return int(text or "0")
 
 
 def parse_float(text: str) -> float:
-    """Return a number, 0 for an empty text."""
+    """Parse a float; an empty string gives 0."""
     try:
         return float(text or "0")
     except ValueError:
-        raise HelperError(f"parse_float: {text!r} is no number") from None
+        raise HelperError(f"parse_float: {text!r} is not a number") from None
 
 
 def _decoded(name: str, text: str, decode: Callable[[bytes], bytes]) -> str:
@@ -143,7 +143,7 @@ def _decoded(name: str, text: str, decode: Callable[[bytes], bytes]) -> str:
 
 
 def _one_line(raw: bytes) -> bytes:
-    """Return base64 without the line ends that are allowed in it."""
+    """Remove the line breaks that base64 input can contain."""
     return raw.replace(b"\r", b"").replace(b"\n", b"")
 
 
@@ -152,12 +152,12 @@ def _bytes(text: str) -> bytes:
 
 
 def base64_encode(text: str) -> str:
-    """Return standard base64."""
+    """Encode a string as standard base64."""
     return base64.b64encode(_bytes(text)).decode()
 
 
 def base64_decode(text: str) -> str:
-    """Return the text of standard base64."""
+    """Decode standard base64 to a string."""
     return _decoded(
         "base64_decode",
         text,
@@ -166,12 +166,12 @@ def base64_decode(text: str) -> str:
 
 
 def base64_url_encode(text: str) -> str:
-    """Return base64 in the alphabet for URLs."""
+    """Encode a string as URL-safe base64."""
     return base64.urlsafe_b64encode(_bytes(text)).decode()
 
 
 def base64_url_decode(text: str) -> str:
-    """Return the text of base64 in the alphabet for URLs."""
+    """Decode URL-safe base64 to a string."""
     return _decoded(
         "base64_url_decode",
         text,
@@ -180,12 +180,12 @@ def base64_url_decode(text: str) -> str:
 
 
 def sha256_hex(text: str) -> str:
-    """Return the SHA-256 of a text, in hexadecimal."""
+    """Return the SHA-256 digest of a string, in hexadecimal."""
     return hashlib.sha256(_bytes(text)).hexdigest()
 
 
 def md5sum(text: str) -> str:
-    """Return the MD5 of a text, in hexadecimal; a fingerprint, no protection."""
+    """Return the MD5 digest of a string, in hexadecimal. Do not use it for security."""
     return hashlib.md5(_bytes(text), usedforsecurity=False).hexdigest()
 
 
@@ -195,7 +195,7 @@ def hmac_sha256_hex(message: str, key: str) -> str:
 
 
 def split(separator: str, text: str) -> list[str]:
-    """Return the parts of a text without white space around; none of an empty one."""
+    """Strip a string and split it at ``separator``; an empty string gives no parts."""
     text = text.strip()
     if not text:
         return []
@@ -203,7 +203,7 @@ def split(separator: str, text: str) -> list[str]:
 
 
 def join(separator: str, values: Iterable[object]) -> str:
-    """Return the values as one text."""
+    """Convert the values to strings and join them with a separator."""
     return separator.join(str(value) for value in values)
 
 
@@ -279,7 +279,7 @@ def _python_replacement(text: str) -> str:
 
 
 def indent(spaces: int, text: str) -> str:
-    """Return the text with every line that is not empty moved right."""
+    """Indent every non-empty line by ``spaces`` spaces."""
     if not 0 <= spaces <= INDENT_MAX:
         raise HelperError(f"indent: {spaces} is not from 0 to {INDENT_MAX}")
     pad = " " * spaces
@@ -290,12 +290,12 @@ def loop(start: int | str, stop: int | str | None = None) -> range:
     """Return the numbers up to ``start``, or from ``start`` up to ``stop``."""
     first, last = (0, int(start)) if stop is None else (int(start), int(stop))
     if last - first > REPEAT_MAX:
-        raise HelperError(f"loop: over {REPEAT_MAX} turns")
+        raise HelperError(f"loop: over {REPEAT_MAX} iterations")
     return range(first, last)
 
 
 def contains(value: object, values: Any) -> bool:
-    """Return whether a list, map or text has ``value``."""
+    """Return whether a list, map or string contains ``value``."""
     return value in values
 
 
@@ -305,7 +305,7 @@ def contains_all(needles: Iterable[object], values: Any) -> bool:
 
 
 def contains_any(needles: Iterable[object], values: Any) -> bool:
-    """Return whether a needle is among the values."""
+    """Return whether any needle is among the values."""
     return any(needle in values for needle in needles)
 
 
@@ -315,12 +315,12 @@ def contains_none(needles: Iterable[object], values: Any) -> bool:
 
 
 def contains_not_all(needles: Iterable[object], values: Any) -> bool:
-    """Return whether a needle is not among the values."""
+    """Return whether at least one needle is missing from the values."""
     return not contains_all(needles, values)
 
 
 def explode(pairs: Iterable[Any]) -> dict[str, Any]:
-    """Return pairs as nested maps, one level a key segment."""
+    """Convert KV pairs to nested maps, with one level per key segment."""
     return explode_map({pair.key: pair.value for pair in pairs})
 
 
@@ -329,20 +329,20 @@ def explode_map(flat: Mapping[str, Any]) -> dict[str, Any]:
     root: dict[str, Any] = {}
     for key, value in flat.items():
         here = root
-        *folders, leaf = [part for part in key.split("/") if part] or [""]
-        for folder in folders:
-            below = here.setdefault(folder, {})
+        *segments, leaf = [part for part in key.split("/") if part] or [""]
+        for segment in segments:
+            below = here.setdefault(segment, {})
             if not isinstance(below, dict):
                 raise HelperError(f"explode: {key} is below a key with a value")
             here = cast("dict[str, Any]", below)
         if isinstance(here.get(leaf), dict):
-            raise HelperError(f"explode: {key} is both a key and a folder")
+            raise HelperError(f"explode: {key} is both a key and a prefix")
         here[leaf] = value
     return root
 
 
 def merge_map(low: Mapping[str, Any], high: Mapping[str, Any]) -> dict[str, Any]:
-    """Return both maps as one, level by level; ``high`` wins."""
+    """Merge two maps recursively; values of ``high`` take precedence."""
     merged = dict(low)
     for key, value in high.items():
         old = merged.get(key)
@@ -356,7 +356,7 @@ def merge_map(low: Mapping[str, Any], high: Mapping[str, Any]) -> dict[str, Any]
 
 
 def merge_missing(first: Mapping[str, Any], more: Mapping[str, Any]) -> dict[str, Any]:
-    """Return both maps as one, level by level; what the first has stays."""
+    """Merge two maps recursively; values of ``first`` take precedence."""
     return merge_map(more, first)
 
 
@@ -376,7 +376,7 @@ def multiply(b: float, a: float) -> float:
 
 
 def divide(b: float, a: float) -> float:
-    """Return ``a / b``; whole numbers divide towards zero."""
+    """Return ``a / b``; integer division truncates toward zero."""
     if not b:
         raise HelperError("divide: by zero")
     if isinstance(a, int) and isinstance(b, int):
@@ -386,7 +386,7 @@ def divide(b: float, a: float) -> float:
 
 
 def modulo(b: int, a: int) -> int:
-    """Return what is left of ``a`` divided by ``b``."""
+    """Return the remainder of ``a`` divided by ``b``."""
     if not b:
         raise HelperError("modulo: by zero")
     return a - b * int(divide(b, a))
@@ -405,10 +405,10 @@ def maximum(b: float, a: float) -> float:
 def timestamp(
     layout: str = "", zone: str = "UTC", *, now: datetime | None = None
 ) -> str:
-    """Return the time: RFC 3339, ``"unix"``, or by a layout.
+    """Format the current time as RFC 3339, as ``"unix"`` or with a layout.
 
-    A layout with ``%`` is ``strftime``'s, another is Go's. ``zone`` is a name such
-    as ``Europe/Berlin``, or ``Local``.
+    A layout that contains ``%`` is a ``strftime`` format; any other is a Go layout.
+    ``zone`` is a name such as ``Europe/Berlin``, or ``Local``.
     """
     from pyconsul_template.functions import gotime
 
@@ -423,7 +423,9 @@ def timestamp(
 
 
 def zone_named(name: str) -> tzinfo | None:
-    """Return a time zone, ``None`` for ``Local``; HelperError for an unknown one."""
+    """Return a time zone, or ``None`` for ``Local``; raise ``HelperError`` if
+    unknown.
+    """
     if name == "Local":
         return None
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -455,9 +457,11 @@ HELPERS: Mapping[str, Callable[..., Any]] = {
     },
 }
 FUNCTIONS_ONLY = frozenset({"loop", "timestamp"})
-"""Helpers without a value to filter."""
+"""Helpers that take no input value and so cannot be filters."""
 JINJA_FILTERS = frozenset({"join", "indent", "trim"})
-"""Names that stay Jinja2's as filters; as functions they are consul-template's."""
+"""Names that keep Jinja2's meaning as filters but have consul-template's as
+functions.
+"""
 _CAPITALS = {"json": "JSON", "yaml": "YAML", "url": "URL", "sha256": "SHA256"}
 
 
@@ -468,7 +472,9 @@ def camel_case(name: str) -> str:
 
 
 def as_filter(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return ``function`` taking its last argument first, as filters do."""
+    """Wrap ``function`` as a Jinja2 filter, passing the piped value as last
+    argument.
+    """
 
     def apply(value: Any, *args: Any, **kwargs: Any) -> Any:
         return function(*args, value, **kwargs)

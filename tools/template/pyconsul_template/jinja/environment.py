@@ -1,8 +1,9 @@
-"""The Jinja2 environment of templates: its sandbox, quick about our own records.
+"""The sandboxed Jinja2 environment, with a fast path for record fields.
 
-A template of thousands of lines reads a field or two a line, so reading one is
-compiled to an attribute of the record with what the sandbox does as the other
-case. Fields are only data: there is nothing to guard.
+A large template reads one or two fields on each of thousands of lines. A field read
+therefore compiles to a direct attribute access on known record types, and falls back to
+the sandbox for other values. Record fields are plain data, so they need no sandbox
+check.
 """
 
 from __future__ import annotations
@@ -38,13 +39,17 @@ RECORDS: tuple[type[Struct], ...] = (
     HealthCheck,
 )
 COMPILED_MAX = 64
-"""Compiled templates kept, by their text."""
-_TEXTS = frozenset((*RECORDS, Pending, str, int, float, bool, type(None), list, dict))
-"""What most printed values are; others are looked at."""
+"""Maximum number of compiled templates in the cache, which is keyed by their text."""
+_PRINTABLE_TYPES = frozenset(
+    (*RECORDS, Pending, str, int, float, bool, type(None), list, dict)
+)
+"""Common types that are safe to print; values of other types go through
+``printable``.
+"""
 
 
 def _fields() -> dict[str, tuple[str, frozenset[type[Struct]]]]:
-    """Return, by spelling, a field and the records that have it under that name."""
+    """Map each field spelling to its attribute and the record types that have it."""
     found: dict[str, tuple[str, set[type[Struct]]]] = {}
     for kind in RECORDS:
         for name, field in spellings(kind).items():
@@ -59,17 +64,17 @@ _SPELLINGS = {kind: spellings(kind) for kind in RECORDS}
 
 
 class Missing(StrictUndefined):
-    """A name or key that is not there."""
+    """The strict undefined value for a missing name or key."""
 
     __slots__ = ()
 
     @property
     def is_denied(self) -> bool:
-        """Whether it is there, but not for templates."""
+        """Whether the attribute exists but the sandbox denies access to it."""
         return self._undefined_exception is not UndefinedError
 
     def softened(self) -> Undefined:
-        """Return the empty value for a missing key; itself for a denied access."""
+        """Return a lenient undefined value, or this value if access was denied."""
         if self.is_denied:
             return self
         return Undefined(
@@ -78,7 +83,7 @@ class Missing(StrictUndefined):
 
 
 class _Generator(CodeGenerator):
-    """Compiles attributes that records have to reads of the field."""
+    """A Jinja2 code generator with fast paths for fields, calls, output and loops."""
 
     _loops = 0
 
@@ -95,7 +100,7 @@ class _Generator(CodeGenerator):
             self.visit(argument, frame)
             self.write(", ")
         self.write(")")
-        self.writeline("_t = environment.kept.get(_k)")
+        self.writeline("_t = environment.loop_cache.get(_k)")
         self.writeline("if _t is not None and _t[0] is _l:")
         self.indent()
         self.writeline("yield _t[1]")
@@ -115,7 +120,7 @@ class _Generator(CodeGenerator):
         self.blockvisit(node.body, inner)
         self.outdent()
         self.leave_frame(inner)
-        self.writeline("yield environment.kept.keep(_k, _l, _w)")
+        self.writeline("yield environment.loop_cache.keep(_k, _l, _w)")
         self.outdent()
 
     def visit_Getattr(self, node: Getattr, frame: Frame) -> None:
@@ -123,7 +128,7 @@ class _Generator(CodeGenerator):
         if known is None or self.environment.is_async:
             super().visit_Getattr(node, frame)
             return
-        # One name serves nested reads: the inner is done when the outer begins.
+        # Nested reads can share ``_r``, because the inner read finishes first.
         self.write(f"(_r.{known[0]} if type(_r := ")
         self.visit(node.node, frame)
         self.write(f") in environment.kinds_of_{node.attr} else ")
@@ -132,8 +137,8 @@ class _Generator(CodeGenerator):
     def visit_Call(
         self, node: Call, frame: Frame, forward_caller: bool = False
     ) -> None:
-        # Our own functions are called as they are. The arguments are written twice,
-        # so calls in them, which would be written four times, go the usual way.
+        # Call the tool's functions directly. The arguments are emitted twice, so calls
+        # with nested calls, which would be emitted four times, take the normal path.
         is_plain = (
             isinstance(node.node, Name)
             and not (forward_caller or node.kwargs or node.dyn_args or node.dyn_kwargs)
@@ -153,7 +158,7 @@ class _Generator(CodeGenerator):
         self.write("))")
 
     def visit_Output(self, node: Output, frame: Frame) -> None:
-        # A piece of text for all of them, where Jinja2 gives one for each.
+        # Yield one string for all child nodes, where Jinja2 yields one per node.
         if frame.buffer is not None or frame.require_output_check:
             super().visit_Output(node, frame)
             return
@@ -172,7 +177,7 @@ class _Generator(CodeGenerator):
         self.writeline(f"yield {text!r} % (", node)
         self.indent()
         for child in children:
-            # On a line of its own, by which an error finds the template's line.
+            # Use a separate line so that an error maps to the right template line.
             self.newline(child)
             if isinstance(child, Getattr) and child.attr in _FIELDS:
                 self.visit(child, frame)
@@ -189,18 +194,20 @@ def _has_call(node: Node) -> bool:
     return isinstance(node, Call) or node.find(Call) is not None
 
 
-class _Compiled(BytecodeCache):
-    """Compiled templates in memory: each is compiled to be checked, and to be run."""
+class _MemoryBytecodeCache(BytecodeCache):
+    """An in-memory bytecode cache, so validation and rendering share one
+    compilation.
+    """
 
     def __init__(self, delimiters: tuple[str, str]) -> None:
         self._delimiters = delimiters
 
     def load_bytecode(self, bucket: Bucket) -> None:
-        """Give the code of the same text."""
+        """Load the cached code for identical template text, if there is any."""
         bucket.code = _compiled.get((*self._delimiters, bucket.key, bucket.checksum))
 
     def dump_bytecode(self, bucket: Bucket) -> None:
-        """Keep the code; the oldest makes room."""
+        """Cache the code, evicting the oldest entry if the cache is full."""
         while len(_compiled) >= COMPILED_MAX:
             del _compiled[next(iter(_compiled))]
         assert bucket.code is not None
@@ -211,51 +218,55 @@ _compiled: dict[tuple[str, str, str, str], Any] = {}
 
 
 class TemplateEnvironment(SandboxedEnvironment):
-    """Jinja2's sandbox, lenient about missing keys when told so."""
+    """Jinja2's sandbox; missing keys are empty if ``is_lenient`` is set."""
 
     code_generator_class = _Generator
     is_lenient = True
-    texts = _TEXTS
+    texts = _PRINTABLE_TYPES
 
     def __init__(self, left: str, right: str, **options: Any) -> None:
-        """``left`` and ``right`` delimit expressions; the rest is Jinja2's."""
+        """``left`` and ``right`` delimit expressions; ``options`` are passed to
+        Jinja2.
+        """
         super().__init__(
             variable_start_string=left,
             variable_end_string=right,
             undefined=Missing,
-            bytecode_cache=_Compiled((left, right)),
+            bytecode_cache=_MemoryBytecodeCache((left, right)),
             **options,
         )
-        self.kept = LoopCache()
-        """What loops over lookups said."""
+        self.loop_cache = LoopCache()
+        """The cached output of loops over lookups."""
         self.own: frozenset[int] = frozenset()
-        """Functions to call as they are, by identity."""
+        """The ``id()`` values of trusted functions that bypass the sandbox's call
+        check.
+        """
 
     def add(self, functions: Functions) -> None:
-        """Let templates call these by name, without a look at what they are."""
+        """Register trusted functions, which templates call without sandbox checks."""
         self.globals.update(functions.table)
         self.own |= functions.ids
 
     def printable(self, value: Any) -> Any:
-        """Return a value that has a text; others would print where they are in memory.
+        """Return ``value``, or raise ``TemplateRuntimeError`` if it has no useful text.
 
-        Raises ``TemplateRuntimeError``.
+        Iterators, functions and plain objects would print as a memory address.
         """
         kind = cast("type[Any]", type(value))
         if isinstance(value, Undefined):
             return value
         if isinstance(value, Iterator):
             raise TemplateRuntimeError(
-                "this is a list that is still to be made: add | list, or | join(',')"
+                "cannot print an iterator: add | list, or | join(',')"
             )
         if callable(value):
             name = value.name if isinstance(value, Macro) else None
             raise refusal(name or getattr(value, "__name__", "this"))
         if kind.__str__ is object.__str__ and kind.__repr__ is object.__repr__:
-            raise TemplateRuntimeError(f"a {kind.__name__} has no text")
+            raise TemplateRuntimeError(f"cannot print a {kind.__name__}")
         if issubclass(kind, (list, tuple, dict)):
-            held: Iterable[Any] = value.values() if issubclass(kind, dict) else value
-            for item in held:
+            members: Iterable[Any] = value.values() if issubclass(kind, dict) else value
+            for item in members:
                 if callable(item) or isinstance(item, Iterator):
                     self.printable(item)
         return value
@@ -269,7 +280,9 @@ class TemplateEnvironment(SandboxedEnvironment):
         _block_vars: Any = None,
         **kwargs: Any,
     ) -> Any:
-        """Call an object; the two names are for functions that take the context."""
+        """Call an object. ``_loop_vars`` and ``_block_vars`` serve context
+        functions.
+        """
         if id(__obj) in __self.own:
             return __obj(*args, **kwargs)
         if _loop_vars is not None:
@@ -279,7 +292,7 @@ class TemplateEnvironment(SandboxedEnvironment):
         return super().call(__context, __obj, *args, **kwargs)
 
     def getattr(self, obj: Any, attribute: str) -> Any:
-        """Return an attribute or item, or what stands for a missing one."""
+        """Return an attribute or item, or an undefined value if it is missing."""
         kind = cast("type[Any]", type(obj))
         fields = _SPELLINGS.get(kind)
         if fields is None and isinstance(obj, Struct):
@@ -298,7 +311,7 @@ class TemplateEnvironment(SandboxedEnvironment):
         return self._softened(value)
 
     def getitem(self, obj: Any, argument: Any) -> Any:
-        """Return an item or attribute, or what stands for a missing one."""
+        """Return an item or attribute, or an undefined value if it is missing."""
         if isinstance(obj, Struct) and isinstance(argument, str):
             return self.getattr(obj, argument)
         value = super().getitem(obj, argument)

@@ -1,8 +1,8 @@
-"""``for_each``: one template, a file for each item of an expression.
+"""``for_each``: render one file per item of an expression from a single template.
 
-The files' names come from the data, so each has to lie in the fixed folder of
-the pattern. Which files were made is kept in a small file there, so that one
-whose item vanished while nobody was running is removed as well.
+File names come from data, so each file must be inside the pattern's fixed directory. A
+small ledger file in that directory lists the generated files, so that a file is also
+removed if its item disappeared while the tool was not running.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pyconsul_template.data.result import OneTemplate
 
 ITEMS_MAX = Limit(10_000, "template_items")
-"""Files of one `for_each`; the template is refused."""
+"""Files that one `for_each` template generates; more fail the render."""
 
 
 class Item(Record, frozen=True, kw_only=True):
@@ -40,8 +40,8 @@ class Item(Record, frozen=True, kw_only=True):
         return str(self.key)
 
 
-class _Names(Template):
-    """The items, and the name of each one's file."""
+class _Destinations(Template):
+    """Evaluates the ``for_each`` expression and the destination path of each item."""
 
     def __init__(self, source: TemplateSource, data: Source) -> None:
         plain = replace(
@@ -58,15 +58,15 @@ class _Names(Template):
                 source.for_each, undefined_to_none=False
             )
         except Exception as error:
-            raise self._located(error) from error
+            raise self._template_error(error) from error
         self.folder = fixed_folder(source.pattern)
 
     def outcome(self) -> Outcome[Entry]:
-        """Return what the items and their names used."""
+        """Return the queries that the expression and the destination paths used."""
         return self._lookups.outcome()
 
     def items(self) -> list[Any] | None:
-        """Return the items; ``None`` while their data is not there."""
+        """Return the items, or ``None`` while their data is unavailable."""
         lookups = self._lookups
         lookups.begin()
         try:
@@ -74,15 +74,17 @@ class _Names(Template):
             if isinstance(found, Mapping):
                 pairs = cast("Mapping[Any, Any]", found).items()
                 found = [Item(key=key, value=value) for key, value in pairs]
-            # An undefined value would be a list without an item.
+            # An undefined value would otherwise iterate as an empty list.
             is_text = isinstance(found, str | bytes | Undefined)
             is_list = not is_text and isinstance(found, Iterable)
             if not is_list and found is not PENDING:
-                raise TypeError(f"for_each: {str(cast('Any', found))!r:.80} is no list")
+                raise TypeError(
+                    f"for_each: {str(cast('Any', found))!r:.80} is not a list"
+                )
             found = None if found is PENDING else list(cast("Iterable[Any]", found))
         except Exception as error:
             if not lookups.is_held():
-                raise self._located(error) from error
+                raise self._template_error(error) from error
             found = None
         if lookups.is_held():
             return None
@@ -91,30 +93,30 @@ class _Names(Template):
         return found
 
     def path_of(self, item: Any) -> Path | None:
-        """Return the item's file, in the fixed folder; ``None`` while held."""
+        """Return an item's destination path, or ``None`` while data is missing."""
         try:
             text = self._template.render(item=item)
         except Exception as error:
             if not self._lookups.is_held():
-                raise self._located(error) from error
+                raise self._template_error(error) from error
             return None
         parts = PurePosixPath(text).parts
         path = Path(text).absolute()
         is_plain = text.isprintable() and ".." not in parts and not text.endswith("/")
         if not is_plain or path.parent == path or self.folder not in path.parents:
-            reason = f"{text!r:.200} is no file below {self.folder}"
+            reason = f"{text!r:.200} is not a file under {self.folder}"
             raise TemplateError(self._label, None, reason)
         return path
 
 
 class EachTemplate:
-    """A template that makes a file for each item; see the module."""
+    """A template that renders one file for each item of its ``for_each`` expression."""
 
     def __init__(self, source: TemplateSource, data: Source, body: OneTemplate):
-        """``body`` is the compiled text of the files; raises ``TemplateError``."""
+        """``body`` is the template for each file. Raises ``TemplateError``."""
         self.source = source
         self.body = body
-        self._names = _Names(source, data)
+        self._names = _Destinations(source, data)
         self._outcome: Outcome[Entry] = self._names.failed()
         self._files: frozenset[Path] = frozenset()
         self._limits: dict[Entry, float] = {}
@@ -135,7 +137,7 @@ class EachTemplate:
                 if path is None:
                     continue
                 if path in names:
-                    reason = f"two items have the file {path}"
+                    reason = f"two items have the same destination {path}"
                     raise TemplateError(str(self.source.pattern), None, reason)
                 names.add(path)
                 try:
@@ -151,37 +153,37 @@ class EachTemplate:
                 if rendered.outcome.complete:
                     files[path] = rendered.content
         finally:
-            self._outcome = _all([self._names.outcome(), *outcomes])
+            self._outcome = _merge_outcomes([self._names.outcome(), *outcomes])
         outcome = self._outcome
         if outcome.waiting:
-            # Another pass follows at once; the commands had better wait for it.
+            # Another pass follows shortly, so write nothing and run commands only then.
             return Made({}, outcome, None, tuple(written))
         is_known = items is not None and self._names.outcome().complete
         known = frozenset(names) if is_known else None
         return Made(files, outcome, known, tuple(written))
 
     def failed(self) -> Outcome[Entry]:
-        """Return the outcome of the render that has just raised."""
+        """Return the queries used by the render that just raised an error."""
         return replace(self._outcome, failed=True)
 
     def files(self) -> frozenset[Path]:
-        """Return the files the last render read by ``file``."""
+        """Return the files that the last render read with ``file``."""
         return self._files | self._names.files()
 
     def limits(self) -> Mapping[Entry, float]:
-        """Return how long what the last render used may be absent, in seconds."""
+        """Return the seconds for which each key with a timeout can be missing."""
         return {**self._limits, **self._names.limits()}
 
     def parts(self) -> frozenset[Path]:
-        """Return the files the template is made of."""
+        """Return the template's source files, including any included files."""
         return self.body.parts() | self._names.parts()
 
     def lint(self) -> list[TemplateError]:
-        """Return what is wrong whatever the data."""
+        """Return the template errors that can be found without data."""
         return self._names.lint() + self.body.lint()
 
 
-def _all(outcomes: list[Outcome[Entry]]) -> Outcome[Entry]:
+def _merge_outcomes(outcomes: list[Outcome[Entry]]) -> Outcome[Entry]:
     return Outcome(
         used=frozenset(entry for one in outcomes for entry in one.used),
         waiting=frozenset(entry for one in outcomes for entry in one.waiting),

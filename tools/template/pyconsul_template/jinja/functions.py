@@ -1,8 +1,8 @@
-"""The functions of Jinja2 templates, by every name that templates call them.
+"""The functions of Jinja2 templates, under all their names.
 
-What is the same for all templates is made once. A function is there to be called:
-``{{ timestamp }}`` would print where it is in memory, ``{% if services %}`` would
-always be true, so both are errors that say what to write.
+Functions that all templates share are built once. Using a function without calling it
+is an error that shows the correct syntax, because ``{{ timestamp }}`` would print a
+memory address and ``{% if services %}`` would always be true.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ Table = Mapping[str, Callable[..., Any]]
 
 
 def refusal(name: str) -> TemplateRuntimeError:
-    """Return the error of a function that is used as if it were its value."""
+    """Return the error for a function that is used without being called."""
     return TemplateRuntimeError(f"{name} is a function: write {name}(...)")
 
 
 class OnlyCalled(partial[Any]):
-    """A function that can be called and handed on, but has no text, length or truth."""
+    """A function wrapper that raises an error if it is printed, iterated or tested."""
 
     __name__: str
 
@@ -48,14 +48,14 @@ class OnlyCalled(partial[Any]):
 
 
 class Functions(Struct, frozen=True):
-    """Functions by name, and their identities."""
+    """Template functions by name, and the set of their ``id()`` values."""
 
     table: Table
     ids: frozenset[int]
 
 
 def only_called(table: Table) -> Functions:
-    """Return functions as templates know them."""
+    """Wrap each function in ``OnlyCalled``."""
     found: dict[str, OnlyCalled] = {}
     for name, function in table.items():
         own = found[name] = OnlyCalled(function)
@@ -64,20 +64,23 @@ def only_called(table: Table) -> Functions:
 
 
 def spelled(functions: Table, denied: tuple[str, ...]) -> Table:
-    """Return the functions under both spellings, denied ones as refusals."""
+    """Return the functions under their snake_case and camelCase names.
+
+    Functions that match ``denied`` are replaced by stubs that raise an error.
+    """
     table: dict[str, Callable[..., Any]] = {}
     for name, function in functions.items():
         names = {name, camel_case(name)}
         names |= {known for known, own in SPELLINGS.items() if own == name}
         if any(fnmatch.fnmatchcase(n, p) for n in names for p in denied):
-            function = _refusing(name)
+            function = _denied_function(name)
         table |= dict.fromkeys(names, function)
     return table
 
 
 @lru_cache(16)
 def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
-    """Return the functions, and the filters, that need nothing of a template."""
+    """Return the functions and filters that are independent of any one template."""
     helpers = {name: absorbing(helper) for name, helper in HELPERS.items()}
     more = {name: absorbing(helper) for name, helper in FUNCTIONS.items()}
     filters = {
@@ -91,8 +94,8 @@ def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
     return only_called(functions), spelled(filters, denied)
 
 
-def _refusing(name: str) -> Callable[..., Any]:
-    def refuse(*_args: Any, **_kwargs: Any) -> Any:
+def _denied_function(name: str) -> Callable[..., Any]:
+    def deny(*_args: Any, **_kwargs: Any) -> Any:
         raise PermissionError(f"{name} is denied by function_denylist")
 
-    return refuse
+    return deny

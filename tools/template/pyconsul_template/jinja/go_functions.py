@@ -1,6 +1,6 @@
-"""Functions that Jinja2 templates share with Go templates, imported when called.
+"""Functions that Jinja2 templates share with Go templates.
 
-A template that uses none of them does not pay for the modules they are in.
+Their modules are imported on first call, so other templates do not pay for them.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ def to_toml(value: Any) -> str:
 
 
 def parse_yaml(text: str) -> Any:
-    """Return the value of a YAML text, an empty map for an empty one."""
+    """Parse a YAML string; an empty string gives an empty map."""
     from pyconsul_client.formats.yaml_load import parse_yaml
 
     return parse_yaml(text)
 
 
 def sockaddr(*texts: str) -> str:
-    """Return the addresses a go-sockaddr expression asks for."""
+    """Evaluate a go-sockaddr expression."""
     from pyconsul_template.ctmpl.sockaddr import evaluate
 
     return evaluate(*texts)
 
 
 def plugin(name: str, *args: Any) -> Any:
-    """Return what a Python plugin gives, or what a program prints.
+    """Return the result of a Python plugin or the output of a program.
 
-    A program runs without a shell, for 30 s at most; white space around what it
-    prints is cut.
+    A program runs without a shell, for at most 30 seconds, and whitespace around its
+    output is stripped.
     """
     from pyconsul_template.ctmpl.functions import plugin
 
@@ -47,7 +47,7 @@ def plugin(name: str, *args: Any) -> Any:
 
 
 def dump(value: Any) -> str:
-    """Return a value in Go's syntax, to look at."""
+    """Format a value in Go syntax, for debugging."""
     from pyconsul_template.ctmpl.verbs import go_syntax
 
     return go_syntax(value)
@@ -64,18 +64,18 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "plugin": plugin,
 }
 SPELLINGS = {"toTOML": "to_toml"}
-"""consul-template's names that the rule for all others does not give."""
+"""consul-template names that ``camel_case`` does not produce."""
 
 
 class Scratch:
-    """Values a template keeps while it renders; setters print nothing."""
+    """A template's key/value store for one render; its setters print nothing."""
 
     def __init__(self) -> None:
-        """Keep nothing yet."""
+        """Start with an empty store."""
         self._values: dict[str, Any] = {}
 
     def forget(self) -> None:
-        """Start a render."""
+        """Clear the store for a new render."""
         self._values.clear()
 
     def Key(self, key: str) -> bool:
@@ -92,7 +92,7 @@ class Scratch:
         return ""
 
     def SetX(self, key: str, value: Any) -> str:
-        """Set a value unless there is one."""
+        """Set a value unless the key exists."""
         self._values.setdefault(key, value)
         return ""
 
@@ -102,30 +102,32 @@ class Scratch:
         return ""
 
     def MapSetX(self, key: str, name: str, value: Any) -> str:
-        """Set a value in a map unless there is one."""
+        """Set a value in a map unless the name exists."""
         self._values.setdefault(key, {}).setdefault(name, value)
         return ""
 
     def MapValues(self, key: str) -> list[Any]:
-        """Return a map's values by their sorted names."""
+        """Return a map's values sorted by name."""
         found = self._values.get(key, {})
         return [found[name] for name in sorted(found)]
 
 
 class Writes:
-    """``writeToFile``: files written once a render is complete."""
+    """Queues ``writeToFile`` calls until a render is complete."""
 
     def __init__(self, root: Path | None) -> None:
-        """No file outside ``root`` is written; without one, none at all."""
+        """Files must be under ``root``; if it is ``None``, all writes are rejected."""
         self._root = root
         self._writes: list[Write] = []
 
     def forget(self) -> None:
-        """Start a render."""
+        """Clear the queue for a new render."""
         self._writes.clear()
 
     def write_to_file(self, *args: Any) -> str:
-        """Note ``path user group perms [flags] content``; prints nothing."""
+        """Queue a write from ``path user group perms [flags] content``; print
+        nothing.
+        """
         from pyconsul_template.ctmpl.writes import parse_write
 
         if len(args) < 5:
@@ -134,7 +136,7 @@ class Writes:
         return ""
 
     def commit(self) -> tuple[Written, ...]:
-        """Write the files, return what changed; raises ``OSError``."""
+        """Write the queued files and return the changes; raises ``OSError``."""
         if not self._writes:
             return ()
         from pyconsul_template.ctmpl.writes import apply_write

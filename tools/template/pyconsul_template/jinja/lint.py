@@ -1,8 +1,8 @@
-"""What is wrong with a Jinja2 template whatever the data: for ``check``.
+"""Find errors in a Jinja2 template without data, for the ``check`` subcommand.
 
-Functions without parentheses, and fields that a record does not have, also in parts
-that only run with data. What a name stands for is followed through ``set``, ``for``
-and the filters that keep a list; anything else is taken as it is.
+It finds functions used without parentheses and nonexistent record fields, even in
+branches that run only with data. Types are tracked through ``set``, ``for`` and
+list-preserving filters. Other expressions are not checked.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from msgspec import Struct
 from pyconsul_template.data.lookup_types import GIVEN, Records
 from pyconsul_template.jinja.functions import refusal
 
-SAME = frozenset(
+LIST_FILTERS = frozenset(
     (
         *("sort", "list", "reverse", "unique", "select", "reject", "selectattr"),
         *("rejectattr", "sort_by", "sortBy"),
     )
 )
-"""Filters that give a list of the same records."""
-ONE = frozenset(("first", "last", "random", "min", "max"))
-"""Filters that give one of a list."""
+"""Filters that return a list of the same record type."""
+ELEMENT_FILTERS = frozenset(("first", "last", "random", "min", "max"))
+"""Filters that return one element of a list."""
 
 
 class Function(Struct, frozen=True):
-    """A function, or a macro."""
+    """The static type of a function or macro."""
 
     name: str
 
 
 Kind: TypeAlias = Records | Function | None
-"""What an expression gives; ``None`` is not known."""
+"""The static type of an expression, or ``None`` if it is unknown."""
 Scope: TypeAlias = dict[str, Kind]
 
 
 def misuses(tree: nodes.Template, functions: Iterable[str]) -> list[tuple[int, str]]:
-    """Return line and text of each use of a function or field that cannot be."""
+    """Return the line and message for each uncalled function and nonexistent field."""
     reader = _Reader()
     reader.body(tree.body, {name: Function(name) for name in functions})
     return sorted(set(reader.found))
@@ -50,7 +50,7 @@ class _Reader:
         self.found: list[tuple[int, str]] = []
 
     def body(self, body: Iterable[nodes.Node], scope: Scope) -> None:
-        """Read statements one after another; ``scope`` has what names stand for."""
+        """Check statements in order; ``scope`` maps names to their types."""
         for node in body:
             self._statement(node, scope)
 
@@ -66,7 +66,7 @@ class _Reader:
                 for branch in (node.body, node.elif_, node.else_):
                     own = dict(scope)
                     self.body(branch, own)
-                    # Whether it runs is not known, so what it sets is not, either.
+                    # The branch might not run, so its assignments have unknown types.
                     scope |= {n: None for n in own if own[n] != scope.get(n)}
             case nodes.For():
                 own: Scope = {**scope, "loop": None}
@@ -108,7 +108,7 @@ class _Reader:
             scope |= {name.name: None for name in target.find_all(nodes.Name)}
 
     def _value(self, node: nodes.Node | None, scope: Scope) -> Kind:
-        """Return what an expression gives where a function is of no use."""
+        """Return an expression's type, and report it if it is an uncalled function."""
         kind = None if node is None else self._kind(node, scope)
         if node is not None and isinstance(kind, Function):
             self.found.append((node.lineno, str(refusal(kind.name))))
@@ -120,16 +120,16 @@ class _Reader:
                 return scope.get(node.name)
             case nodes.Call():
                 own = self._kind(node.node, scope)
-                self._parts(node, scope)
+                self._arguments(node, scope)
                 return GIVEN.get(own.name) if isinstance(own, Function) else None
             case nodes.Filter():
                 if node.name in ("default", "d"):
                     return None
                 items = _listed(self._value(node.node, scope))
-                self._parts(node, scope)
-                if items is not None and node.name in ONE:
+                self._arguments(node, scope)
+                if items is not None and node.name in ELEMENT_FILTERS:
                     return items.one
-                return items if node.name in SAME else None
+                return items if node.name in LIST_FILTERS else None
             case nodes.Getattr():
                 return self._field(node, self._value(node.node, scope), node.attr)
             case nodes.Getitem():
@@ -153,8 +153,8 @@ class _Reader:
                     self._value(child, scope)
                 return None
 
-    def _parts(self, node: nodes.Node, scope: Scope) -> None:
-        """Read arguments, which functions may be."""
+    def _arguments(self, node: nodes.Node, scope: Scope) -> None:
+        """Check the arguments of a call or filter, where functions are allowed."""
         for child in node.iter_child_nodes(exclude=("node",)):
             self._kind(child, scope)
 

@@ -1,9 +1,9 @@
-"""Which loops of a Jinja2 template say the same while they go through the same list.
+"""Find the loops of a Jinja2 template whose output can be cached.
 
-The body of such a loop reads its own items alone. A list of records is the same
-object until its data changes, and so long is the text; after a change of one
-service among a thousand, one loop runs. ``ctmpl/loop_cache.py`` has it for Go's
-language.
+The body of such a loop reads only its own items. A list of records stays the same
+object until its data changes, and the output stays valid for as long. When one service
+among a thousand changes, only one loop runs again. ``ctmpl/loop_cache.py`` does the
+same for Go templates.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from jinja2 import nodes
 LISTS = frozenset(
     ("service", "connect", "services", "nodes", "tree", "safe_tree", "safeTree")
 )
-"""Functions that give the same list while their data is the same."""
+"""Lookups that return the same list object while their data is unchanged."""
 FILTERS = frozenset(
     (
         *("upper", "lower", "title", "trim", "replace", "join", "length", "sort"),
@@ -24,21 +24,23 @@ FILTERS = frozenset(
         *("indent", "abs", "round", "capitalize", "tojson", "dictsort"),
     )
 )
-"""Filters of Jinja2 itself whose value is made of their arguments alone."""
+"""Built-in Jinja2 filters whose result depends only on their arguments."""
 PURE: tuple[type[nodes.Node], ...] = (
     *(nodes.Output, nodes.If, nodes.TemplateData, nodes.Const, nodes.Getattr),
     *(nodes.Getitem, nodes.Compare, nodes.Operand, nodes.And, nodes.Or, nodes.Not),
     *(nodes.Concat, nodes.CondExpr, nodes.Add, nodes.Sub, nodes.Mul),
 )
 KEPT_MAX = 16_384
-"""Lists of one template; over it, all are forgotten."""
+"""Maximum number of entries in one template's cache; a full cache is cleared."""
 
 
 class LoopCache(dict[Any, tuple[Any, str]]):
-    """The texts of a template's loops, each with the list it was made of."""
+    """The cached output of a template's loops, each with the list that produced it."""
 
     def keep(self, key: Any, items: Any, parts: Iterable[str]) -> str:
-        """Return the text of parts, kept as that of a list."""
+        """Join ``parts``, cache the text as the loop's output for ``items``, and return
+        it.
+        """
         text = "".join(parts)
         if items.__class__ is list:
             if len(self) >= KEPT_MAX:
@@ -48,7 +50,9 @@ class LoopCache(dict[Any, tuple[Any, str]]):
 
 
 def lookup(node: nodes.For) -> nodes.Call | None:
-    """Return the lookup that a loop goes through if its text can be kept."""
+    """Return the lookup that a loop iterates over if the loop is cacheable, else
+    None.
+    """
     called, target = node.iter, node.target
     if node.recursive or node.test is not None or node.else_:
         return None

@@ -1,7 +1,7 @@
-"""Functions and filters that a Jinja2 template gets only when it names them.
+"""Functions and filters that are registered only if a Jinja2 template mentions them.
 
-Every name in an environment costs each render a little. An unknown one of these
-is looked for in no template but the one whose text has it.
+Every name in an environment adds a small cost to each render, so these names are added
+only to templates whose text contains them.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ _FUNCTIONS = {
     **{"parse_csv": "parse_csv", "parseCSV": "parse_csv"},
     **{"sort_by": "sort_by", "sortBy": "sort_by"},
 }
-"""Also filters; the value is the last argument."""
+"""Functions that also work as filters; the value is their last argument."""
 _FILTERS = {
     **{"fromjson": "from_json", "from_json": "from_json", "from_yaml": "from_yaml"},
     **{name: name for name in ("to_nice_json", "to_nice_yaml", "ipaddr")},
     **{name: name for name in ("regex_replace", "regex_search", "regex_findall")},
     **{name: name for name in ("b64encode", "b64decode")},
 }
-"""Filters alone, the value first."""
+"""Filters that are not available as functions; the value is their first argument."""
 _NEEDS = {
     **dict.fromkeys(("secret", "secrets", "vault", "pkiCert", "pki_cert"), "Vault"),
     **dict.fromkeys(
@@ -51,20 +51,20 @@ Table = dict[str, Callable[..., Any]]
 
 
 def named_in(text: str) -> tuple[Table, Table]:
-    """Return the functions and the filters that a template's text names."""
+    """Return the on-demand functions and filters that a template's text mentions."""
     words = set(_WORD.findall(text))
     functions: Table = {
-        word: absorbing(_later(_FUNCTIONS[word])) for word in words & _FUNCTIONS.keys()
+        word: absorbing(_lazy(_FUNCTIONS[word])) for word in words & _FUNCTIONS.keys()
     }
     filters: Table = {name: as_filter(own) for name, own in functions.items()}
     filters |= {
-        word: absorbing(_later(_FILTERS[word])) for word in words & _FILTERS.keys()
+        word: absorbing(_lazy(_FILTERS[word])) for word in words & _FILTERS.keys()
     }
-    functions |= {word: _refused(word) for word in words & _NEEDS.keys()}
+    functions |= {word: _unsupported(word) for word in words & _NEEDS.keys()}
     return functions, filters
 
 
-def _later(name: str) -> Callable[..., Any]:
+def _lazy(name: str) -> Callable[..., Any]:
     """Return a function whose module is imported when it is called."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -74,8 +74,8 @@ def _later(name: str) -> Callable[..., Any]:
     return call
 
 
-def _refused(name: str) -> Callable[..., Any]:
-    def refuse(*_args: Any, **_kwargs: Any) -> Any:
+def _unsupported(name: str) -> Callable[..., Any]:
+    def fail(*_args: Any, **_kwargs: Any) -> Any:
         raise HelperError(f"{name} needs {_NEEDS[name]}, which is not supported")
 
-    return refuse
+    return fail

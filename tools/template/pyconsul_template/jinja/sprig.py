@@ -1,8 +1,8 @@
-"""Sprig's functions for Jinja2 templates: same names, same results.
+"""Sprig's functions for Jinja2 templates, with the same names and results as in Go.
 
-Only those a template names are made, so that others do not pay for 200 names.
-Each is a function with sprig's order of arguments and a filter, which has the
-value as its last argument: ``sprig_trunc(5, s)`` or ``s | sprig_trunc(5)``.
+Only the functions that a template mentions are registered, to avoid the cost of 200
+names. Each works as a function with sprig's argument order, and as a filter that passes
+the value last: ``sprig_trunc(5, s)`` or ``s | sprig_trunc(5)``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _NAME = re.compile(r"\bsprig_(\w+)")
 
 
 def sprigs_in(text: str) -> dict[str, Callable[..., Any]]:
-    """Return the functions a template's text names; an unknown one is left out."""
+    """Return the known sprig functions that a template's text mentions."""
     if "sprig_" not in text:
         return {}
     from pyconsul_template.ctmpl.sprig_all import TABLE
@@ -46,7 +46,7 @@ def _adapted(name: str) -> Callable[..., Any]:
             if wrong := function.wrong_count(function.name, count):
                 raise HelperError(wrong)
             calls[count] = bound(function, count)
-        # Go knows no undefined value, but nil.
+        # Go has no undefined value, so pass nil.
         plain = (None if isinstance(value, Undefined) else value for value in args)
         try:
             return calls[count](*plain)

@@ -1,8 +1,8 @@
-"""Templates: Jinja2 in its sandbox, errors as ``file:line: text``.
+"""A sandboxed Jinja2 template. Errors have the form ``file:line: text``.
 
-One environment a template, so that delimiters, strictness, denied functions and
-the folder for ``include`` are its own. An unknown name is an error; a missing
-attribute or map key is empty unless ``error_on_missing_key``.
+Each template has its own environment, and so its own delimiters, strictness, denied
+functions and ``include`` directories. An unknown name is an error. A missing attribute
+or map key is empty unless ``error_on_missing_key`` is set.
 """
 
 from __future__ import annotations
@@ -59,11 +59,11 @@ from pyconsul_template.settings.plans import TemplateSource
 
 
 class _Loader(BaseLoader):
-    """A loader that notes which files it read."""
+    """A template loader that records the files that it reads."""
 
-    def __init__(self, folders: Sequence[Path], use: Callable[[str], None]) -> None:
-        """``use`` is told each text before it is compiled."""
-        self._folders = folders
+    def __init__(self, directories: Sequence[Path], use: Callable[[str], None]) -> None:
+        """``use`` is called with each template text before it is compiled."""
+        self._directories = directories
         self.read: set[Path] = set()
         self._use = use
 
@@ -71,7 +71,7 @@ class _Loader(BaseLoader):
         self, environment: Environment, template: str
     ) -> tuple[str, str, Callable[[], bool]]:
         pieces = split_template_path(template)
-        found = (Path(folder, *pieces) for folder in self._folders)
+        found = (Path(directory, *pieces) for directory in self._directories)
         path = next(filter(Path.is_file, found), None)
         if path is None:
             raise TemplateNotFound(template)
@@ -93,7 +93,9 @@ class Template:
     """A compiled template bound to a source of data."""
 
     def __init__(self, source: TemplateSource, data: Source) -> None:
-        """Compile; raises ``TemplateError`` for a missing file or wrong syntax."""
+        """Compile the template; raise ``TemplateError`` for a missing file or bad
+        syntax.
+        """
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
         self._lookups = MoreLookups(data, source.file_root)
@@ -104,8 +106,8 @@ class Template:
 
     def _make_environment(self) -> TemplateEnvironment:
         source = self.source
-        folders = [source.path.parent] if source.path is not None else []
-        files = self._files = _Loader([*folders, *source.include_path], self._use)
+        directories = [source.path.parent] if source.path is not None else []
+        files = self._files = _Loader([*directories, *source.include_path], self._use)
         loader: BaseLoader = files
         if source.path is None:
             loader = ChoiceLoader([DictLoader({self._label: source.contents}), files])
@@ -134,7 +136,7 @@ class Template:
         return environment
 
     def _use(self, text: str) -> None:
-        """Add the functions a text names that are not in every environment."""
+        """Register the on-demand functions and filters that ``text`` mentions."""
         sprigs = sprigs_in(text)
         functions, filters = named_in(text)
         filters |= {name: as_filter(function) for name, function in sprigs.items()}
@@ -156,12 +158,13 @@ class Template:
         try:
             return self._environment.get_template(name)
         except JinjaError as error:
-            raise self._located(error) from error
+            raise self._template_error(error) from error
 
     def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> Rendered:
-        """Render with the data there is now; raises ``TemplateError``.
+        """Render with the currently available data; raise ``TemplateError`` on failure.
 
-        An error while data is missing is no error: it comes from the missing data.
+        Errors are suppressed while data is missing, because the missing data probably
+        caused them.
         """
         lookups = self._lookups
         lookups.begin()
@@ -170,9 +173,9 @@ class Template:
         try:
             text = self._template.render(variables)
         except Exception as error:
-            # Whatever a template's expression raises is the template's error.
+            # Any exception from an expression is reported as a template error.
             if not lookups.is_held():
-                raise self._located(error) from error
+                raise self._template_error(error) from error
             text = ""
         content = text.encode("utf-8", "surrogateescape")
         if len(content) > OUTPUT_BYTES_MAX:
@@ -182,23 +185,23 @@ class Template:
             try:
                 written = self._writes.commit()
             except Exception as error:
-                raise self._located(error) from error
+                raise self._template_error(error) from error
         return Rendered(content, lookups.outcome(), written)
 
     def failed(self) -> Outcome[Entry]:
-        """Return the outcome of the render that has just raised."""
+        """Return the queries used by the render that just raised an error."""
         return self._lookups.outcome(failed=True)
 
     def files(self) -> frozenset[Path]:
-        """Return the files the last render read by ``file``."""
+        """Return the files that the last render read with ``file``."""
         return self._lookups.files
 
     def limits(self) -> Mapping[Entry, float]:
-        """Return how long what the last render used may be absent, in seconds."""
+        """Return the seconds for which each key with a timeout can be missing."""
         return self._lookups.limits
 
     def lint(self) -> list[TemplateError]:
-        """Return what is wrong whatever the data."""
+        """Return the template errors that can be found without data."""
         from pyconsul_template.jinja.lint import misuses
 
         environment, own = self._environment, self.source.path
@@ -219,11 +222,11 @@ class Template:
         return problems
 
     def parts(self) -> frozenset[Path]:
-        """Return the files the template is made of: its own and those included."""
+        """Return the template's own file and the files that it includes."""
         own = self.source.path
         return frozenset(self._files.read if own is None else (own, *self._files.read))
 
-    def _located(self, error: Exception) -> TemplateError:
+    def _template_error(self, error: Exception) -> TemplateError:
         if isinstance(error, TemplateSyntaxError):
             path = error.filename or self._label
             return TemplateError(path, error.lineno, error.message or "syntax error")

@@ -1,1 +1,1 @@
-"""Texts into files, folders and variables."""
+"""Deliver rendered output to files, atomic directories and environment variables."""

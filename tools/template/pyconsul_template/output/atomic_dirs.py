@@ -1,7 +1,8 @@
-"""``atomic_dir``: sets of files that change together, by one link.
+"""``atomic_dir``: sets of files that change together by switching one symbolic link.
 
-Each template of a set gives its newest files; when all of them have come to
-rest, a folder with all is made, checked and switched to, and its command is due.
+Each template in a set supplies its latest files. When all of them are quiescent, a new
+directory with all the files is built, checked and linked, and the set's command is
+scheduled.
 """
 
 from __future__ import annotations
@@ -29,41 +30,43 @@ from pyconsul_template.settings.plans import Command, Settings, SwapPlan, Templa
 log = logging.getLogger("pyconsul_template")
 
 
-class _Set(Struct):
-    """What is known of one set."""
+class _FileSet(Struct):
+    """The state of one ``atomic_dir`` set."""
 
     plan: SwapPlan
     members: dict[int, TemplatePlan]
     quiet: Quiescence
     texts: dict[int, dict[str, Text]]
-    """The newest files of each template, by their name below the folder."""
+    """Each template's latest files, by path relative to the directory."""
     was_due: bool = False
 
 
 class Swaps:
-    """The sets of a run. Times are monotonic seconds."""
+    """Manages all ``atomic_dir`` sets of a run. Times are monotonic seconds."""
 
     def __init__(
         self, settings: Settings, states: Sequence[TemplateState], commands: Commands
     ) -> None:
-        """``states`` are the templates'; ``commands`` gives a check its environment."""
+        """``states`` has each template's status; ``commands`` gives checks their
+        environment.
+        """
         self._states = states
         self._commands = commands
         self._once = settings.once
-        self._is_shown = settings.shows_renders != NO
-        self._sets: dict[str, _Set] = {}
+        self._records_output = settings.shows_renders != NO
+        self._sets: dict[str, _FileSet] = {}
         for swap in settings.swaps:
             plans = enumerate(settings.templates)
             members = {index: p for index, p in plans if p.folder == swap.name}
             waits = [p.wait.max_s for p in members.values() if p.wait is not None]
             quiet = Quiescence(members, swap.window_s, limit_s(swap.window_s, waits))
-            self._sets[swap.name] = _Set(swap, members, quiet, {})
+            self._sets[swap.name] = _FileSet(swap, members, quiet, {})
 
     def take(self, output: Output, now: float) -> bool:
-        """Take the newest files of a template; ``False`` for one of no set.
+        """Store a template's latest files; return ``False`` if it belongs to no set.
 
-        Raises ``RefusedError`` for one its ``on_empty`` or ``min_ratio`` refuses:
-        then those from before stay.
+        Raises ``RefusedError`` and keeps the previous files if ``on_empty`` or
+        ``min_ratio`` rejects the output.
         """
         index, plan, made = output.index, output.plan, output.made
         target = plan.target
@@ -71,79 +74,83 @@ class Swaps:
             return False
         if not made.outcome.complete:
             return True
-        one = self._sets[plan.folder]
+        file_set = self._sets[plan.folder]
         files = made.files if isinstance(made, Made) else {target.path: made.content}
-        before = one.texts.get(index)
-        live = None if before is not None else swapping.live_files(one.plan.path)
+        before = file_set.texts.get(index)
+        live = None if before is not None else swapping.live_files(file_set.plan.path)
         found: dict[str, Text] = {}
         encoded: dict[Path, bytes] = {}
         for path, content in files.items():
             content = plan.shape.encoded(content)
-            name = str(path.relative_to(one.plan.path))
+            name = str(path.relative_to(file_set.plan.path))
             old = _old_bytes(name, before, live)
             if reason := plan.shape.refusal(old, content):
-                text = f"{path} stays as it is: {reason}"
+                text = f"{path} was not updated: {reason}"
                 raise RefusedError(text, is_blank=not content.strip())
             found[name] = Text(content, replace(target, path=path))
             encoded[path] = content
         count = len(before or ())
         if count and len(files) < count * plan.shape.min_ratio:
             text = f"{len(files)} files instead of {count} are less than min_ratio"
-            text = f"{one.plan.path} stays as it is: {text}"
+            text = f"{file_set.plan.path} was not updated: {text}"
             raise RefusedError(text, is_blank=not files)
         if count and not files and plan.shape.on_empty != "render":
-            text = f"{one.plan.path} stays as it is: there is no item"
+            text = f"{file_set.plan.path} was not updated: there are no items"
             raise RefusedError(text, is_blank=True)
         if found != before:
-            one.texts[index] = found
-            one.quiet.changed(now)
-        if self._is_shown:
+            file_set.texts[index] = found
+            file_set.quiet.changed(now)
+        if self._records_output:
             self._states[index].texts = encoded
         return True
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return when ``release`` may next have something."""
+        """Return the earliest time at which ``release`` might have work to do."""
         times = [
             at
-            for one in self._sets.values()
-            if one.was_due and (at := one.quiet.at(timers)) is not None
+            for file_set in self._sets.values()
+            if file_set.was_due and (at := file_set.quiet.at(timers)) is not None
         ]
         return min(times, default=None)
 
     async def release(self, timers: Timers, now: float) -> list[Change]:
-        """Switch to what has come to rest; return the changes, for the commands.
+        """Switch the sets that are quiescent; return the changes, to schedule commands.
 
-        Raises ``RunError`` for a failure that ends the run.
+        Raises ``RunError`` on a fatal failure.
         """
         changes: list[Change] = []
-        for one in self._sets.values():
-            at = one.quiet.at(timers)
-            is_due = self._once or not one.was_due or (at is not None and at <= now)
-            if at is None or len(one.texts) < len(one.members) or not is_due:
+        for file_set in self._sets.values():
+            at = file_set.quiet.at(timers)
+            is_due = (
+                self._once or not file_set.was_due or (at is not None and at <= now)
+            )
+            if at is None or len(file_set.texts) < len(file_set.members) or not is_due:
                 continue
-            one.quiet.done()
-            one.was_due = True
+            file_set.quiet.done()
+            file_set.was_due = True
             try:
-                changes += await self._switched(one)
+                changes += await self._switch(file_set)
             except OutputError as error:
-                self._failed(one, str(error))
-                is_fatal = any(plan.error_fatal for plan in one.members.values())
+                self._failed(file_set, str(error))
+                is_fatal = any(plan.error_fatal for plan in file_set.members.values())
                 if self._once or is_fatal:
                     raise RunError(str(error)) from error
                 log.error("%s", error)
         return changes
 
-    def _failed(self, one: _Set, reason: str) -> None:
-        for index in one.members:
+    def _failed(self, file_set: _FileSet, reason: str) -> None:
+        for index in file_set.members:
             self._states[index].error = reason
 
-    async def _switched(self, one: _Set) -> list[Change]:
-        plan = one.plan
+    async def _switch(self, file_set: _FileSet) -> list[Change]:
+        plan = file_set.plan
         texts: dict[str, Text] = {}
-        for index, files in one.texts.items():
+        for index, files in file_set.texts.items():
             for name in files.keys() & texts.keys():
-                where = one.members[index].name
-                raise OutputError(f"{plan.path}: {name} is made twice, also by {where}")
+                where = file_set.members[index].name
+                raise OutputError(
+                    f"{plan.path}: {name} is generated twice, also by {where}"
+                )
             texts |= files
         live = swapping.live_files(plan.path)
         changed = swapping.changed_names(live, texts)
@@ -155,11 +162,11 @@ class Swaps:
         swap = swapping.prepare(plan.path, texts, live, mode=plan.mode, root=plan.root)
         try:
             if plan.check is not None:
-                await self._check(one, plan.check, swap)
+                await self._check(file_set, plan.check, swap)
         except CommandError as error:
             swapping.discard(swap)
-            reason = f"{plan.path} stays as it is: check {error}"
-            self._failed(one, reason)
+            reason = f"{plan.path} was not updated: check {error}"
+            self._failed(file_set, reason)
             if self._once:
                 raise RunError(reason) from None
             log.error("%s", reason)
@@ -170,34 +177,38 @@ class Swaps:
         swapping.switch(swap)
         swapping.tidy(plan.path, plan.keep)
         log.info("switched %s to %s", plan.path, swap.folder.name)
-        for index, files in one.texts.items():
+        for index, files in file_set.texts.items():
             if not files.keys().isdisjoint(changed):
                 self._states[index].error = ""
                 self._states[index].wrote()
-        return self._changes(one, swap, changed)
+        return self._changes(file_set, swap, changed)
 
-    async def _check(self, one: _Set, check: Command, swap: Swap) -> None:
+    async def _check(self, file_set: _FileSet, check: Command, swap: Swap) -> None:
         words = (word.replace("{{ path }}", str(swap.folder)) for word in check.argv)
-        environment = self._commands.environment(_as_plan(one), [one.plan.path])
+        environment = self._commands.environment(
+            _as_plan(file_set), [file_set.plan.path]
+        )
         environment["CHECK_FILE"] = str(swap.folder)
         await run_command(Command(tuple(words), check.timeout_s), environment)
 
-    def _changes(self, one: _Set, swap: Swap, names: list[str]) -> list[Change]:
-        plan = _as_plan(one)
+    def _changes(
+        self, file_set: _FileSet, swap: Swap, names: list[str]
+    ) -> list[Change]:
+        plan = _as_plan(file_set)
         target = plan.target
         assert target is not None
 
         def undo() -> None:
             swapping.undo(swap)
 
-        # What a change does to the children is each template's own.
+        # Each template determines the child action for its own files.
         actions = {
-            one.plan.path / name: one.members[index].child_action
-            for index, files in one.texts.items()
+            file_set.plan.path / name: file_set.members[index].child_action
+            for index, files in file_set.texts.items()
             for name in files
         }
-        # A set without files, at its start, has only the folder to tell of.
-        paths = [one.plan.path / name for name in names] or [one.plan.path]
+        # A set that starts without files reports the directory itself as changed.
+        paths = [file_set.plan.path / name for name in names] or [file_set.plan.path]
         return [
             Change(
                 replace(plan, child_action=actions.get(path, plan.child_action)),
@@ -219,9 +230,9 @@ def _old_bytes(
         return None
 
 
-def _as_plan(one: _Set) -> TemplatePlan:
-    """Return a plan whose command is the set's, for those that run commands."""
-    first, plan = next(iter(one.members.values())), one.plan
+def _as_plan(file_set: _FileSet) -> TemplatePlan:
+    """Return a template plan that carries the set's command, for ``Commands``."""
+    first, plan = next(iter(file_set.members.values())), file_set.plan
     assert first.target is not None
     return replace(
         first,

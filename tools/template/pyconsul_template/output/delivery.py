@@ -1,7 +1,7 @@
-"""What becomes of rendered texts: files, sets of them, variables, and commands.
+"""Deliver rendered output to files, file sets and variables, and schedule commands.
 
-A text goes to the ``Holder`` of its kind, or into its file at once. What changed
-runs its command at once too, or when its group has come to rest.
+Output goes either to the ``Holder`` for its type or directly to its file. The command
+of a changed file runs immediately, or when its notify group is quiescent.
 """
 
 from __future__ import annotations
@@ -40,23 +40,25 @@ T = TypeVar("T", contravariant=True)
 
 
 class Holder(Protocol[T]):
-    """Keeps what belongs together until it has come to rest."""
+    """Buffers related outputs or changes until they are quiescent."""
 
     def take(self, one: T, now: float, /) -> bool:
-        """Keep the newest; ``False`` for what is not of its kind."""
+        """Buffer the latest item; return ``False`` if this holder does not handle
+        it.
+        """
         ...
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Use what has come to rest; return the changes whose commands are due."""
+        """Apply the quiescent items and return the changes whose commands are due."""
         ...
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return when ``release`` may next have something to do."""
+        """Return the earliest time at which ``release`` might have work to do."""
         ...
 
 
 class Delivery:
-    """The files, sets and variables of a run, and the commands after them."""
+    """Writes the files, sets and variables of a run, and runs their commands."""
 
     def __init__(
         self,
@@ -64,7 +66,7 @@ class Delivery:
         states: Sequence[TemplateState],
         print_dry: Callable[[str], None],
     ) -> None:
-        """``states`` are the templates', in their order."""
+        """``states`` holds each template's status, in configuration order."""
         self._settings = settings
         self._states = states
         self._print_dry = print_dry
@@ -73,16 +75,16 @@ class Delivery:
         self.variables = Variables(settings, states)
         self._groups = Groups(settings.groups, once=settings.once)
         swaps = Swaps(settings, states, self.commands)
-        self._texts: tuple[Holder[Output], ...] = (self.variables, swaps)
-        self._holders: tuple[Holder[Any], ...] = (*self._texts, self._groups)
+        self._output_holders: tuple[Holder[Output], ...] = (self.variables, swaps)
+        self._holders: tuple[Holder[Any], ...] = (*self._output_holders, self._groups)
         self._ledgers: dict[int, Ledger] = {}
         self.child_action = NONE
-        """What changes that they were not told of yet do to the children."""
+        """The action that the pending changes require of the children."""
         waits = [plan.wait.max_s for plan in settings.templates if plan.wait]
         members = range(len(settings.templates))
-        self._news = Quiescence(members, WINDOW_S, limit_s(WINDOW_S, waits))
-        self._is_told = False
-        """Whether they know of what was there at their start."""
+        self._child_quiescence = Quiescence(members, WINDOW_S, limit_s(WINDOW_S, waits))
+        self._children_started = False
+        """Whether the children have received the initial output."""
 
     async def take(
         self,
@@ -92,22 +94,22 @@ class Delivery:
         *,
         is_first: bool,
     ) -> None:
-        """Write or keep what a template made; raises ``RunError``."""
+        """Write or buffer a template's output; raises ``RunError``."""
         if self._settings.explain:
             return
         plan = self._settings.templates[index]
         for written in made.written:
             self._states[index].wrote()
-            await self._changed(index, _beside(plan, written))
+            await self._changed(index, _extra_file_change(plan, written))
         try:
-            changes = await self._take(index, plan, made, causes, is_first)
+            changes = await self._deliver(index, plan, made, causes, is_first)
         except OutputError as error:
             self._states[index].error = str(error)
             once = self._settings.once
-            ends = once or plan.error_fatal
+            is_fatal = once or plan.error_fatal
             if isinstance(error, RefusedError):
-                ends = error.ends(plan.shape.on_empty, once=once)
-            if ends:
+                is_fatal = error.ends(plan.shape.on_empty, once=once)
+            if is_fatal:
                 raise RunError(str(error)) from error
             log.error("%s", error)
             return
@@ -115,18 +117,18 @@ class Delivery:
             await self._changed(index, change)
 
     async def _changed(self, index: int, change: Change) -> None:
-        if await self._told_haproxy(index, change):
+        if await self._update_haproxy(index, change):
             return
-        self._tell_children(change)
+        self._queue_child_action(change)
         if not self._groups.take(change, anyio.current_time()):
             self.commands.add(change)
 
-    def _tell_children(self, change: Change) -> None:
+    def _queue_child_action(self, change: Change) -> None:
         if change.plan.child_action != NONE:
             self.child_action = strongest({self.child_action, change.plan.child_action})
-            self._news.changed(anyio.current_time())
+            self._child_quiescence.changed(anyio.current_time())
 
-    async def _take(
+    async def _deliver(
         self,
         index: int,
         plan: TemplatePlan,
@@ -134,16 +136,16 @@ class Delivery:
         causes: Iterable[Entry],
         is_first: bool,
     ) -> list[Change]:
-        """Return what changed on disk."""
+        """Write or buffer a template's output and return the changes on disk."""
         state, is_dry = self._states[index], self._settings.dry
         if plan.variable and is_dry:
-            # Its value is nobody's business but the child's.
+            # The value might be secret, so print only its size.
             size = len(made.content) if isinstance(made, Rendered) else 0
             self._print_dry(f"> ${plan.variable}\n({size} bytes)")
             return []
         if not is_dry:
             output, now = Output(index, plan, made), anyio.current_time()
-            if any(holder.take(output, now) for holder in self._texts):
+            if any(holder.take(output, now) for holder in self._output_holders):
                 return []
 
         async def write(plan: TemplatePlan, content: bytes) -> Change | None:
@@ -169,65 +171,70 @@ class Delivery:
             del state.texts[path]
         return changes
 
-    async def _told_haproxy(self, index: int, change: Change) -> bool:
-        """Set HAProxy's servers at run time; ``False`` when it has to reload."""
+    async def _update_haproxy(self, index: int, change: Change) -> bool:
+        """Update HAProxy's servers at runtime; return ``False`` if it must be
+        reloaded.
+        """
         plan = change.plan
         if change.update is None:
             return False
         if self._groups.holds(plan.group) or self.commands.is_owed(plan.command):
-            return False  # It does not run the old file yet.
+            return False  # HAProxy has not loaded the previous file yet.
         try:
             count = await self.commands.haproxy(plan.haproxy).apply(change.update)
         except HaproxyError as error:
-            log.warning("haproxy at %s; it is reloaded", error)
+            log.warning("haproxy at %s; falling back to a reload", error)
             return False
         self._states[index].runtime_updates += 1
-        log.info("haproxy at %s: set by %d commands, no reload", plan.haproxy, count)
+        log.info(
+            "haproxy at %s: updated with %d commands, no reload", plan.haproxy, count
+        )
         return True
 
     async def release(self, timers: Timers) -> None:
-        """Use what has come to rest, and run the commands that are due."""
+        """Apply the quiescent output and run the commands that are due."""
         for holder in self._holders:
             for change in await holder.release(timers, anyio.current_time()):
-                self._tell_children(change)
+                self._queue_child_action(change)
                 self.commands.add(change)
         await self.commands.run()
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return when ``release`` may next have something to do."""
+        """Return the earliest time at which ``release`` might have work to do."""
         times = [holder.next_timer(timers) for holder in self._holders]
         times.append(self.commands.next_retry())
-        if self._is_told:
-            times.append(self._news.at(timers))
+        if self._children_started:
+            times.append(self._child_quiescence.at(timers))
         return min((at for at in times if at is not None), default=None)
 
     def action(self, timers: Timers) -> str | None:
-        """Return what changed files do to the children, once.
+        """Return and reset the action that the changed files require of the children.
 
-        ``None`` while a variable is held back, or others may change with them.
+        Returns ``None`` while a variable is withheld or related files might still
+        change.
         """
-        is_shown = self._settings.dry or self._settings.explain
-        if not (is_shown or self.variables.are_given):
+        is_preview = self._settings.dry or self._settings.explain
+        if not (is_preview or self.variables.are_given):
             return None
-        at = self._news.at(timers)
-        if self._is_told and at is not None and at > anyio.current_time():
+        at = self._child_quiescence.at(timers)
+        if self._children_started and at is not None and at > anyio.current_time():
             return None
-        self._is_told = True
-        self._news.done()
+        self._children_started = True
+        self._child_quiescence.done()
         action, self.child_action = self.child_action, NONE
         return action
 
     async def run_held(self) -> None:
-        """Run the commands of files that are written already: the run ends."""
+        """At shutdown, run the deferred commands of files that are already written."""
         for change in self._groups.release_all():
             self.commands.add(change)
         await self.commands.run(at_end=True)
 
 
-def _beside(plan: TemplatePlan, written: Written) -> Change:
-    """Return the change of a file that a template wrote beside its own."""
+def _extra_file_change(plan: TemplatePlan, written: Written) -> Change:
+    """Return the change for a file that a template wrote with ``writeToFile``."""
     target = Target(path=written.path)
-    # What was appended cannot be told from what others have appended since.
+    # An append cannot be rolled back: other writers might have appended since.
     plan = replace(plan, rolls_back=plan.rolls_back and not written.is_appended)
     undo = partial(restore, target, written.old)
     return Change(plan, target, undo, written.old is None)

@@ -1,4 +1,4 @@
-"""What a dry run shows: the whole text when piped, a diff on a terminal."""
+"""Dry-run output: the full text when piped, and a diff on a terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NOT_A_FILE = "(no destination)"
 
 
 def whole(path: Path | None, content: bytes) -> str:
-    """Return consul-template's form: ``> PATH``, then the text."""
+    """Format a file as consul-template's dry run does: ``> PATH``, then the text."""
     text = content.decode("utf-8", "surrogateescape").removesuffix("\n")
     return f"> {path or NOT_A_FILE}\n{text}"
 
@@ -21,7 +21,7 @@ def whole(path: Path | None, content: bytes) -> str:
 def diff(
     path: Path | None, old: bytes | None, new: bytes, *, colour: bool = True
 ) -> str:
-    """Return a unified diff of the file; what a terminal obeys is made visible."""
+    """Return a unified diff of the file, with terminal control characters escaped."""
     name = str(path or NOT_A_FILE)
     before, after = ((b or b"").decode("utf-8", "replace") for b in (old, new))
     lines = difflib.unified_diff(
@@ -31,10 +31,10 @@ def diff(
         name,
         lineterm="",
     )
-    return "\n".join(_painted(printable(line, keep="\t"), colour) for line in lines)
+    return "\n".join(_colored(printable(line, keep="\t"), colour) for line in lines)
 
 
-def _painted(line: str, colour: bool) -> str:
+def _colored(line: str, colour: bool) -> str:
     if not colour:
         return line
     if line.startswith(("---", "+++")):

@@ -1,14 +1,13 @@
-"""Writing rendered files: compare, stage beside the target, replace atomically.
+"""Write rendered files by staging them next to the target and renaming atomically.
 
-The new text goes to a temporary file in the target's own directory, with the
-mode and owner the target has (or the configured ones), is synced, checked by
-the caller if wished, and renamed over the target. Whatever fails before the
-rename leaves the target as it was. A target that is a symbolic link is
-followed: the file it points to is replaced, the link stays.
+The new content goes to a temporary file in the target's directory, with the target's or
+the configured mode and owner. The file is synced, optionally checked by the caller, and
+renamed over the target. A failure before the rename leaves the target unchanged. If the
+target is a symbolic link, the file that it points to is replaced and the link stays.
 
-A file mounted by itself, as containers do, cannot be renamed onto, nor can one
-whose folder may not be written: unless ``require`` is asked for it is written in
-place, which who reads at that moment may see half done.
+A rename is impossible if the file is bind-mounted, as in containers, or if its
+directory is not writable. Unless ``atomic`` is ``require``, such a file is written in
+place, and a concurrent reader might see partial content.
 """
 
 from __future__ import annotations
@@ -33,20 +32,22 @@ from pyconsul_template.settings.plans import Target
 NEW_FILE_MODE = 0o644
 NEW_DIRECTORY_MODE = 0o755
 _NO_RENAME = frozenset((errno.EBUSY, errno.EXDEV))
-"""Errors of a rename onto a file that is mounted by itself."""
+"""The errors from renaming onto a bind-mounted file."""
 _NO_NEW_FILE = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
-"""Errors of a folder that takes no new file."""
+"""The errors from creating a file in a directory that is not writable."""
 
 
 class Staged(Struct, frozen=True):
-    """A complete new file that waits for ``commit`` or ``discard``."""
+    """A fully written temporary file that awaits ``commit`` or ``discard``."""
 
     temporary: Path
     final: Path
     target: Target
     previous: os.stat_result | None
     in_place: bool = False
-    """Whether ``temporary`` is in a folder of its own, not beside the target."""
+    """Whether ``temporary`` is in a separate directory, so the commit writes in
+    place.
+    """
 
 
 def read_current(target: Target) -> bytes | None:
@@ -60,7 +61,7 @@ def read_current(target: Target) -> bytes | None:
 
 
 def line_changes(old: bytes | None, new: bytes) -> tuple[int, int]:
-    """Return how many lines came and went, moves not counted; O(lines)."""
+    """Return the numbers of added and removed lines, ignoring moves; O(lines)."""
     before, after = Counter((old or b"").splitlines()), Counter(new.splitlines())
     return (after - before).total(), (before - after).total()
 
@@ -79,7 +80,7 @@ def fix_attributes(target: Target) -> None:
 
 
 def stage(target: Target, content: bytes) -> Staged:
-    """Write ``content`` beside the target, synced; raises ``OutputError``."""
+    """Write ``content`` to a synced temporary file; raises ``OutputError``."""
     final = Path(os.path.realpath(target.path))
     if target.replaces_links and target.path.is_symlink():
         final = Path(os.path.realpath(target.path.parent)) / target.path.name
@@ -95,7 +96,7 @@ def stage(target: Target, content: bytes) -> Staged:
             previous = None
         if previous is not None and not stat.S_ISREG(previous.st_mode):
             raise OutputError(f"{target.path}: not a regular file")
-        staged = _staged(target, final, previous)
+        staged = _create_temporary(target, final, previous)
         try:
             _write_new(staged, content)
         except BaseException:
@@ -106,9 +107,11 @@ def stage(target: Target, content: bytes) -> Staged:
     return staged
 
 
-def _staged(target: Target, final: Path, previous: os.stat_result | None) -> Staged:
-    """Return where the new file goes first; the file itself is made empty."""
-    # Private until the owner and mode are right: the text may hold secrets.
+def _create_temporary(
+    target: Target, final: Path, previous: os.stat_result | None
+) -> Staged:
+    """Create an empty temporary file, next to the target if possible."""
+    # Keep the file private until its owner and mode are set: it might hold secrets.
     try:
         descriptor, temporary = open_aside(str(final))
     except OSError as error:
@@ -119,8 +122,8 @@ def _staged(target: Target, final: Path, previous: os.stat_result | None) -> Sta
             or not can_be_written
         ):
             raise
-        folder = Path(tempfile.mkdtemp(prefix="pyconsul-template-"))
-        temporary = folder / final.name
+        directory = Path(tempfile.mkdtemp(prefix="pyconsul-template-"))
+        temporary = directory / final.name
         temporary.touch(0o600)
         return Staged(temporary, final, target, previous, in_place=True)
     os.close(descriptor)
@@ -146,7 +149,7 @@ def _write_new(staged: Staged, content: bytes) -> None:
 
 
 def _copy_attributes(old: Path, descriptor: int) -> None:
-    """Keep the extended attributes, a security label among them, where we may."""
+    """Copy extended attributes, such as the security label, where permitted."""
     with contextlib.suppress(OSError):
         for name in os.listxattr(old):
             with contextlib.suppress(OSError):
@@ -166,7 +169,7 @@ def _owner(target: Target, previous: os.stat_result) -> tuple[int, int]:
 
 
 def commit(staged: Staged) -> None:
-    """Replace the target by the staged file; the directory is synced too."""
+    """Replace the target with the staged file and sync the directory."""
     target, is_new = staged.target, staged.previous is None
     in_place = staged.in_place or (target.atomic == "never" and not is_new)
     try:
@@ -179,7 +182,8 @@ def commit(staged: Staged) -> None:
                 if target.atomic == "require" or error.errno not in _NO_RENAME:
                     raise
                 if target.keep_backup:
-                    # The backup is another name of the file about to be written.
+                    # The backup is a hard link to the file that is about to be
+                    # overwritten.
                     _keep_backup(staged, in_place=True)
                 in_place = True
         if in_place:
@@ -192,7 +196,7 @@ def commit(staged: Staged) -> None:
 
 
 def discard(staged: Staged) -> None:
-    """Remove the staged file; the target stays as it is."""
+    """Remove the staged file and leave the target unchanged."""
     with contextlib.suppress(OSError):
         staged.temporary.unlink(missing_ok=True)
         if staged.in_place:
@@ -200,7 +204,7 @@ def discard(staged: Staged) -> None:
 
 
 def _keep_backup(staged: Staged, *, in_place: bool) -> None:
-    """Keep the old file as ``.bak``: by another name of it, or by a copy."""
+    """Save the old file as ``.bak``, using a hard link or else a copy."""
     path = staged.final
     backup = path.with_name(path.name + ".bak")
     made = path.with_name(f".{path.name}.{secrets.token_hex(6)}.bak")
@@ -215,7 +219,7 @@ def _keep_backup(staged: Staged, *, in_place: bool) -> None:
             shutil.copy2(path, made)
         except OSError as failure:
             if staged.in_place and failure.errno in _NO_NEW_FILE:
-                return  # The folder takes no file at all.
+                return  # The directory is not writable.
             raise
     made.replace(backup)
 
@@ -236,7 +240,7 @@ def _write_in_place(staged: Staged) -> None:
 
 
 def restore(target: Target, content: bytes | None) -> None:
-    """Put the previous file back, or remove the new one when there was none."""
+    """Restore the previous content, or remove the file if ``content`` is ``None``."""
     if content is not None:
         commit(stage(replace(target, keep_backup=False), content))
         return

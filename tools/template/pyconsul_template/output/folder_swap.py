@@ -1,8 +1,8 @@
-"""``atomic_dir`` on disk: a new folder, then one step from the old to the new.
+"""The on-disk part of ``atomic_dir``: build a new directory and switch a link to it.
 
-``path`` is a symbolic link to a folder beside it, ``.name.TIME-RANDOM``. A new
-folder is written and synced whole before the link is replaced, so who opens
-files below ``path`` sees all of a set or all of the one before it.
+``path`` is a symbolic link to a sibling directory named ``.name.TIME-RANDOM``. A new
+directory is fully written and synced before the link is replaced, so readers under
+``path`` see either the complete new set or the complete previous set.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from pyconsul_template.output.files import NEW_DIRECTORY_MODE, NEW_FILE_MODE
 from pyconsul_template.settings.plans import Target
 
 FILES_MAX = 100_000
-"""Files of a folder looked at."""
+"""Maximum number of files to scan in one directory tree."""
 _VERSION = r"\.{}\.\d{{8}}T\d{{6}}\.\d{{6}}-[0-9a-f]{{12}}"
 
 
 class Text(Struct, frozen=True):
-    """One file of a new folder."""
+    """The content and attributes of one file in a new directory."""
 
     content: bytes
     target: Target
-    """Its mode and owner."""
+    """The file's mode and owner."""
 
 
 def live_files(path: Path) -> dict[str, Path] | None:
-    """Return the files below the link, relative; ``None`` when there is no link.
+    """Return the files under the link by relative path, or ``None`` if it is missing.
 
-    Raises ``OutputError`` when there is something else than a link to a folder.
+    Raises ``OutputError`` if ``path`` exists but is not a symbolic link.
     """
     try:
         if not path.is_symlink():
             if path.exists():
-                text = f"{path}: is there and no link; move it away once"
+                text = f"{path}: exists and is not a symbolic link; move it away first"
                 raise OutputError(text)
             return None
         real = Path(os.path.realpath(path))
@@ -64,7 +64,7 @@ def live_files(path: Path) -> dict[str, Path] | None:
 def changed_names(
     live: Mapping[str, Path] | None, texts: Mapping[str, Text]
 ) -> list[str]:
-    """Return the files that came, went or have other bytes, in lexical order."""
+    """Return the sorted names of the files that were added, removed or modified."""
     found = set(live or ()) - set(texts)
     for name, text in texts.items():
         file = None if live is None else live.get(name)
@@ -84,13 +84,13 @@ def _bytes_of(path: Path, size: int) -> bytes | None:
 
 
 class Swap(Struct, frozen=True):
-    """A new folder that waits for ``switch`` or ``discard``."""
+    """A prepared directory that awaits ``switch`` or ``discard``."""
 
     path: Path
-    """The link."""
+    """The path of the symbolic link."""
     folder: Path
     before: str | None
-    """What the link said; ``None`` when there was none."""
+    """The link's previous target, or ``None`` if the link did not exist."""
 
 
 def prepare(
@@ -101,7 +101,7 @@ def prepare(
     mode: int = NEW_DIRECTORY_MODE,
     root: Path | None = None,
 ) -> Swap:
-    """Write a new folder beside the link, synced; raises ``OutputError``."""
+    """Write and sync a new directory next to the link; raises ``OutputError``."""
     parent = Path(os.path.realpath(path.parent))
     if root is not None and not parent.is_relative_to(os.path.realpath(root)):
         raise OutputError(f"{path}: {parent} is outside of {root}")
@@ -110,7 +110,7 @@ def prepare(
     swap = Swap(path, folder, os.readlink(path) if path.is_symlink() else None)
     try:
         parent.mkdir(NEW_DIRECTORY_MODE, parents=True, exist_ok=True)
-        # Nobody else looks in before all is there.
+        # Keep the directory private until it is complete.
         folder.mkdir(0o700)
         folders = {folder}
         for name, text in texts.items():
@@ -158,7 +158,7 @@ def _write(path: Path, text: Text, before: Path | None) -> None:
 
 
 def switch(swap: Swap) -> None:
-    """Let the link say the new folder, in one step; raises ``OutputError``."""
+    """Atomically point the link to the new directory; raises ``OutputError``."""
     try:
         _point(swap.path, swap.folder.name)
     except OSError as error:
@@ -167,7 +167,7 @@ def switch(swap: Swap) -> None:
 
 
 def undo(swap: Swap) -> None:
-    """Let the link say the old folder again, if it still says the new one."""
+    """Restore the link's previous target, unless the link has changed again."""
     try:
         if not swap.path.is_symlink() or os.readlink(swap.path) != swap.folder.name:
             return
@@ -191,14 +191,15 @@ def _point(path: Path, target: str) -> None:
 
 
 def discard(swap: Swap) -> None:
-    """Remove the new folder; the link stays as it is."""
+    """Remove the new directory and leave the link unchanged."""
     shutil.rmtree(swap.folder, ignore_errors=True)
 
 
 def tidy(path: Path, keep: int) -> None:
-    """Remove the folders of earlier sets but the newest ``keep``.
+    """Remove the directories of earlier sets, except the newest ``keep``.
 
-    Only folders of just our names go, and never the one the link says.
+    Only directories that match this module's naming pattern are removed, and never the
+    link's current target.
     """
     parent = Path(os.path.realpath(path.parent))
     own = re.compile(_VERSION.format(re.escape(path.name)))

@@ -1,4 +1,4 @@
-"""Writing what a ``for_each`` made: new files, and none of vanished items."""
+"""Write the files of a ``for_each`` render and remove the files of deleted items."""
 
 from __future__ import annotations
 
@@ -34,22 +34,23 @@ async def write_all(
     write: Callable[[TemplatePlan, bytes], Awaitable[Change | None]],
     show_removal: Callable[[Path], None] | None,
 ) -> list[Change]:
-    """Write the files that are ready and remove those without an item.
+    """Write the complete files and remove the files whose item no longer exists.
 
-    ``write`` writes one file; ``show_removal`` is given in a dry run, and told
-    instead of removing. Raises ``OutputError``.
+    ``write`` writes one file. In a dry run, ``show_removal`` is called in place of each
+    removal. Raises ``OutputError``.
     """
     target = plan.target
     if made.names is None or target is None:
         return []
-    _check_folder(target, ledger)
+    _check_directory(target, ledger)
     known = ledger.known()
-    if reason := _refusal(plan, len(known), len(made.names)):
-        text = f"{target.path}: {reason}; the files stay as they are"
+    if reason := _rejection_reason(plan, len(known), len(made.names)):
+        text = f"{target.path}: {reason}; the files were not updated"
         is_blank = not made.names and plan.shape.on_empty == "fail"
         raise RefusedError(text, is_blank=is_blank)
     if show_removal is None:
-        # First, so that a file is known though we end right after writing it.
+        # Save first, so that the ledger lists a file even after a crash right after its
+        # write.
         ledger.save(known | made.names)
     changes: list[Change] = []
     for path, content in made.files.items():
@@ -64,7 +65,7 @@ async def write_all(
         one = _target_of(target, path, ledger)
         was_there, previous = remove(one, keeps_bytes=plan.rolls_back)
         if was_there:
-            log.info("removed %s: its item is gone", path)
+            log.info("removed %s: its item no longer exists", path)
             changes.append(
                 Change(replace(plan, target=one), one, partial(restore, one, previous))
             )
@@ -73,7 +74,7 @@ async def write_all(
     return changes
 
 
-def _check_folder(target: Target, ledger: Ledger) -> None:
+def _check_directory(target: Target, ledger: Ledger) -> None:
     if target.root is not None:
         real, root = os.path.realpath(ledger.folder), os.path.realpath(target.root)
         if not Path(real).is_relative_to(root):
@@ -84,21 +85,23 @@ def _target_of(target: Target, path: Path, ledger: Ledger) -> Target:
     return replace(target, path=path, root=ledger.folder)
 
 
-def _refusal(plan: TemplatePlan, before: int, after: int) -> str:
-    """Return why so few items are not believed, empty when they are."""
+def _rejection_reason(plan: TemplatePlan, before: int, after: int) -> str:
+    """Return why the drop in the item count is rejected, or ``""`` if it is
+    accepted.
+    """
     shape = plan.shape
     if before and not after and shape.on_empty != "render":
-        return "for_each: there is no item any more"
+        return "for_each: there are no items left"
     if after < before * shape.min_ratio:
         return f"for_each: {after} items instead of {before} are less than min_ratio"
     return ""
 
 
 class Ledger:
-    """Which files a ``for_each`` made, kept in a small file beside them."""
+    """The list of files that a ``for_each`` generated, stored in their directory."""
 
     def __init__(self, source: TemplateSource) -> None:
-        """Read nothing yet."""
+        """Compute the ledger's path; the file is read on first use."""
         self.folder = fixed_folder(source.pattern)
         named = f"{source.path or source.contents}\0{source.pattern}"
         digest = hashlib.sha256(named.encode("utf-8", "surrogateescape")).hexdigest()
@@ -106,14 +109,15 @@ class Ledger:
         self._known: frozenset[Path] | None = None
 
     def known(self) -> frozenset[Path]:
-        """Return the files; none when it cannot be read."""
+        """Return the listed files, or an empty set if the ledger cannot be read."""
         if self._known is None:
             try:
                 with self.path.open("rb") as file:
                     text = os.fsdecode(file.read(RECORD_BYTES_MAX))
             except OSError:
                 text = ""
-            # Whoever may write there must not choose what else we remove.
+            # Ignore paths outside the directory, so that a modified ledger cannot
+            # delete other files.
             names = (PurePosixPath(line) for line in text.splitlines())
             self._known = frozenset(
                 self.folder / name
@@ -123,7 +127,7 @@ class Ledger:
         return self._known
 
     def save(self, files: frozenset[Path]) -> None:
-        """Keep these; raises ``OutputError``."""
+        """Replace the list with ``files``; raises ``OutputError``."""
         if files == self.known():
             return
         names = sorted(str(path.relative_to(self.folder)) for path in files)
@@ -133,9 +137,9 @@ class Ledger:
 
 
 def remove(target: Target, *, keeps_bytes: bool) -> tuple[bool, bytes | None]:
-    """Remove a file whose item vanished, to ``.bak`` when a backup is asked for.
+    """Remove a deleted item's file, or rename it to ``.bak`` if backups are enabled.
 
-    Returns whether there was one, and with ``keeps_bytes`` what was in it.
+    Returns whether the file existed and, with ``keeps_bytes``, its content.
     """
     path = target.path
     real = Path(os.path.realpath(path.parent))

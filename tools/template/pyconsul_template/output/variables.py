@@ -1,6 +1,6 @@
-"""``env_template``: variables of the child's environment, from templates. No I/O.
+"""``env_template``: child environment variables rendered from templates. No I/O.
 
-A value is only ever given to children: it is in no log, no status and no dry run.
+Values are passed only to children. They never appear in logs, the status or dry runs.
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ from pyconsul_template.settings.plans import Settings
 
 log = logging.getLogger("pyconsul_template")
 VARIABLE_BYTES_MAX = Limit(128 * 1024 - 1, "template_variable_bytes")
-"""A variable of `env_template`, as Linux takes it; the old value stays."""
+"""Bytes in one `env_template` variable (the Linux limit); a larger value is rejected
+and the previous value stays.
+"""
 
 
 class Variables:
-    """The values of a run's variables. Times are monotonic seconds."""
+    """The values of a run's ``env_template`` variables. Times are monotonic seconds."""
 
     def __init__(self, settings: Settings, states: Sequence[TemplateState]) -> None:
-        """``states`` are the templates', in their order; none has a value yet."""
+        """``states`` holds each template's status, in configuration order."""
         plans = enumerate(settings.templates)
         self._plans = {index: plan for index, plan in plans if plan.variable}
         self._states = states
@@ -41,10 +43,10 @@ class Variables:
         self._quiet = Quiescence(self._plans, WINDOW_S, limit_s(WINDOW_S, waits))
         self._once = settings.once
         self._new: dict[int, str] = {}
-        self._given: dict[int, str] | None = None
+        self._published: dict[int, str] | None = None
 
     def follow(self, last: Variables) -> None:
-        """Have the values from before a reload until there are others."""
+        """Inherit the values from before a reload until new ones are rendered."""
         old = {
             (plan.variable, plan.children): last._new[index]
             for index, plan in last._plans.items()
@@ -55,10 +57,11 @@ class Variables:
                 self._new[index] = value
 
     def take(self, one: Output, now: float) -> bool:
-        """Take a variable's newest text; ``False`` for what is none.
+        """Store a variable's latest output; return ``False`` if the output is for a
+        file.
 
-        One line end at its end is not part of the value. Raises ``OutputError``
-        for a value that no process can have, ``RefusedError`` for a refused one.
+        One trailing newline is removed. Raises ``OutputError`` for a value that cannot
+        be put in an environment, and ``RefusedError`` if an output check rejects it.
         """
         index, plan = one.index, one.plan
         if not plan.variable or not isinstance(one.made, Rendered):
@@ -71,7 +74,7 @@ class Variables:
             raise OutputError(f"${plan.variable}: over {VARIABLE_BYTES_MAX} bytes")
         old = None if before is None else before.encode("utf-8", "surrogateescape")
         if reason := plan.shape.refusal(old, content):
-            text = f"${plan.variable} stays as it is: {reason}"
+            text = f"${plan.variable} was not updated: {reason}"
             raise RefusedError(text, is_blank=not content.strip())
         value = content.decode("utf-8", "surrogateescape")
         if value != before:
@@ -82,45 +85,44 @@ class Variables:
         return True
 
     async def release(self, timers: Timers, now: float) -> Sequence[Change]:
-        """Give out what has come to rest; no command follows.
+        """Publish the values once they are quiescent. Variables schedule no commands.
 
-        The first values are given out at once, when there is one of each and all
-        files are there.
+        The first values are published as soon as every template has been rendered.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
             at = self._quiet.at(timers)
-            if self._once or self._given is None or (at is not None and at <= now):
-                self._given = dict(self._new)
+            if self._once or self._published is None or (at is not None and at <= now):
+                self._published = dict(self._new)
                 self._quiet.done()
         return ()
 
     @property
     def are_given(self) -> bool:
-        """Whether there is one of each, and none is held back."""
-        return self._given is not None and not self._quiet.has_changed
+        """Whether all variables are published and no change is pending."""
+        return self._published is not None and not self._quiet.has_changed
 
     def next_timer(self, timers: Timers) -> float | None:
-        """Return when ``release`` may next give something out."""
-        return None if self._given is None else self._quiet.at(timers)
+        """Return the earliest time at which ``release`` might publish values."""
+        return None if self._published is None else self._quiet.at(timers)
 
     def of(self, child: str) -> dict[str, str]:
-        """Return the variables that a child has, by name."""
+        """Return the published variables for the named child."""
         return {
             plan.variable: value
-            for index, value in (self._given or {}).items()
+            for index, value in (self._published or {}).items()
             if child in (plan := self._plans[index]).children or not plan.children
         }
 
 
 def without_values(error: TemplateError) -> TemplateError:
-    """Return the error of a variable's template without what may be a value."""
+    """Redact a variable template's error, whose text might contain the value."""
     cause = error.__cause__
     if cause is None or isinstance(cause, BadLookupError):
         return error
     while isinstance(cause, CallError) and cause.__cause__ is not None:
         cause = cause.__cause__
     kind = type(cause).__name__
-    text = f"{kind}; its text is not shown, for it may have a part of the value"
+    text = f"{kind}; the message is hidden because it might contain part of the value"
     if isinstance(error, DataError):
         return DataError(error.path, error.line, text, error.origin)
     return TemplateError(error.path, error.line, text)

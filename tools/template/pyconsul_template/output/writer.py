@@ -1,4 +1,4 @@
-"""One rendered text to its file: compared, checked, replaced in one step."""
+"""Compare rendered output with its file, check it, and replace the file atomically."""
 
 from __future__ import annotations
 
@@ -32,24 +32,28 @@ log = logging.getLogger("pyconsul_template")
 
 
 class TemplateState(Struct):
-    """What the status says of one template; times are the wall clock's."""
+    """One template's counters and errors for the status report. Times are
+    wall-clock.
+    """
 
     renders: int = 0
     rendered_at: float = 0.0
-    """When it last was complete."""
+    """The time of the last complete render."""
     written: int = 0
     written_at: float = 0.0
     error: str = ""
     """Why the last render, check or write failed."""
     runtime_updates: int = 0
-    """How often HAProxy was told instead of reloaded."""
+    """The number of HAProxy runtime updates that replaced a reload."""
     source_error: str = ""
-    """Why the newest text of the template is not in use."""
+    """The error that prevented reloading the template's source."""
     texts: dict[Path, bytes] = field(default_factory=dict[Path, bytes])
-    """The newest whole text of each file, where ``/render`` may show it."""
+    """The latest complete output of each file, stored only if ``/render`` is
+    enabled.
+    """
 
     def wrote(self) -> None:
-        """Note that what it makes is new."""
+        """Record that the template's output changed."""
         self.written += 1
         self.written_at = time.time()
 
@@ -62,7 +66,7 @@ def _change(
 
 
 class Writer:
-    """Writes texts to files, or in a dry run shows them."""
+    """Writes rendered output to files, or prints it in a dry run."""
 
     def __init__(
         self,
@@ -70,7 +74,7 @@ class Writer:
         commands: Commands,
         print_dry: Callable[[str], None],
     ) -> None:
-        """``commands`` gives a check its environment."""
+        """``commands`` supplies the environment for check commands."""
         self._settings = settings
         self._commands = commands
         self._print_dry = print_dry
@@ -86,10 +90,10 @@ class Writer:
         *,
         is_first: bool,
     ) -> Change | None:
-        """Write a text; return the change unless the file stays as it is.
+        """Write one file; return the change whose command must run, or ``None``.
 
-        A refused text is told of in ``state.error``; raises ``OutputError`` or
-        ``RunError`` when the run cannot go on.
+        Rejected output is reported in ``state.error``. Raises ``OutputError`` or
+        ``RunError`` on a failure.
         """
         target = plan.target
         content = plan.shape.encoded(content)
@@ -115,24 +119,24 @@ class Writer:
             is_blank = not content.strip()
             if plan.shape.on_empty == "fail" if is_blank else self._settings.once:
                 raise OutputError(f"{target.path}: {reason}")
-            log.error("%s stays as it is: %s", target.path, reason)
+            log.error("%s was not updated: %s", target.path, reason)
             return None
-        if not await self._replaced(plan, target, state, content):
+        if not await self._check_and_replace(plan, target, state, content):
             return None
         if log.isEnabledFor(logging.INFO):
-            came, went = line_changes(current, content)
+            added, removed = line_changes(current, content)
             why = ", ".join(describe(entry.query) for entry in causes)
             why = why or ("a file changed" if state.written else "first render")
-            log.info("wrote %s: +%d -%d lines (%s)", target.path, came, went, why)
+            log.info("wrote %s: +%d -%d lines (%s)", target.path, added, removed, why)
         update = None
         if plan.haproxy and current is not None:
             update = update_of(current, content)
         return _change(plan, target, current, update)
 
-    async def _replaced(
+    async def _check_and_replace(
         self, plan: TemplatePlan, target: Target, state: TemplateState, content: bytes
     ) -> bool:
-        """Check the new file and put it in place; ``False`` when it is refused."""
+        """Check the new file and install it; return ``False`` if the check fails."""
         staged = stage(target, content)
         try:
             if plan.check is not None:
@@ -141,8 +145,10 @@ class Writer:
             discard(staged)
             state.error = f"check {error}"
             if self._settings.once:
-                raise RunError(f"{target.path} stays as it is: check {error}") from None
-            log.error("%s stays as it is: check %s", target.path, error)
+                raise RunError(
+                    f"{target.path} was not updated: check {error}"
+                ) from None
+            log.error("%s was not updated: check %s", target.path, error)
             return False
         except BaseException:
             discard(staged)

@@ -1,1 +1,1 @@
-"""Files, environment and flags become one checked value, which everybody reads."""
+"""Combine configuration files, the environment and flags into validated settings."""

@@ -1,4 +1,4 @@
-"""Where the status is served, and who may see rendered texts there. No I/O."""
+"""Status and HAProxy addresses, and access control for rendered output. No I/O."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from pyconsul_client.tool.addresses import split_address
 from pyconsul_template.errors import ConfigError
 
 PREFIX = "haproxy-socket:"
-"""Of ``notify``, before the address."""
+"""The prefix of a ``notify`` value that holds an HAProxy socket address."""
 
 NO, LOCAL, ALL = "no", "local", "all"
-"""Rendered texts are not shown, shown to this machine, or to whoever asks."""
+"""Rendered output is visible to no client, to local clients only, or to all clients."""
 
 
 def located(address: str) -> str:
-    """Return a ``unix:`` address with its path; here ``//`` begins no host."""
+    """Normalize ``unix://PATH`` to ``unix:/PATH``; the ``//`` introduces no host."""
     path = address.removeprefix("unix://")
     return address if path == address else f"unix:/{path.lstrip('/')}"
 
 
 def shown_to(address: str, wanted: bool | None) -> str:
-    """Return who sees rendered texts: ``NO``, ``LOCAL`` or ``ALL``.
+    """Return the visibility of rendered output: ``NO``, ``LOCAL`` or ``ALL``.
 
-    They may hold secrets: unless it was said, only an address that this machine
-    alone reaches shows them.
+    The output might contain secrets. By default it is served only on loopback addresses
+    and Unix sockets.
     """
     if not address or wanted is False:
         return NO
@@ -32,28 +32,28 @@ def shown_to(address: str, wanted: bool | None) -> str:
     try:
         path, host, _ = split_address(address)
     except ValueError:
-        return NO  # Whoever listens there will say what is wrong.
-    return LOCAL if path or _is_here(host) else NO
+        return NO  # The status server reports the invalid address.
+    return LOCAL if path or _is_loopback(host) else NO
 
 
 def may_read(host: str, shown: str) -> bool:
-    """Whether a request that names this ``Host`` sees rendered texts.
+    """Return whether a request with this ``Host`` header can read rendered output.
 
-    A web page can have its own name lead to our loopback address, but then that
-    name is what the browser sends.
+    This prevents DNS rebinding: a web page can point its own name to the loopback
+    address, but the browser then sends that name as the host.
     """
     if shown != LOCAL or not host:
         return shown != NO
     try:
-        return _is_here(partition_host_port(host)[0])
+        return _is_loopback(partition_host_port(host)[0])
     except ValueError:
         return False
 
 
-def _is_here(host: str) -> bool:
+def _is_loopback(host: str) -> bool:
     if host == "localhost":
         return True
-    import ipaddress  # Not at every start.
+    import ipaddress  # Imported lazily to speed up startup.
 
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -62,7 +62,7 @@ def _is_here(host: str) -> bool:
 
 
 def check_address(where: str, address: str) -> None:
-    """Raise ``ConfigError`` for what is neither a path nor HOST:PORT."""
+    """Raise ``ConfigError`` unless the address is an absolute path or HOST:PORT."""
     if not address.startswith("/"):
         try:
             split_host_port(address)

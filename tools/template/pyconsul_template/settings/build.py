@@ -1,4 +1,4 @@
-"""The configuration: files, then the environment, then flags, as one checked value."""
+"""Validate the merged configuration values and build ``Settings`` from them."""
 
 from __future__ import annotations
 
@@ -67,17 +67,17 @@ if TYPE_CHECKING:
 LOG_LEVELS = (
     *(logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING, logging.ERROR),
 )
-"""Python's, by the number of ours."""
-SHORT_QUESTIONS = 8
-"""Connections for what is answered at once, at most."""
+"""Python's log levels, indexed by the tool's log level number."""
+RESERVED_CONNECTIONS = 8
+"""Maximum number of connections reserved for non-blocking requests."""
 STOPPED_COMPAT = 12
 """Exit status of consul-template when its kill signal stopped it."""
 ONCE_ATTEMPTS = 12
-"""Failures in a row that end a run with ``once``, as in consul-template."""
+"""Consecutive failures that end a run with ``once``, as in consul-template."""
 
 
 def settle(content: Mapping[str, Any], **options: Any) -> Settings:
-    """Return the settings of keys as a file has them; raises ``ConfigError``."""
+    """Build settings from a dict in configuration file form; raises ``ConfigError``."""
     return build(schema.check(dict(content), KEYS, "configuration"), **options)
 
 
@@ -89,9 +89,9 @@ def build(
     error_fatal: bool | None = None,
     needs_template: bool = True,
 ) -> Settings:
-    """Return the settings of checked values; raises ``ConfigError``.
+    """Build settings from schema-checked values; raises ``ConfigError``.
 
-    ``error_fatal`` beats every template's own, as consul-template's flag does.
+    ``error_fatal`` overrides each template's setting, as consul-template's flag does.
     """
     file = FileConfig(values)
     has_work = file.template or file.exec or file.execs or file.env_template
@@ -118,7 +118,7 @@ def build(
         backoff_s=retry.backoff,
         backoff_max_s=retry.max_backoff,
         attempts=_attempts(retry, file.once),
-        connections=_held(file.consul.transport.max_conns_per_host),
+        connections=_blocking_connections(file.consul.transport.max_conns_per_host),
         once=file.once,
         dry=dry,
         explain=explain,
@@ -165,20 +165,22 @@ def build(
 def _shared_files(
     blocks: Sequence[tuple[str, TemplateBlock]], plans: Sequence[TemplatePlan]
 ) -> Iterator[str]:
-    """Yield a warning for each template that writes the file of one before it."""
+    """Yield a warning for each template whose destination an earlier template
+    writes.
+    """
     writers: dict[Path, str] = {}
     for (where, _), plan in zip(blocks, plans, strict=False):
         if plan.target is not None and not plan.folder:
             first = writers.setdefault(plan.target.path, where)
             if first != where:
-                yield f"{where}: {first} writes {plan.target.path}, too"
+                yield f"{where}: {first} also writes {plan.target.path}"
 
 
-def _held(connections: int) -> int:
-    """Return how many connections may be held, of so many in all."""
+def _blocking_connections(connections: int) -> int:
+    """Return how many of the allowed connections can be used for blocking queries."""
     if connections <= 0:
         return 0
-    return max(1, connections - SHORT_QUESTIONS, connections // 2)
+    return max(1, connections - RESERVED_CONNECTIONS, connections // 2)
 
 
 def _attempts(retry: common.Retry, once: bool) -> int:
@@ -205,7 +207,10 @@ def _stop_signals(file: FileConfig, *, given: bool) -> dict[int, int]:
 def _expanded(
     file: FileConfig,
 ) -> tuple[list[tuple[str, TemplateBlock]], tuple[FolderPlan, ...]]:
-    """Return the template blocks with their place, folders as their files."""
+    """Return the template blocks with their config paths, and the source directories.
+
+    A block whose source is a directory is expanded to one block per file.
+    """
     found: list[tuple[str, TemplateBlock]] = []
     folders: list[FolderPlan] = []
     for index, given in enumerate(file.template):
@@ -223,7 +228,7 @@ def _expanded(
 def _variables(
     file: FileConfig, *, dry: bool, error_fatal: bool | None
 ) -> tuple[TemplatePlan, ...]:
-    """Return a template for each variable of the children."""
+    """Return a template plan for each ``env_template`` block."""
     found: list[TemplatePlan] = []
     children_by_name = children_of(file)
     for where, name, block in variables(file):
@@ -253,7 +258,7 @@ def _plan(
     if error_fatal is None:
         error_fatal = file.template_error_fatal
     run = block.exec or _command(block.command, block.command_timeout)
-    notify, haproxy = _notified(where, block)
+    notify, haproxy = _notify_targets(where, block)
     group = file.notify.get(notify)
     if group is not None and not run.command:
         run = _command(group.command, group.command_timeout)
@@ -307,8 +312,8 @@ def _wait(times: tuple[float, float]) -> Wait | None:
     return Wait(*times) if times[0] else None
 
 
-def _notified(where: str, block: TemplateBlock) -> tuple[str, str]:
-    """Return the group and the address of HAProxy's socket."""
+def _notify_targets(where: str, block: TemplateBlock) -> tuple[str, str]:
+    """Return a template's notify group and HAProxy socket address."""
     group, socket = block.notify, block.haproxy_socket
     if group.startswith(PREFIX):
         if socket:
@@ -330,31 +335,34 @@ def _shape(where: str, block: TemplateBlock) -> Shape:
 
 
 def _check(value: str | list[str], timeout_s: float) -> Command | None:
-    """Return the validation command; the new file's name stands for itself.
+    """Build the check command, with a placeholder for the new file's path.
 
-    In a shell line it is the variable, quoted: no name can become shell text.
+    In a shell command the placeholder becomes ``"$CHECK_FILE"``, so that the shell
+    never interprets a file name.
     """
     if not isinstance(value, str) and len(value) > 1:
-        return parse_command([_placed(word, CHECK_FILE) for word in value], timeout_s)
+        return parse_command(
+            [_replace_placeholders(word, CHECK_FILE) for word in value], timeout_s
+        )
     text = value if isinstance(value, str) else "".join(value)
-    command = parse_command(_placed(text, _MARK), timeout_s)
+    command = parse_command(_replace_placeholders(text, _MARK), timeout_s)
     if command is None or command.argv[:2] == ("/bin/sh", "-c"):
         for quote in "'\"":
             for mark in _MARKS:
                 text = text.replace(f"{quote}{mark}{quote}", mark)
-        return parse_command(_placed(text, '"$CHECK_FILE"'), timeout_s)
+        return parse_command(_replace_placeholders(text, '"$CHECK_FILE"'), timeout_s)
     return Command(
         tuple(word.replace(_MARK, CHECK_FILE) for word in command.argv), timeout_s
     )
 
 
 CHECK_FILE = "{{ path }}"
-"""What stands for the new file's name in the words of a check."""
+"""The placeholder for the new file's path in a check command's arguments."""
 _MARKS = ("{{tmp}}", "{{ tmp }}", "{{path}}", "{{ path }}")
 _MARK = "_NEW_FILE_"
 
 
-def _placed(word: str, name: str) -> str:
+def _replace_placeholders(word: str, name: str) -> str:
     for mark in _MARKS:
         word = word.replace(mark, name)
     return word
@@ -385,13 +393,13 @@ def _options(values: Values) -> Options:
     except OptionsError as error:
         raise ConfigError(f"consul: {error}") from error
     if options.ca_data:
-        # Commands get the name of a file by their environment.
-        options.ca_file, options.ca_data = _in_a_file(options.ca_data), ""
+        # Commands get the CA through an environment variable, which needs a file path.
+        options.ca_file, options.ca_data = _write_ca_file(options.ca_data), ""
     return options
 
 
-def _in_a_file(certificates: str) -> str:
-    """Return the name of a private file with the text, gone when we end."""
+def _write_ca_file(certificates: str) -> str:
+    """Write certificates to a private file that is deleted at exit; return its path."""
     descriptor, name = tempfile.mkstemp(prefix="pyconsul-template-", suffix=".pem")
     with open(descriptor, "w", encoding="ascii", errors="replace") as file:
         file.write(certificates)
@@ -405,7 +413,9 @@ def _in_a_file(certificates: str) -> str:
 
 
 def parse_template_flag(text: str) -> dict[str, Any]:
-    """Return the block of ``in[:out[:command]]``; the command may have colons."""
+    """Parse ``in[:out[:command]]`` into a template block; the command can have
+    colons.
+    """
     source, _, rest = text.partition(":")
     destination, _, command = rest.partition(":")
     if not source:

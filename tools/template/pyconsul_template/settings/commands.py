@@ -1,4 +1,4 @@
-"""What is run, from its blocks: children, commands and groups of them."""
+"""Build the plans for children, commands and notify groups from their config blocks."""
 
 from __future__ import annotations
 
@@ -26,27 +26,29 @@ from pyconsul_template.settings.schema import (
 )
 
 _SHELL_SYNTAX = frozenset("|&;<>()$`*?[]#~{}!\n")
-"""Characters that mean more to ``sh`` than quoting does."""
+"""Characters whose presence requires a shell; quotes alone do not."""
 _SHELL_WORDS = frozenset((
     *(".", ":", "cd", "command", "eval", "exec", "exit", "export", "read", "set"),
     *("source", "trap", "type", "ulimit", "umask", "unset", "wait"),
     *("if", "for", "case", "while", "until"),
 ))  # fmt: skip
-"""First words that only a shell understands."""
+"""Shell builtins and keywords, which require a shell as the first word."""
 
 WINDOWS_MAX = 20
-"""Windows after which a group runs its commands though writes go on."""
+"""Number of windows after which a group runs its commands even if writes continue."""
 
 
 def children(file: FileConfig) -> tuple[ChildPlan, ...]:
-    """Return the supervised children, the one without a name first."""
+    """Return the plans of the supervised children, starting with the unnamed child."""
     blocks = {"": file.exec, **file.execs}
     found = (child(name, block) for name, block in blocks.items())
     return tuple(plan for plan in found if plan is not None)
 
 
 def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
-    """Return a supervised child; ``None`` for a block that is switched off."""
+    """Return a supervised child's plan, or ``None`` if it is disabled or has no
+    command.
+    """
     if block is None or not block.enabled:
         return None
     command = parse_command(block.command)
@@ -75,7 +77,7 @@ def child(name: str, block: ChildBlock | None) -> ChildPlan | None:
 
 
 def health(where: str, block: HealthyBlock | None) -> HealthPlan | None:
-    """Return what a reload is followed by; raises ``ConfigError``."""
+    """Validate a ``healthy`` block and return its plan; raises ``ConfigError``."""
     if block is None:
         return None
     if bool(block.service) == bool(block.check):
@@ -87,7 +89,7 @@ def health(where: str, block: HealthyBlock | None) -> HealthPlan | None:
         stable_s=block.stable,
     )
     if plan.timeout_s <= plan.stable_s:
-        raise ConfigError(f"{where}: healthy: timeout is not over stable")
+        raise ConfigError(f"{where}: healthy: timeout must be greater than stable")
     return plan
 
 
@@ -122,7 +124,7 @@ def template_command(block: Child, timeout_s: float, *, once: bool) -> Command |
 def groups(
     blocks: Mapping[str, NotifyBlock], plans: Sequence[TemplatePlan]
 ) -> tuple[GroupPlan, ...]:
-    """Return the groups templates name; ConfigError for one nobody is in."""
+    """Return the notify groups; raise ``ConfigError`` for a block without members."""
     members: dict[str, list[int]] = {}
     for index, plan in enumerate(plans):
         if plan.group:
@@ -150,10 +152,10 @@ def groups(
 def parse_command(
     value: str | Sequence[str], timeout_s: float = DEFAULT_TIMEOUT_S
 ) -> Command | None:
-    """Return the command of a configuration value, ``None`` for an empty one.
+    """Parse a configured command; return ``None`` if it is empty.
 
-    A list of two or more is an argv; a text, or a list of one text, may be a
-    shell line.
+    A list of two or more strings is an argv. A single string runs in a shell if it uses
+    shell syntax.
     """
     words = [value] if isinstance(value, str) else list(value)
     if not words or not any(word.strip() for word in words):

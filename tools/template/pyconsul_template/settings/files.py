@@ -1,7 +1,7 @@
-"""Reading configuration files, and what is special about them in HCL.
+"""Read configuration files and handle HCL-specific quirks.
 
-A folder is walked in lexical order; files of other suffixes are skipped. Later
-files win, ``template`` blocks add up.
+A directory is walked in lexical order, skipping files with unknown suffixes. Later
+files override earlier ones, but ``template`` blocks accumulate.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ if TYPE_CHECKING:
 
 KEYS = FileConfig.keys
 SUFFIXES = (*schema.SUFFIXES, ".conf", ".cfg")
-"""Files of a folder that are read; a file given by name may have any."""
+"""Suffixes of the files read from a directory; an explicitly named file can have
+any.
+"""
 _DECIMAL = re.compile(r"\bperms\s*[=:]\s*([1-9]\d*)\b")
 
 
@@ -42,11 +44,11 @@ def all_files(paths: Sequence[str]) -> list[str]:
 
 
 def config_files(path: Path) -> list[Path]:
-    """Return the files a ``-config`` names: itself, or those of a folder."""
+    """Return the path itself or, for a directory, the configuration files under it."""
     if path.is_dir():
         found = (
-            Path(folder, name)
-            for folder, _, names in os.walk(path)
+            Path(directory, name)
+            for directory, _, names in os.walk(path)
             for name in names
             if name.lower().endswith(SUFFIXES) and not name.startswith(".")
         )
@@ -55,9 +57,9 @@ def config_files(path: Path) -> list[Path]:
 
 
 def arranged(values: Values, text: str, name: str) -> Values:
-    """Return raw values with the blocks ``exec "name"`` as ``execs``.
+    """Move ``exec "name"`` blocks to ``execs`` and convert numeric modes to octal text.
 
-    Modes are octal there, as they are text: in HCL and YAML ``0644`` is 420.
+    HCL and YAML parse ``0644`` as 420, but the schema expects octal digits.
     """
     if not (text.lstrip().startswith("{") or name.lower().endswith(".toml")):
         _write_octal(values, set(_DECIMAL.findall(text)))
@@ -76,13 +78,13 @@ def arranged(values: Values, text: str, name: str) -> Values:
 
 
 def _blocks(value: object) -> list[Values]:
-    """Return the blocks of a key, none for anything else."""
+    """Return a value as a list of blocks, or ``[]`` if it is not made of blocks."""
     items = cast("list[Any]", value if isinstance(value, list) else [value])
     return items if all(isinstance(item, dict) for item in items) else []
 
 
 def _write_octal(values: Values, decimals: set[str]) -> None:
-    """Put octal digits in the place of numbers; ``decimals`` had no 0 before them."""
+    """Replace numeric ``perms`` with octal text; ``decimals`` lacked a leading 0."""
     sets = _blocks(values.get("atomic_dir"))
     named = [
         block for one in sets for inner in one.values() for block in _blocks(inner)

@@ -1,6 +1,7 @@
-"""The flags, and the layers of the settings: files, environment, flags.
+"""Command-line flags, and the layering of settings: files, environment, then flags.
 
-The last wins. A wrong value of a flag is an error of the configuration, as in files.
+Later layers take precedence. An invalid flag value is a configuration error, as it is
+in a file.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ class _WrongValueError(WrongCallError):
 
 
 class _Value(Kind):
-    """A value of the configuration; only numbers are checked as flags are."""
+    """A flag type whose parse errors are configuration errors, except for numbers."""
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> Any:
-        """Return what a word says."""
+        """Parse the flag's value."""
         if self.read in (integer, number):
             return super().convert(value, param, ctx)
         try:
@@ -57,14 +58,31 @@ FLAGS = [
         KEYS, {"http-addr": "status_addr", "retry": "consul.retry.backoff"}, _Value
     ),
     STATUS_FORMAT,
-    Flag("template", "IN[:OUT[:COMMAND]]; repeats.", FILE, multiple=True),
-    Flag("template-error-fatal", "A wrong template ends the run.", BOOL, True),
-    Flag("command-error-fatal", "A failed command ends the run.", BOOL),
-    Flag("data", "Render once with what this file has, not an agent.", FILE),
-    Flag("dry", "Show what would be written; write and run nothing.", BOOL),
-    Flag("explain", "List every dependency, its index, age and users.", BOOL),
+    Flag(
+        "template",
+        "Template to render, as IN[:OUT[:COMMAND]]. Can be repeated.",
+        FILE,
+        multiple=True,
+    ),
+    Flag("template-error-fatal", "Exit if a template has an error.", BOOL, True),
+    Flag("command-error-fatal", "Exit if a template's command fails.", BOOL),
+    Flag(
+        "data",
+        "Render once with the data in this file instead of querying an agent.",
+        FILE,
+    ),
+    Flag(
+        "dry",
+        "Print what would be written, without writing files or running commands.",
+        BOOL,
+    ),
+    Flag("explain", "List every dependency with its index, age and templates.", BOOL),
     Flag("parse-only", "Parse configuration and templates, and exit.", BOOL),
-    Flag("reap", "Reap orphans, as process 1 does by itself.", BOOL),
+    Flag(
+        "reap",
+        "Reap orphaned processes. This is the default when running as PID 1.",
+        BOOL,
+    ),
 ]
 
 
@@ -74,13 +92,13 @@ def settings_of(
     *,
     needs_template: bool = True,
 ) -> Settings:
-    """Read the files and return the settings of all layers.
+    """Read the configuration files and merge them with the environment and flags.
 
-    Raises ``ConfigError``, also when there is no template but one is needed.
+    Raises ``ConfigError``, including when ``needs_template`` is set and there is none.
     """
     environ = os.environ if environ is None else environ
     paths = call.many("config")
-    values = common.load(all_files(paths), environ, _given(call), KEYS, arranged)
+    values = common.load(all_files(paths), environ, _flag_values(call), KEYS, arranged)
     fatal = "template-error-fatal" in call.given
     settings = build(
         values,
@@ -94,12 +112,12 @@ def settings_of(
         settings,
         config_paths=tuple(paths),
         data=Path(data) if data else None,
-        # Nothing more will come.
+        # A data file never changes, so a missing key would block forever.
         fail_on_missing=settings.fail_on_missing or bool(data),
     )
 
 
-def _given(call: Call) -> Values:
+def _flag_values(call: Call) -> Values:
     values = call.settings()
     blocks = [parse_template_flag(text) for text in call.many("template")]
     values["template"] = [

@@ -1,4 +1,4 @@
-"""A folder of templates: one template block for each of its files."""
+"""Expand a directory of templates into one template block per file."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from pyconsul_template.settings.plans import FolderPlan
 from pyconsul_template.settings.schema import TemplateBlock
 
 FILES_MAX = Limit(10_000, "template_folder_files")
-"""Files of a folder of templates; the configuration is refused."""
+"""Files in a directory of templates; more make the configuration invalid."""
 SUFFIXES = frozenset((".j2", ".jinja", ".jinja2", ".ctmpl", ".tmpl", ".tpl"))
-"""Suffixes of templates, not of the files made from them."""
+"""Template suffixes, which are removed from the destination file names."""
 _MARK = re.compile(r"\{\{\s*(\w+)\s*\}\}")
 
 
 def is_folder(block: TemplateBlock) -> bool:
-    """Whether the block's source is a folder."""
+    """Return whether the block's source is a directory."""
     return bool(block.source) and os.path.isdir(block.source)
 
 
 def listing(path: Path, exclude: Sequence[str]) -> frozenset[str]:
-    """Return the files below a folder, relative, but hidden and excluded ones."""
+    """Return the relative paths under a directory, except hidden and excluded files."""
     found: set[str] = set()
-    for folder, folders, names in os.walk(path):
-        folders[:] = [name for name in folders if not name.startswith(".")]
+    for directory, subdirectories, names in os.walk(path):
+        subdirectories[:] = [
+            name for name in subdirectories if not name.startswith(".")
+        ]
         for name in names:
-            relative = os.path.relpath(os.path.join(folder, name), path)
+            relative = os.path.relpath(os.path.join(directory, name), path)
             if name.startswith(".") or any(
                 fnmatch.fnmatchcase(tried, pattern)
                 for pattern in exclude
@@ -45,14 +47,14 @@ def listing(path: Path, exclude: Sequence[str]) -> frozenset[str]:
 
 
 def expand(where: str, block: TemplateBlock) -> tuple[FolderPlan, list[TemplateBlock]]:
-    """Return the folder and a block for each of its files, in lexical order.
+    """Return the directory's plan and a block for each of its files, in lexical order.
 
-    ``destination`` is a folder, or a pattern with ``{{ path }}``, ``{{ folder }}``,
-    ``{{ name }}``, ``{{ stem }}`` or ``{{ suffix }}`` of the file without a
-    template's suffix. Raises ``ConfigError``.
+    ``destination`` is a directory or a pattern. A pattern can use ``{{ path }}``, ``{{
+    folder }}``, ``{{ name }}``, ``{{ stem }}`` and ``{{ suffix }}``, which describe the
+    file without its template suffix. Raises ``ConfigError``.
     """
     if block.for_each:
-        raise ConfigError(f"{where}: for_each needs a file, source is a folder")
+        raise ConfigError(f"{where}: for_each needs a file, but source is a directory")
     if not block.destination:
         raise ConfigError(f"{where}: destination is missing")
     path = Path(block.source)
@@ -87,7 +89,7 @@ def _destination(where: str, pattern: str, relative: str) -> str:
     def value(found: re.Match[str]) -> str:
         if found[1] not in values:
             raise ConfigError(
-                f"{where}: destination: {found[0]} is none of {[*values]}"
+                f"{where}: destination: {found[0]} is not one of {[*values]}"
             )
         return values[found[1]]
 

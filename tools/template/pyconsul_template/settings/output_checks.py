@@ -1,7 +1,7 @@
-"""The bytes of a rendered text, and whether they may replace the old ones.
+"""Encode rendered output and decide whether it can replace the previous file.
 
-A template whose data vanished of a sudden renders an empty or a very short file:
-``on_empty`` and ``min_ratio`` keep the old one then.
+A template whose data is suddenly lost renders an empty or very short file.
+``on_empty`` and ``min_ratio`` keep the previous file in that case.
 """
 
 from __future__ import annotations
@@ -14,17 +14,23 @@ UTF_8 = "utf-8"
 
 
 class Shape(Struct, frozen=True):
-    """How a text becomes bytes, and which bytes are refused."""
+    """A template's output encoding, and the rules that reject suspiciously short
+    output.
+    """
 
     encoding: str = UTF_8
     crlf: bool = False
     on_empty: str = "render"
-    """``keep`` the old file, or ``fail``, for a text of white space alone."""
+    """The action for whitespace-only output: ``render``, ``keep`` the old file, or
+    ``fail``.
+    """
     min_ratio: float = 0.0
-    """The least part of the old file's lines that the new one has to have."""
+    """The minimum ratio of the new file's line count to the old file's."""
 
     def encoded(self, content: bytes) -> bytes:
-        """Return the text, given as UTF-8, as the file has it; OutputError."""
+        """Convert UTF-8 output to the configured newlines and encoding; raises
+        OutputError.
+        """
         if self.crlf:
             content = content.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
         if self.encoding == UTF_8:
@@ -36,7 +42,7 @@ class Shape(Struct, frozen=True):
             raise OutputError(text) from error
 
     def refusal(self, old: bytes | None, new: bytes) -> str:
-        """Return why ``new`` may not replace ``old``, empty when it may."""
+        """Return why ``new`` must not replace ``old``, or ``""`` if it can."""
         if self.on_empty != "render" and not new.strip():
             return "the new text is empty"
         if old is None or not self.min_ratio:
@@ -48,7 +54,7 @@ class Shape(Struct, frozen=True):
 
 
 def check_encoding(name: str) -> bool:
-    """Whether an encoding of text is known by this name."""
+    """Return whether ``name`` is a known text encoding."""
     try:
         "".encode(name)
     except (LookupError, ValueError):

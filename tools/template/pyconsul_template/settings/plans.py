@@ -1,4 +1,4 @@
-"""The checked configuration as the other modules read it."""
+"""The validated configuration, in the form that the other modules use."""
 
 from __future__ import annotations
 
@@ -21,21 +21,23 @@ SYNTAXES = {
     **dict.fromkeys(("jinja2", "jinja"), False),
     **dict.fromkeys(("gotemplate", "go", "ctmpl"), True),
 }
-"""Values of the ``syntax`` option; whether that is Go's."""
+"""Maps each ``syntax`` value to whether it means Go; ``None`` decides by file
+suffix.
+"""
 
 DEFAULT_TIMEOUT_S = 30.0
 
 NONE, RELOAD, RESTART = "none", "reload", "restart"
-"""What a change of a file does to the supervised children."""
+"""The actions that a file change can require of the supervised children."""
 
 
 def strongest(actions: Collection[str]) -> str:
-    """Return what several changes together do to the children."""
+    """Combine child actions: restart overrides reload, which overrides none."""
     return RESTART if RESTART in actions else RELOAD if RELOAD in actions else NONE
 
 
 class Target(Struct, frozen=True, kw_only=True):
-    """Where a template's text goes."""
+    """A template's destination file and the options for writing it."""
 
     path: Path
     mode: int | None = None
@@ -48,47 +50,47 @@ class Target(Struct, frozen=True, kw_only=True):
     replaces_links: bool = False
     """Replace a symbolic link, instead of the file it points to."""
     root: Path | None = None
-    """The folder the file has to be in, links followed; ``None`` for no limit."""
+    """The directory that must contain the file after resolving links, or ``None``."""
     atomic: str = "prefer"
-    """Whether it is replaced in one step: ``require``, ``prefer`` or ``never``."""
+    """Whether the file is replaced atomically: ``require``, ``prefer`` or ``never``."""
 
 
 class TemplateSource(Struct, frozen=True, kw_only=True):
-    """Where a template's text is and how to read it."""
+    """A template's file or inline text, and the options for compiling it."""
 
     path: Path | None = None
     """The file; ``None`` when ``contents`` has the text."""
     contents: str = ""
     name: str = ""
-    """What errors call a template that is no file."""
+    """The name of an inline template in error messages."""
     left_delimiter: str = "{{"
     right_delimiter: str = "}}"
     error_on_missing_key: bool = False
     denied: tuple[str, ...] = ()
     """Function names or patterns that the template may not use."""
     syntax: str = "auto"
-    """The language, a key of ``SYNTAXES``; ``auto`` goes by the suffix."""
+    """The language, as a key of ``SYNTAXES``; ``auto`` decides by file suffix."""
     is_dry: bool = False
-    """Whether nothing may be written, by ``writeToFile`` either."""
+    """Whether this is a dry run, in which ``writeToFile`` writes nothing."""
     file_root: Path | None = None
-    """The directory ``file`` may not leave; ``None`` for no limit."""
+    """The directory to which ``file`` is confined, or ``None`` for no limit."""
     include_path: tuple[Path, ...] = ()
-    """Folders that ``include`` looks in after the template's own."""
+    """Directories that ``include`` searches after the template's own directory."""
     for_each: str = ""
-    """An expression whose items make a file each; empty for one file."""
+    """An expression with one item per output file; empty for a single file."""
     pattern: str = ""
-    """With ``for_each``, the template of the files' names."""
+    """With ``for_each``, the template for the destination paths."""
 
     @property
     def is_many(self) -> bool:
-        """Whether it makes any number of files."""
+        """Whether the template uses ``for_each`` to generate multiple files."""
         return bool(self.for_each)
 
 
 def fixed_folder(pattern: str) -> Path:
-    """Return the folder that all files of a ``for_each`` are in, absolute.
+    """Return the absolute directory that contains all files of a ``for_each`` pattern.
 
-    Raises ``ValueError`` when the pattern names the same file for every item.
+    Raises ``ValueError`` if the pattern has no placeholder.
     """
     marks = [at for mark in ("{{", "{%") if (at := pattern.find(mark)) >= 0]
     if not marks:
@@ -98,7 +100,9 @@ def fixed_folder(pattern: str) -> Path:
 
 
 class Filter(Struct, frozen=True):
-    """What of our environment a program gets: deny beats allow, custom both."""
+    """Filters a program's environment: deny overrides allow, and custom overrides
+    both.
+    """
 
     pristine: bool = False
     custom: tuple[str, ...] = ()
@@ -106,7 +110,7 @@ class Filter(Struct, frozen=True):
     denied: tuple[str, ...] = ()
 
     def __call__(self, given: Mapping[str, str]) -> dict[str, str]:
-        """Return the program's variables."""
+        """Return the filtered environment, with the custom variables added."""
         found: dict[str, str] = {}
         if not self.pristine:
             found = {
@@ -126,14 +130,14 @@ def _matches(name: str, patterns: tuple[str, ...]) -> bool:
 
 
 class Command(Struct, frozen=True):
-    """A command to run; equal commands run once a pass. Times in seconds."""
+    """A command to run; equal commands run once per pass. Times are in seconds."""
 
     argv: tuple[str, ...]
     timeout_s: float = DEFAULT_TIMEOUT_S
     kill_signal: int = 0
-    """Sent when the time is over, before SIGKILL; 0: SIGKILL at once."""
+    """The signal sent on timeout, before SIGKILL; 0 sends SIGKILL immediately."""
     kill_timeout_s: float = DEFAULT_TIMEOUT_S
-    """From the kill signal to SIGKILL."""
+    """The delay between the kill signal and SIGKILL."""
     splay_s: float = 0.0
     """The longest random wait before the command."""
     environment: Filter = Filter()
@@ -145,61 +149,65 @@ class Command(Struct, frozen=True):
 
 
 class Wait(Struct, frozen=True):
-    """Quiescence of a template, in seconds; ``min_s`` 0 renders at once."""
+    """A template's quiescence times in seconds; a ``min_s`` of 0 renders
+    immediately.
+    """
 
     min_s: float
     max_s: float
 
 
 class HealthPlan(Struct, frozen=True, kw_only=True):
-    """What has to pass before the next reload; times in seconds."""
+    """The service or check that must pass before the next reload. Times are in
+    seconds.
+    """
 
     service: str
     """A service of the local agent, by name or ID."""
     check: str
-    """Or the ID of a check there."""
+    """The ID of a check on the local agent, as an alternative to ``service``."""
     timeout_s: float
-    """After this long reloads go on."""
+    """The time after which reloads continue even without a passing status."""
     stable_s: float
-    """How long it has to pass without a break."""
+    """How long the status must be continuously passing."""
 
     @property
     def name(self) -> str:
-        """It for people."""
+        """A description for log messages, such as ``service web``."""
         return f"check {self.check}" if self.check else f"service {self.service}"
 
 
 class TemplatePlan(Struct, frozen=True, kw_only=True):
-    """One template, resolved."""
+    """The validated settings of one template."""
 
     source: TemplateSource
     target: Target | None
-    """Where the text goes; ``None`` only in a dry run."""
+    """The destination file; ``None`` for a variable, or possibly in a dry run."""
     wait: Wait | None
     command: Command | None
     check: Command | None
-    """Run on the new file before it replaces the old; ``{{tmp}}`` names it."""
+    """A command that validates the new file before it replaces the old file."""
     error_fatal: bool
     command_error_fatal: bool
     rolls_back: bool = False
-    """Whether a failed command puts the old file back."""
+    """Whether a failed command restores the previous file."""
     shape: Shape = Shape()
     group: str = ""
     """The notify group, empty for none."""
     runs_at_start: bool = False
-    """Whether the command runs once though the file was right already."""
+    """Whether the command runs at startup even if the file is already up to date."""
     haproxy: str = ""
-    """The stats socket to set servers by instead of running the command."""
+    """The HAProxy stats socket for runtime updates that replace the command."""
     health: HealthPlan | None = None
-    """What has to pass after the command, before another one runs."""
+    """The service or check that must pass after the command, before another runs."""
     child_action: str = RELOAD
-    """What a change does to the children: ``none``, ``reload`` or ``restart``."""
+    """The action for the children on a change: ``none``, ``reload`` or ``restart``."""
     variable: str = ""
-    """The variable of the children's environment that it makes, no file."""
+    """The child environment variable that the template renders instead of a file."""
     children: tuple[str, ...] = ()
     """Names of the children that get the variable; all when empty."""
     folder: str = ""
-    """The set of files it is part of."""
+    """The name of the ``atomic_dir`` set that the template belongs to, if any."""
 
     @property
     def name(self) -> str:
@@ -208,7 +216,7 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
 
     @property
     def destination(self) -> str:
-        """Where the text goes: a file, or ``$NAME`` of a variable."""
+        """The destination for display: a file path, or ``$NAME`` for a variable."""
         if self.variable:
             return f"${self.variable}"
         return "" if self.target is None else str(self.target.path)
@@ -220,41 +228,41 @@ class GroupPlan(Struct, frozen=True, kw_only=True):
     name: str
     members: tuple[int, ...]
     window_s: float
-    """From the last write to the commands."""
+    """The delay between the last write and the commands."""
     limit_s: float
-    """From the first write to the commands, at most."""
+    """The maximum delay between the first write and the commands."""
     all_first: bool
-    """Whether each member has to be rendered once before."""
+    """Whether every member must be rendered once before any command runs."""
 
 
 class SwapPlan(Struct, frozen=True, kw_only=True):
-    """A set of files behind one link."""
+    """The settings of an ``atomic_dir``: a set of files behind one symbolic link."""
 
     name: str
     path: Path
-    """The link."""
+    """The path of the symbolic link."""
     keep: int
-    """Folders of earlier sets that stay."""
+    """The number of previous directories to keep."""
     mode: int
-    """Of the folders."""
+    """The permission bits of the directories."""
     window_s: float
-    """From the last change to the switch."""
+    """The delay between the last change and the switch."""
     command: Command | None
     check: Command | None
     command_error_fatal: bool
     rolls_back: bool
     health: HealthPlan | None
     root: Path | None
-    """The folder that it has to be in; ``None`` for no limit."""
+    """The directory that must contain the set, or ``None`` for no limit."""
 
 
 class FolderPlan(Struct, frozen=True, kw_only=True):
-    """A folder whose files are templates."""
+    """A directory whose files are templates."""
 
     path: Path
     exclude: tuple[str, ...]
     found: frozenset[str]
-    """The files there were, relative."""
+    """The relative paths of the files found when the configuration was loaded."""
 
 
 class ChildPlan(Struct, frozen=True, kw_only=True):
@@ -264,7 +272,7 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
     kill_signal: int
     kill_timeout_s: float
     reload_signal: int
-    """0: the child is restarted instead."""
+    """The signal that reloads the child; 0 restarts it instead."""
     splay_s: float
     timeout_s: float
     """After this long the child is stopped; 0 for never."""
@@ -274,10 +282,10 @@ class ChildPlan(Struct, frozen=True, kw_only=True):
     denied: tuple[str, ...] = ()
     name: str = ""
     restart: str = "never"
-    """Or ``on-failure``, ``always``."""
+    """The restart policy: ``never``, ``on-failure`` or ``always``."""
     reload_command: Command | None = None
     health: HealthPlan | None = None
-    """What has to pass after a start or reload, before another reload."""
+    """The service or check that must pass after a start or reload, before another."""
 
 
 class DedupPlan(Struct, frozen=True, kw_only=True):
@@ -288,7 +296,7 @@ class DedupPlan(Struct, frozen=True, kw_only=True):
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """Everything a run needs."""
+    """The complete validated settings of a run."""
 
     templates: tuple[TemplatePlan, ...]
     consul: Options
@@ -297,18 +305,20 @@ class Settings(Struct, frozen=True, kw_only=True):
     backoff_s: float
     backoff_max_s: float
     attempts: int = 0
-    """Failures in a row of one query that end the run; 0 for no limit."""
+    """Consecutive failures of one query that abort the run; 0 for no limit."""
     connections: int = 0
-    """Questions held by the agent at most; 0 for what the agent allows."""
+    """Maximum number of concurrent blocking queries; 0 for the agent's limit."""
     once: bool = False
     dry: bool = False
     explain: bool = False
     once_timeout_s: float = 0.0
-    """After this long ``once`` gives up; 0 waits for ever."""
+    """Seconds after which ``once`` gives up; 0 waits indefinitely."""
     missing_timeout_s: float = 0.0
-    """A template held this long by missing data ends the run; 0 for never."""
+    """Seconds that missing data can block a template before the run fails; 0 for no
+    limit.
+    """
     fail_on_missing: bool = False
-    """A key that does not exist ends the run instead of being waited for."""
+    """Whether a missing key aborts the run instead of blocking the template."""
     log_level: int = logging.WARNING
     log_file: LogFileBlock | None = None
     syslog: Syslog | None = None
@@ -319,18 +329,20 @@ class Settings(Struct, frozen=True, kw_only=True):
     swaps: tuple[SwapPlan, ...] = ()
     dedup: DedupPlan | None = None
     stop_signals: Mapping[int, int] = field(default_factory=lambda: {signal.SIGINT: 0})
-    """Signals that stop us, with the exit status; so does SIGTERM without a child."""
+    """Maps stop signals to exit statuses. SIGTERM also stops the tool if it has no
+    child.
+    """
     reload_signal: int = signal.SIGHUP
     status_addr: str = ""
     shows_renders: str = "no"
-    """Whom ``/render`` of the status shows the texts: ``no``, ``local``, ``all``."""
+    """Which clients can read ``/render``: ``no``, ``local`` or ``all``."""
     telemetry: TelemetryBlock | None = None
     watch_config: bool = False
     config_paths: tuple[str, ...] = ()
-    """What ``-config`` named."""
+    """The paths given with ``-config``."""
     dies_on_reload_error: bool = False
     data: Path | None = None
-    """Has all keys, services and nodes; ``None`` when an agent is asked."""
+    """The ``-data`` file that replaces the agent, or ``None``."""
     warnings: tuple[str, ...] = ()
-    """What to tell once the log is set up."""
+    """Warnings to log once logging is set up."""
     watch_templates: bool = True

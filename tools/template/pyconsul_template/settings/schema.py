@@ -1,6 +1,7 @@
-"""The keys of the configuration: how they are read, their defaults, what they are.
+"""The configuration keys, with their types, defaults and help texts.
 
-Names and defaults are consul-template's; what is ours alone says so.
+Names and defaults follow consul-template. Keys that only pyconsul has are marked as
+extensions.
 """
 
 from __future__ import annotations
@@ -69,81 +70,93 @@ def group_id(value: object) -> int:
 
 
 def ratio(value: object) -> float:
-    """Read a part of a whole."""
+    """Read a number between 0 and 1."""
     if isinstance(value, int | float) and 0 <= value <= 1:
         return float(value)
     raise ValueError(f"{value} is not from 0 to 1")
 
 
 class Delimiters(Block):
-    """``default_delimiters``."""
+    """The ``default_delimiters`` block, which sets the delimiters for all templates."""
 
     left = field(
         text,
         "{{",
-        "Beginning of an action in a template.",
+        "Opening delimiter of template actions.",
         flag="default-left-delimiter",
     )
     right = field(
-        text, "}}", "End of an action in a template.", flag="default-right-delimiter"
+        text,
+        "}}",
+        "Closing delimiter of template actions.",
+        flag="default-right-delimiter",
     )
 
 
 class HealthyBlock(Block):
-    """``healthy``, ours: what has to pass after a reload, before the next."""
+    """The ``healthy`` block (an extension): what must pass between two reloads."""
 
     service = field(text, "", "Name or ID of a service of the local agent.")
-    check = field(text, "", "Or the ID of a check there.")
-    timeout = field(
-        duration, "30s", "After this long the next reload is done all the same."
+    check = field(
+        text, "", "ID of a check on the local agent, as an alternative to service."
     )
-    stable = field(duration, "5s", "How long it has to pass without a break.")
+    timeout = field(
+        duration, "30s", "Time after which the next reload proceeds regardless."
+    )
+    stable = field(duration, "5s", "How long the status must be continuously passing.")
 
 
 class ExecBlock(common.Child):
-    """``exec`` of a template: its command."""
+    """A template's ``exec`` block, which defines its command."""
 
-    kill_signal = field(signal_name, "", "Sent before SIGKILL when the time is over.")
+    kill_signal = field(signal_name, "", "Signal to send on timeout, before SIGKILL.")
 
 
 class ChildBlock(common.Child):
-    """``exec`` of the whole run: a supervised child."""
+    """A top-level ``exec`` block, which defines a supervised child process."""
 
     reload_signal = field(
         signal_name,
         "",
-        "Signal instead of a restart.",
+        "Signal to send to the child on a change, instead of restarting it.",
         flag="exec-reload-signal",
         offers=SIGNALS,
     )
     restart = field(
         one_of("never", "on-failure", "always"),
         "never",
-        "Ours: what is done when it ends by itself.",
+        "Extension: whether to restart the child when it exits.",
         flag="",
     )
     reload_command = field(
-        words, "", "Ours: run at a change, instead of a signal or a restart.", flag=""
+        words,
+        "",
+        "Extension: command to run on a change, instead of a signal or a restart.",
+        flag="",
     )
     healthy = maybe_one(HealthyBlock, flag="")
 
 
 class NotifyBlock(Block):
-    """``notify "name"``, ours: how a group of templates runs its commands."""
+    """The ``notify "name"`` block (an extension): how a notify group runs commands."""
 
-    command = field(words, "", "Of the members that have none of their own.")
+    command = field(words, "", "Command for the group's templates that define none.")
     command_timeout = field(duration, "30s")
     window = field(
-        duration, "50ms", "How long the commands wait after a write for another."
+        duration,
+        "50ms",
+        "How long to wait after a write for more writes, before running the commands.",
     )
     all_rendered_first = field(
-        boolean, True, "Whether no command runs before each member was rendered once."
+        boolean,
+        True,
+        "Run no command until every template in the group has been rendered once.",
     )
     healthy = maybe_one(HealthyBlock)
 
 
 class SourceBlock(Block):
-    """What a template and a variable have in common: a text to render."""
+    """The keys that ``template`` and ``env_template`` blocks have in common."""
 
     source = field(text, "")
     contents = maybe(text)
@@ -157,20 +170,24 @@ class SourceBlock(Block):
     on_empty = field(
         one_of("render", "keep", "fail"),
         "render",
-        "Ours: what a text of nothing but white space does.",
+        "Extension: what to do when the output is empty or only whitespace.",
     )
     syntax = field(text, "")
 
 
 class TemplateBlock(SourceBlock):
-    """One ``template``."""
+    """A ``template`` block, which renders a source to a destination file."""
 
     destination = field(text, "")
     create_dest_dirs = field(boolean, True)
     command = field(words, "")
     command_timeout = field(duration, "30s")
     exec = maybe_one(ExecBlock)
-    check = field(words, "", "Ours: run on the new file before it replaces the old.")
+    check = field(
+        words,
+        "",
+        "Extension: command that validates the new file before it is installed.",
+    )
     perms = maybe(mode)
     user = maybe(user_id)
     group = maybe(group_id)
@@ -180,83 +197,105 @@ class TemplateBlock(SourceBlock):
     function_blacklist = field(strings, [], "Old name of function_denylist.")
     on_command_error = maybe(_ON_COMMAND_ERROR)
     min_ratio = field(
-        ratio, 0, "Ours: a text with less than this part of the old lines is refused."
+        ratio,
+        0,
+        "Extension: reject output with less than this fraction of the previous "
+        "line count.",
     )
     newline = field(one_of("lf", "crlf"), "lf")
     encoding = field(text, "utf-8")
     symlinks = field(
         one_of("follow", "replace"),
         "follow",
-        "Ours: whether a link at the destination stays.",
+        "Extension: whether to follow or replace a symbolic link at the destination.",
     )
-    engine = field(text, "", "Another name of syntax.")
-    for_each = field(text, "", "Ours: an expression; a file for each of its items.")
+    engine = field(text, "", "Alias of syntax.")
+    for_each = field(
+        text, "", "Extension: render one file for each item of this expression."
+    )
     exclude = field(
-        strings, [], "Ours: patterns of files in a source folder that are no templates."
+        strings, [], "Extension: patterns of files to skip in a source directory."
     )
     notify = field(
-        text, "", "Ours: the group its command runs with, or haproxy-socket:ADDRESS."
+        text, "", "Extension: name of a notify group, or haproxy-socket:ADDRESS."
     )
     haproxy_socket = field(
-        text, "", "Ours: the stats socket to set servers by, where no reload is needed."
+        text,
+        "",
+        "Extension: HAProxy stats socket for updating servers without a reload.",
     )
     run_at_start = field(
         one_of("changed", "always"),
         "changed",
-        "Ours: whether the command runs once for a file that was already right.",
+        "Extension: whether the command runs at startup for an up-to-date file.",
     )
     healthy = maybe_one(HealthyBlock)
     on_change = field(
         one_of("none", "reload", "restart"),
         "reload",
-        "Ours: what a change of the file does to the supervised children.",
+        "Extension: action for the supervised children when the file changes.",
     )
     atomic = field(
         one_of("require", "prefer", "never"),
         "prefer",
-        "Ours: whether the file has to be replaced in one step.",
+        "Extension: whether the file must be replaced atomically.",
     )
     atomic_dir = field(
-        text, "", "Ours: the set of files it is part of; destination is relative there."
+        text,
+        "",
+        "Extension: atomic_dir that contains the file; destination is relative to it.",
     )
 
 
 class EnvTemplateBlock(SourceBlock):
-    """``env_template "NAME"``, ours: a variable of the child's environment."""
+    """The ``env_template "NAME"`` block (an extension): a child environment
+    variable.
+    """
 
     children = field(
         strings,
         [],
-        'Names of the exec blocks that get it, "" the unnamed; all if empty.',
+        'Names of the exec blocks that get the variable ("" is the unnamed one). '
+        "Default: all.",
     )
 
 
 class AtomicDirBlock(Block):
-    """``atomic_dir "name"``, ours: files that change together, behind one link."""
+    """The ``atomic_dir "name"`` block (an extension): files that change atomically."""
 
-    path = field(text, "", "The link that readers go through.")
-    keep = field(integer, 1, "Folders of earlier sets that stay.")
-    perms = field(mode, "0755", "Of the folders.")
-    check = field(words, "", "Run on the new folder before the link says it.")
+    path = field(text, "", "Symbolic link through which readers access the files.")
+    keep = field(integer, 1, "Number of previous directories to keep.")
+    perms = field(mode, "0755", "Permissions of the directories.")
+    check = field(
+        words,
+        "",
+        "Command that validates the new directory before the link is switched.",
+    )
     command = field(words, "")
     command_timeout = field(duration, "30s")
     on_command_error = maybe(_ON_COMMAND_ERROR)
     healthy = maybe_one(HealthyBlock)
     window = field(
-        duration, "50ms", "How long the set waits after a change for another."
+        duration,
+        "50ms",
+        "How long to wait after a change for more changes, before switching the link.",
     )
 
 
 class ConsulBlock(common.Consul):
-    """``consul``."""
+    """The ``consul`` block, which configures the connection to the agent."""
 
     namespace = maybe(refused("namespaces are not supported"), flag="")
 
 
 class DedupBlock(Block):
-    """``deduplicate``."""
+    """The ``deduplicate`` block, which shares query results between instances."""
 
-    enabled = maybe(boolean, "Ask Consul once for all like instances.", flag="dedup")
+    enabled = maybe(
+        boolean,
+        "Share query results between instances that have the same templates.",
+        flag="dedup",
+    )
     prefix = field(text, "pyconsul-template/dedup/", flag="")
     ttl = field(duration, "15s", flag="")
     max_stale = field(duration, "2s", flag="")
@@ -264,25 +303,37 @@ class DedupBlock(Block):
 
 
 class LogFileBlock(Block):
-    """``log_file``."""
+    """The ``log_file`` block, which configures the log file and its rotation."""
 
-    path = field(text, "", "File to log to as well.", flag="log-file", offers="files")
+    path = field(
+        text,
+        "",
+        "File to write the log to, in addition to stderr.",
+        flag="log-file",
+        offers="files",
+    )
     log_rotate_bytes = field(
-        number, 0, "Size at which it is put aside; 0: any.", flag="log-rotate-bytes"
+        number,
+        0,
+        "Size in bytes at which the log file is rotated; 0 for no limit.",
+        flag="log-rotate-bytes",
     )
     log_rotate_duration = field(
-        duration, "24h", "Age at which it is put aside.", flag="log-rotate-duration"
+        duration,
+        "24h",
+        "Age at which the log file is rotated.",
+        flag="log-rotate-duration",
     )
     log_rotate_max_files = field(
         integer,
         0,
-        "How many of those put aside are kept: 0 all, -1 none.",
+        "Number of rotated log files to keep; 0 keeps all, and -1 keeps none.",
         flag="log-rotate-max-files",
     )
 
 
 class TelemetryBlock(Block):
-    """``telemetry``, ours: metrics sent to a statsd address over UDP."""
+    """The ``telemetry`` block (an extension): send metrics to statsd over UDP."""
 
     statsd_address = field(
         text, "", "HOST:PORT to send metrics to.", flag="statsd-addr"
@@ -292,38 +343,49 @@ class TelemetryBlock(Block):
 
 
 class FileConfig(common.Common, group="Command Options"):
-    """A whole configuration."""
+    """The top-level keys of a configuration file."""
 
     consul: common.Consul = one(ConsulBlock)
     template = many(TemplateBlock)
     exec = maybe_one(ChildBlock, group=common.EXEC)
     execs = named(ChildBlock)
-    """Ours: the blocks ``exec "name"``, several children."""
+    """The ``exec "name"`` blocks (an extension), which define multiple children."""
     notify = named(NotifyBlock)
     env_template = named(EnvTemplateBlock)
     atomic_dir = named(AtomicDirBlock)
     template_path = field(
         strings,
         [],
-        "Ours: a folder that include and import look in, too.",
+        "Extension: additional directory that include and import search.",
         offers="folders",
     )
     once = field(
         boolean, False, "Render everything once, waiting for all data, and exit."
     )
     exit_code_compat = field(
-        boolean, False, "Ours: a stop by a signal is 12 as in consul-template, not 0."
+        boolean,
+        False,
+        "Extension: exit with status 12 on a stop signal, as consul-template "
+        "does, instead of 0.",
     )
     log_file = maybe_one(LogFileBlock)
     deduplicate = maybe_one(DedupBlock)
     template_error_fatal = field(
-        boolean, True, "A wrong template ends the run.", flag=""
+        boolean, True, "Exit if a template has an error.", flag=""
     )
     err_on_failed_lookup = field(boolean, False, "Fail on a missing key.")
-    missing_timeout = field(duration, "0s", "Give up on missing data after this.")
-    once_timeout = field(duration, "0s", "With -once, give up after this time.")
+    missing_timeout = field(
+        duration,
+        "0s",
+        "Fail if missing data blocks a template for this long; 0 for no limit.",
+    )
+    once_timeout = field(
+        duration, "0s", "With -once, fail after this time; 0 for no limit."
+    )
     on_command_error = field(
-        _ON_COMMAND_ERROR, "log", "What a failed command does: log, exit or rollback."
+        _ON_COMMAND_ERROR,
+        "log",
+        "What to do when a command fails: log, exit or rollback.",
     )
     default_delimiters = one(Delimiters)
     syntax = field(
@@ -333,25 +395,32 @@ class FileConfig(common.Common, group="Command Options"):
         offers=("auto", "gotemplate", "jinja2"),
     )
     destination_root = field(
-        text, "", "Ours: write no file outside this folder.", offers="folders"
+        text, "", "Extension: write no file outside this directory.", offers="folders"
     )
-    status_addr = field(text, "", "Serve the status: HOST:PORT or unix:/PATH.")
+    status_addr = field(
+        text, "", "Address to serve the status on: HOST:PORT or unix:/PATH."
+    )
     status_render = maybe(
         boolean,
-        "Ours: show rendered texts in the status, which may hold secrets. Unless "
-        "given, only at the loopback address or a socket.",
+        "Extension: serve rendered output, which might contain secrets, at /render. "
+        "By default this is enabled only on a loopback address or a Unix socket.",
     )
     telemetry = maybe_one(TelemetryBlock)
     watch_config = field(
-        boolean, False, "Ours: read a changed configuration file again at once."
+        boolean,
+        False,
+        "Extension: reload automatically when a configuration file changes.",
     )
     on_reload_error = field(
         one_of("keep", "die"),
         "keep",
-        "Ours: what a wrong configuration does when it is read again: keep or die.",
+        "Extension: what to do when a reloaded configuration is invalid: keep the "
+        "previous one, or die.",
     )
     watch_templates = field(
-        boolean, True, "Ours: read a template again at once when its file changes."
+        boolean,
+        True,
+        "Extension: reload a template automatically when its file changes.",
     )
     vault = maybe(
         refused("Vault is not supported; read the secret with env or file"), flag=""

@@ -1,4 +1,4 @@
-"""The blocks ``atomic_dir`` and ``env_template``, checked and resolved."""
+"""Validate and resolve the ``atomic_dir`` and ``env_template`` blocks."""
 
 from __future__ import annotations
 
@@ -19,27 +19,29 @@ from pyconsul_template.settings.schema import (
 )
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-_OF_THE_SET = (
+_SET_LEVEL_KEYS = (
     *("command", "command_timeout", "exec", "check", "notify", "haproxy_socket"),
     *("on_command_error", "healthy", "run_at_start"),
     *("backup", "atomic", "symlinks", "create_dest_dirs"),
 )
-"""Keys of a template whose place is the set's block, or that make no sense there."""
+"""Template keys that belong in the ``atomic_dir`` block or do not apply to a set."""
 _DEFAULTS = TemplateBlock()
 Check = Callable[[str | list[str], float], Command | None]
 
 
 def placed(file: FileConfig, where: str, block: TemplateBlock) -> TemplateBlock:
-    """Return a template's block with the whole path of its destination."""
+    """Return a template block with its destination resolved against its
+    ``atomic_dir``.
+    """
     if not block.atomic_dir:
         return block
     one = file.atomic_dir.get(block.atomic_dir)
     if one is None:
         raise ConfigError(f"{where}: there is no atomic_dir {block.atomic_dir!r}")
-    for key in _OF_THE_SET:
+    for key in _SET_LEVEL_KEYS:
         if getattr(block, key) != getattr(_DEFAULTS, key):
-            text = f"{key} is not for a template of an atomic_dir"
-            raise ConfigError(f"{where}: {text}; see its block")
+            text = f"{key} is not allowed in a template of an atomic_dir"
+            raise ConfigError(f"{where}: {text}; see the atomic_dir block")
     if not block.destination:
         raise ConfigError(f"{where}: destination is missing")
     try:
@@ -50,7 +52,7 @@ def placed(file: FileConfig, where: str, block: TemplateBlock) -> TemplateBlock:
 
 
 def _inside(folder: Path, destination: str) -> str:
-    """Return a file's whole path; raises ``ValueError`` for one not in the folder."""
+    """Join a destination to its directory; raise ``ValueError`` if it lies outside."""
     given = Path(destination)
     if given.is_absolute() or ".." in given.parts:
         raise ValueError(f"destination {destination!r} is not relative to {folder}")
@@ -59,17 +61,23 @@ def _inside(folder: Path, destination: str) -> str:
 
 def _path(name: str, path: str) -> Path:
     if not path or path.endswith("/"):
-        raise ConfigError(f"atomic_dir {name!r}: path {path!r} names no link")
+        raise ConfigError(
+            f"atomic_dir {name!r}: path {path!r} is not a valid link path"
+        )
     found = Path(path).absolute()
     if ".." in found.parts or not found.name:
-        raise ConfigError(f"atomic_dir {name!r}: path {path!r} names no link")
+        raise ConfigError(
+            f"atomic_dir {name!r}: path {path!r} is not a valid link path"
+        )
     return found
 
 
 def sets(
     file: FileConfig, plans: Sequence[TemplatePlan], check: Check
 ) -> tuple[SwapPlan, ...]:
-    """Return the sets; ConfigError for one nobody is in, or for a wrong key."""
+    """Return the ``atomic_dir`` plans; raise ConfigError for an unused or invalid
+    block.
+    """
     root = Path(file.destination_root).absolute() if file.destination_root else None
     found: list[SwapPlan] = []
     for name, block in file.atomic_dir.items():
@@ -97,14 +105,14 @@ def sets(
         )
     paths = [one.path for one in found]
     if len(set(paths)) < len(paths):
-        raise ConfigError("atomic_dir: two have the same path")
+        raise ConfigError("atomic_dir: two blocks have the same path")
     return tuple(found)
 
 
 def with_commands(
     plans: Sequence[TemplatePlan], swaps: Sequence[SwapPlan]
 ) -> tuple[TemplatePlan, ...]:
-    """Return the plans with the commands of their sets, for the status."""
+    """Copy each set's command into its templates' plans, for the status report."""
     commands = {swap.name: swap.command for swap in swaps}
     return tuple(
         replace(plan, command=commands[plan.folder]) if plan.folder else plan
@@ -113,12 +121,14 @@ def with_commands(
 
 
 def variables(file: FileConfig) -> list[tuple[str, str, TemplateBlock]]:
-    """Return place, name and template block of each variable; ConfigError."""
+    """Return each variable's config path, name and template block; raises
+    ConfigError.
+    """
     found: list[tuple[str, str, TemplateBlock]] = []
     for name, block in file.env_template.items():
         where = f"env_template.{name}"
         if not _NAME.fullmatch(name):
-            raise ConfigError(f"env_template: {name!r} is no name of a variable")
+            raise ConfigError(f"env_template: {name!r} is not a valid variable name")
         _check_children(file, where, name, block)
         found.append((where, name, _as_template(block)))
     return found
@@ -146,5 +156,5 @@ def _as_template(block: EnvTemplateBlock) -> TemplateBlock:
 
 
 def children_of(file: FileConfig) -> Mapping[str, tuple[str, ...]]:
-    """Return, by variable, the children that get it; none for all."""
+    """Map each variable to the children that get it; an empty tuple means all."""
     return {name: tuple(block.children) for name, block in file.env_template.items()}

@@ -1,1 +1,1 @@
-"""What a run says of itself."""
+"""Status reporting: the HTTP status pages, text reports and statsd metrics."""

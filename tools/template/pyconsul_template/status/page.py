@@ -1,8 +1,8 @@
-"""What the status page shows: ``/status``, ``/metrics``, ``/ready``, ``/render``.
+"""The status server's pages: ``/status``, ``/metrics``, ``/ready`` and ``/render``.
 
-The first is JSON, ``/ready`` 200 or 503: they show names from Consul, no data.
-``/render/<n>`` is the text of template ``n``, and only there where the
-configuration lets it be shown.
+``/status`` is JSON and ``/ready`` returns 200 or 503. They reveal names from Consul but
+no values. ``/render/<n>`` returns the output of template ``n``, if the configuration
+allows it.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from pyconsul_template.settings.addresses import NO, may_read
 from pyconsul_template.status.report import Status, metrics
 
 PREFIX = "pyconsul_template_"
-"""Of the names that Prometheus is shown."""
+"""The prefix of Prometheus metric names."""
 
 
 class Texts(Struct, frozen=True):
-    """What ``/render`` shows, and to whom."""
+    """The rendered output that ``/render`` serves, and its visibility."""
 
     shown: str = NO
-    """``no``, ``local`` or ``all``."""
+    """Which clients can read the output: ``no``, ``local`` or ``all``."""
     charsets: Sequence[str] = ()
     files: Sequence[Mapping[Path, bytes]] = ()
-    """The newest whole text of each file, by template."""
+    """The latest complete output of each file, by template."""
 
 
 def answer(
@@ -38,7 +38,7 @@ def answer(
     status: Callable[[], Status | None],
     texts: Callable[[], Texts] = Texts,
 ) -> Answer:
-    """Return the answer to a path, asked for by this ``Host``."""
+    """Return the response to a request with this path and ``Host`` header."""
     if path == "/render" or path.startswith("/render/"):
         return _rendered(path, host, texts())
     now = status()
@@ -56,7 +56,7 @@ def answer(
 
 
 def _rendered(path: str, host: str, texts: Texts) -> Answer:
-    """Return the answer to ``/render[/<n>[/<m>]]``: ``m`` counts its files."""
+    """Return the response to ``/render[/<n>[/<m>]]``: file ``m`` of template ``n``."""
     if not may_read(host, texts.shown):
         return 403, PLAIN, b"status_render does not show rendered texts here\n"
     words = path.split("/")[2:]

@@ -1,4 +1,4 @@
-"""What a run says of itself: JSON, Prometheus' text, and a table for people."""
+"""The status of a run as JSON, as Prometheus metrics and as human-readable tables."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from pyconsul_template.engine.runner import Runner
 
 
 class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One template; times are seconds since 1970, 0 for never."""
+    """The status of one template. Times are Unix timestamps, or 0 for never."""
 
     index: int
     source: str
     destination: str
     complete: bool
-    """Whether it was rendered once with all its data."""
+    """Whether the template has been rendered completely at least once."""
     renders: int
     rendered_at: float
     writes: int
@@ -30,7 +30,7 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
     runtime_updates: int = 0
     """How often HAProxy's servers were set without a reload."""
     missing: list[str]
-    """What it waits for."""
+    """The dependencies that the template is waiting for."""
     error: str
     """Why the last render, check or write failed; empty when it did not."""
     command: str
@@ -40,21 +40,21 @@ class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DependencyStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing asked of Consul."""
+    """The status of one query that templates depend on."""
 
     name: str
     ready: bool
     index: int
     age: float | None
-    """Seconds since its data changed; ``null`` before the first answer."""
+    """Seconds since the data changed; ``null`` before the first result."""
     error: str
     retries: int = 0
-    """Failures in a row, up to now."""
+    """The current number of consecutive failures."""
     templates: list[str]
 
 
 class ChildStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The supervised child."""
+    """The status of a supervised child process."""
 
     pid: int
     restarts: int
@@ -62,22 +62,27 @@ class ChildStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """How changes of what was asked are heard of; numbers of questions."""
+    """How the queries are watched for changes, with the number of queries per
+    method.
+    """
 
     tier: str
-    """``long polls`` for each, ``sentinels`` where connections do not suffice, or
-    ``polls`` where there is neither."""
+    """``long polls`` if each query blocks on its own connection, ``sentinels`` if there
+    are too few connections for that, or ``polls`` if neither is possible.
+    """
     questions: int
     long_polls: int
-    """Held by the agent until there is a change, each on a connection."""
+    """The number of blocking queries, each on its own connection."""
     guarded: int
-    """Asked when one of a few sentinels tells of a change."""
+    """The number of queries that are refetched when a shared sentinel reports a
+    change.
+    """
 
 
 def watches_of(
     questions: int, long_polls: int, guarded: int, polled: int
 ) -> WatchStatus:
-    """Return how changes are heard of; ``polled`` could be held, and is not."""
+    """Build the watch status; ``polled`` counts blockable queries that are polled."""
     tier = "sentinels" if guarded else "polls" if polled > 0 else "long polls"
     return WatchStatus(
         tier=tier, questions=questions, long_polls=long_polls, guarded=guarded
@@ -85,7 +90,7 @@ def watches_of(
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
-    """A whole run."""
+    """The status of a whole run, as served at ``/status``."""
 
     ready: bool
     """Whether every template was rendered once."""
@@ -94,12 +99,12 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     templates: list[TemplateStatus]
     dependencies: list[DependencyStatus]
     child: ChildStatus | None
-    """The first of them."""
+    """The first entry of ``children``."""
     children: list[ChildStatus]
     leader: bool | None
-    """With de-duplication, whether we ask Consul for the others."""
+    """With deduplication, whether this instance queries Consul for the others."""
     reloads_wait_for: list[str] = []
-    """What has to become healthy before the next reload."""
+    """The services and checks that must become healthy before the next reload."""
     watches: WatchStatus | None = None
 
 
@@ -186,32 +191,72 @@ def summary(status: Status | None) -> str:
 
 
 def metrics(status: Status) -> list[Metric]:
-    """Return every metric, those of a name together."""
+    """Return all metrics, with the samples of each name adjacent."""
     failing = sum(1 for dependency in status.dependencies if dependency.error)
     found = [
         Metric("ready", "gauge", "Every template was rendered once.", status.ready),
         Metric("uptime_seconds", "gauge", "Time since the start.", status.uptime),
-        Metric("renders_total", "counter", "Renders, complete or not.", status.renders),
         Metric(
-            *("dependencies", "gauge", "Things asked of Consul."),
+            "renders_total",
+            "counter",
+            "Renders, including incomplete ones.",
+            status.renders,
+        ),
+        Metric(
+            *("dependencies", "gauge", "Queries that templates depend on."),
             len(status.dependencies),
         ),
-        Metric("dependencies_failing", "gauge", "Dependencies not answered.", failing),
+        Metric(
+            "dependencies_failing",
+            "gauge",
+            "Queries whose last request failed.",
+            failing,
+        ),
     ]
     for child in status.children:
-        text = "Starts of the child after the first."
+        text = "Restarts of the child process."
         labels = (("child", child.name),) if child.name else ()
         row = Metric("child_restarts_total", "counter", text, child.restarts, labels)
         found.append(row)
     for name, kind, text, attribute in (
-        ("template_complete", "gauge", "It was rendered once.", "complete"),
-        ("template_renders_total", "counter", "Renders of it.", "renders"),
-        ("template_writes_total", "counter", "Writes of its file.", "writes"),
-        ("template_runtime_updates_total", "counter", "No reload.", "runtime_updates"),
-        ("template_written_timestamp_seconds", "gauge", "Last write.", "written_at"),
-        ("template_missing", "gauge", "Dependencies it waits for.", "missing"),
-        ("template_error", "gauge", "Its last render failed.", "error"),
-        ("template_command_error", "gauge", "Its command failed.", "command_error"),
+        (
+            "template_complete",
+            "gauge",
+            "Whether the template was rendered at least once.",
+            "complete",
+        ),
+        ("template_renders_total", "counter", "Renders of the template.", "renders"),
+        (
+            "template_writes_total",
+            "counter",
+            "Writes of the template's output.",
+            "writes",
+        ),
+        (
+            "template_runtime_updates_total",
+            "counter",
+            "HAProxy updates applied without a reload.",
+            "runtime_updates",
+        ),
+        (
+            "template_written_timestamp_seconds",
+            "gauge",
+            "Unix time of the last write.",
+            "written_at",
+        ),
+        (
+            "template_missing",
+            "gauge",
+            "Dependencies that the template is waiting for.",
+            "missing",
+        ),
+        ("template_error", "gauge", "Whether the last render failed.", "error"),
+        (
+            "template_command_error",
+            "gauge",
+            "Whether the template's command failed.",
+            "command_error",
+        ),
     ):
         for template in status.templates:
             value = getattr(template, attribute)
@@ -227,7 +272,7 @@ def metrics(status: Status) -> list[Metric]:
 
 
 def explanation(status: Status) -> str:
-    """Return the dependencies as a table: name, index, age, who uses it."""
+    """Format the dependencies as a table of name, index, age and templates."""
     rows = [("DEPENDENCY", "INDEX", "AGE", "TEMPLATES")]
     rows += [
         (
@@ -254,7 +299,7 @@ def explanation(status: Status) -> str:
 
 
 def overview(status: Status) -> str:
-    """Return a running instance's state for people."""
+    """Format a running instance's status as human-readable text."""
     now = time.time()
     rows = [("TEMPLATE", "DESTINATION", "WRITTEN", "STATE")]
     for template in status.templates:

@@ -1,4 +1,4 @@
-"""Metrics to a statsd address, over UDP, every so often."""
+"""Send metrics to a statsd address over UDP at a fixed interval."""
 
 from __future__ import annotations
 
@@ -11,19 +11,23 @@ from pyconsul_client.tool.statsd import send
 from pyconsul_template.settings.schema import TelemetryBlock
 from pyconsul_template.status.report import Status, metrics
 
-_UNFIT = re.compile(r"[^A-Za-z0-9_.-]+")
+_INVALID_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 
 
 def lines_of(status: Status, prefix: str, last: dict[str, float]) -> list[str]:
-    """Return statsd's lines; counters as the difference to ``last``, updated."""
+    """Format the metrics for statsd; counters are deltas from ``last``, which is
+    updated.
+    """
     lines: list[str] = []
     for name, kind, _, value, pairs, _ in metrics(status):
         labels = dict(pairs)
         parts = [prefix, name]
         if "template" in labels:
-            parts.append(_UNFIT.sub("_", labels["destination"] or labels["template"]))
+            parts.append(
+                _INVALID_CHARS.sub("_", labels["destination"] or labels["template"])
+            )
         if "child" in labels:
-            parts.append(_UNFIT.sub("_", labels["child"]))
+            parts.append(_INVALID_CHARS.sub("_", labels["child"]))
         full = ".".join(part.strip("_") for part in parts)
         if kind == "counter":
             lines.append(f"{full}:{value - last.get(full, 0.0):g}|c")
@@ -34,7 +38,7 @@ def lines_of(status: Status, prefix: str, last: dict[str, float]) -> list[str]:
 
 
 async def tell(block: TelemetryBlock, status: Callable[[], Status | None]) -> None:
-    """Send until cancelled."""
+    """Send the metrics periodically until cancelled."""
     every = max(block.interval, 1.0)
     last: dict[str, float] = {}
     while True:
@@ -42,6 +46,6 @@ async def tell(block: TelemetryBlock, status: Callable[[], Status | None]) -> No
         now = status()
         if now is not None:
             lines = lines_of(now, block.metrics_prefix, last)
-            # Metrics may be lost; the files are what we are for.
+            # Lost metrics must not interrupt rendering.
             with contextlib.suppress(OSError):
                 await send(block.statsd_address, lines)
