@@ -94,7 +94,7 @@ def test_a_sealed_cache(agent: Any, start: Start, tmp_path: Path) -> None:
     (tmp_path / "key").write_bytes(base64.b64encode(os.urandom(32)))
     tool = start(config, "-once", NO_RETRY, ENV, port=1)
     assert tool.wait() == 14
-    assert "sealed: not used: sealed with another key" in tool.err.read_text()
+    assert "sealed: not used: encrypted with another key" in tool.err.read_text()
 
 
 def test_a_cache_others_may_write_is_not_used(

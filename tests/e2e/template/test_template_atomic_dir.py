@@ -200,7 +200,7 @@ def test_many_files_from_one_template_and_from_a_folder(
     twice = [{**A, "contents": "1"}, {**A, "contents": "2", "destination": "./a"}]
     done = run(tmp_path, write(tmp_path, {"path": "live"}, *twice), "-once")
     assert done.returncode == 14
-    assert "a is made twice" in done.stderr
+    assert "a is generated twice" in done.stderr
 
 
 def test_children_and_health_follow_a_set(

@@ -223,7 +223,7 @@ def test_servers_are_set_and_not_reloaded(
     until("it gets requests", lambda: scene.answers() == {"a2", "c2"})
     # A comment alone is nothing to tell.
     agent.put("/v1/agent/service/register", {"Name": "other"})
-    one.said("set by 0 commands", 1)
+    one.said("updated with 0 commands", 1)
     assert (reloads(scene), scene.worker()) == (0, worker)
 
     # What cannot be set is a reload, after which all goes on.
@@ -233,7 +233,7 @@ def test_servers_are_set_and_not_reloaded(
     worker = scene.worker()
     assert scene.answers() == {"a2", "c2"}
     scene.register("b", scene.servers["b"].server_address[1], weight=2)
-    one.said("set by 1 commands")
+    one.said("updated with 1 commands")
     until("it is back", lambda: scene.answers() == {"a2", "b", "c2"})
     assert (reloads(scene), scene.worker()) == (1, worker)
     assert "timeout server 15s" in scene.config.read_text()

@@ -87,7 +87,7 @@ def test_no_reload_waits_for_ever(tmp_path: Path, start: Start) -> None:
     healthy = {"check": "no-such-check", "timeout": "500ms", "stable": "100ms"}
     blocks = block("a", "echo a >> ran", healthy=healthy), block("b", "echo b >> ran")
     one = start(write(tmp_path, *blocks))
-    one.said("check no-such-check is not healthy after 0.5s; reloads go on")
+    one.said("check no-such-check is not healthy after 0.5s; continuing with reloads")
     until("the second", lambda: ran(tmp_path) == ["a", "b"])
 
 
