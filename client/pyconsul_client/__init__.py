@@ -1,7 +1,7 @@
-"""A typed async Consul client with blocking-query views.
+"""A typed, asynchronous Consul client with views that follow blocking queries.
 
-Importing the package imports nothing else; each name is loaded when first used,
-so that a short-lived command pays only for what it needs.
+Each public name is imported on first use, so that short-lived commands load only the
+modules that they need.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ __all__ = [
     "Views",
 ]
 
-_HOMES = {
+_MODULES = {
     "ApiError": "errors",
     "Client": "client",
     "ClientError": "errors",
@@ -66,8 +66,8 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    if name not in _HOMES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(f".{_HOMES[name]}", __name__), name)
+    return getattr(import_module(f".{_MODULES[name]}", __name__), name)

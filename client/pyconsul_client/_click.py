@@ -1,8 +1,8 @@
-"""click, loaded without what short commands do not use of it.
+"""Import click while deferring the modules that short commands do not use.
 
-``inspect`` is for the help of functions and for pagers, ``uuid`` and ``datetime`` are
-for two types of values, ``gettext`` is for messages: a quarter of the time of
-``kv get``.
+click needs ``inspect`` for function help and pagers, ``uuid`` and ``datetime`` for two
+parameter types, and ``gettext`` for messages. Importing them would take a quarter of
+the run time of ``kv get``.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import gc
 
 from ._lazy import later
 
-_collects = gc.isenabled()
-gc.disable()  # Modules are no garbage, and it would look through them ten times.
+_gc_was_enabled = gc.isenabled()
+gc.disable()  # Imports create no garbage, but would trigger about ten collections.
 try:
     with later(
         inspect="", uuid="UUID", datetime="datetime", gettext="gettext ngettext"
@@ -20,5 +20,5 @@ try:
         import click as click
         from click.core import ParameterSource as ParameterSource
 finally:
-    if _collects:
+    if _gc_was_enabled:
         gc.enable()

@@ -1,7 +1,7 @@
-"""Stand-ins for modules that others import and short commands do not use.
+"""Lazy placeholders for modules that a dependency imports but rarely uses.
 
-A module that is imported within :func:`later` keeps the stand-ins; the real modules are
-imported when something of them is used.
+A module imported inside :func:`later` binds the placeholders. The real modules are
+imported on first use.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
 
-class _LaterObject(type):
-    """Makes stand-ins for a class or function: of the module ``home``, by its name."""
+class _LazyObject(type):
+    """Metaclass of placeholders for a class or function in the module ``home``."""
 
     home: str
 
@@ -34,11 +34,11 @@ class _LaterObject(type):
         return isinstance(instance, cls._real())
 
 
-class _LaterModule(ModuleType):
-    """Stands in for a module until something of it is used."""
+class _LazyModule(ModuleType):
+    """A placeholder that imports the real module on first attribute access."""
 
     def __getattr__(self, name: str) -> object:
-        if name.startswith("__"):  # The import system asks what kind of module it is.
+        if name.startswith("__"):  # The import system probes dunder attributes.
             raise AttributeError(name)
         _forget(self)
         return getattr(import_module(self.__name__), name)
@@ -51,20 +51,21 @@ def _forget(module: ModuleType) -> None:
 
 @contextmanager
 def later(**names: str) -> Generator[None]:
-    """Put stand-ins in the place of modules that nobody has imported yet.
+    """Temporarily replace modules that are not yet imported with lazy placeholders.
 
-    ``names`` has for each the classes and functions that are named during the import.
+    ``names`` maps each module to the space-separated classes and functions that are
+    imported from it inside the block.
     """
-    made: list[ModuleType] = []
+    placeholders: list[ModuleType] = []
     for module, objects in names.items():
         if module in sys.modules:
             continue
-        stand_in = sys.modules[module] = _LaterModule(module)
+        placeholder = sys.modules[module] = _LazyModule(module)
         for one in objects.split():
-            setattr(stand_in, one, _LaterObject(one, (), {"home": module}))
-        made.append(stand_in)
+            setattr(placeholder, one, _LazyObject(one, (), {"home": module}))
+        placeholders.append(placeholder)
     try:
         yield
     finally:
-        for stand_in in made:
-            _forget(stand_in)
+        for placeholder in placeholders:
+            _forget(placeholder)

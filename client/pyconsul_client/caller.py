@@ -1,4 +1,4 @@
-"""What the calls by noun share: parameters, status, decoding, index."""
+"""Request handling shared by the API classes: parameters, errors and decoding."""
 
 from __future__ import annotations
 
@@ -19,17 +19,22 @@ Params = Iterable[tuple[str, str]]
 
 
 class Found(msgspec.Struct, Generic[T], frozen=True):
-    """A read's value with the index it may be blocked on (0: none)."""
+    """The result of a read: its ``value`` and the ``index`` for a blocking query.
+
+    Pass ``index`` to ``Read`` to wait for the next change. It is 0 if the response had
+    no index.
+    """
 
     value: T
     index: int
 
 
 class Read(msgspec.Struct, frozen=True):
-    """How a read is to be answered.
+    """Options for a read: datacenter, blocking, consistency, sorting and filter.
 
-    With ``index`` above 0 the agent holds the answer until its index is greater,
-    at most ``wait`` seconds. ``dc`` empty: the client's, else the agent's.
+    If ``index`` is above 0, the read is a blocking query: the agent responds when its
+    index exceeds ``index``, or after ``wait`` seconds. An empty ``dc`` means the
+    client's datacenter, or else the agent's.
     """
 
     dc: str = ""
@@ -45,7 +50,7 @@ PLAIN = Read()
 
 
 class Caller:
-    """Sends requests and turns their answers into values or errors."""
+    """Sends API requests and converts the responses to values or exceptions."""
 
     def __init__(self, transport: Transport, options: Options) -> None:
         self._transport = transport
@@ -53,7 +58,7 @@ class Caller:
 
     @property
     def datacenter(self) -> str:
-        """The one asked when a call names none; empty: the agent's."""
+        """The default datacenter for requests; empty means the agent's datacenter."""
         return self._options.datacenter
 
     async def read(
@@ -66,9 +71,9 @@ class Caller:
         missing: T | None = None,
         missing_allowed: bool = False,
     ) -> Found[T]:
-        """Return the decoded answer to a ``GET``; ApiError unless 200.
+        """Send a ``GET`` and decode the response; raise ApiError unless it is a 200.
 
-        With ``missing_allowed`` a 404 gives ``missing``.
+        With ``missing_allowed``, a 404 returns ``missing`` as the value.
         """
         extra = [*params, *self._read_params(how)]
         within = REQUEST_TIMEOUT
@@ -89,11 +94,11 @@ class Caller:
         body: bytes = b"",
         dc: str = "",
     ) -> T:
-        """Return the decoded answer to a ``PUT`` or ``DELETE``; ApiError unless 200."""
+        """Send a write and decode the response; raise ApiError unless it is a 200."""
         return decode(decoder, await self.send(method, path, params, body=body, dc=dc))
 
     async def done(self, path: str, params: Params = (), *, body: bytes = b"") -> None:
-        """Send a ``PUT`` whose answer says nothing; ApiError unless 200."""
+        """Send a ``PUT`` and ignore the body; raise ApiError unless it is a 200."""
         response = await self.send("PUT", path, params, body=body)
         if response.status != 200:
             raise error_of(response)
@@ -108,7 +113,10 @@ class Caller:
         dc: str = "",
         within: float = REQUEST_TIMEOUT,
     ) -> Response:
-        """Return the answer whatever its status; ``path`` is not yet encoded."""
+        """Send a request and return the response, whatever its status.
+
+        ``path`` must not be percent-encoded yet. ``within`` is the timeout in seconds.
+        """
         pairs = list(params)
         dc = dc or self._options.datacenter
         if dc:
@@ -131,16 +139,19 @@ class Caller:
 
 
 def decode(decoder: msgspec.json.Decoder[T], response: Response) -> T:
-    """Return a 200's decoded body; ApiError, or ProtocolError for a wrong shape."""
+    """Decode the JSON body of a 200 response.
+
+    Raises ApiError for any other status, and ProtocolError for an unexpected body.
+    """
     if response.status != 200:
         raise error_of(response)
     try:
         return decoder.decode(response.body)
     except msgspec.MsgspecError as error:
-        raise ProtocolError(f"unexpected answer: {error}") from error
+        raise ProtocolError(f"unexpected response: {error}") from error
 
 
 def encode(members: Mapping[str, Any]) -> bytes:
-    """Return a request body; members that are ``None`` are left out."""
+    """Encode a JSON request body, omitting the fields that are ``None``."""
     given = {name: item for name, item in members.items() if item is not None}
     return msgspec.json.encode(given)

@@ -1,4 +1,4 @@
-"""The client: typed calls by noun over one transport, and makers of queries."""
+"""``Client``, the entry point to the typed API, locks and the service mesh."""
 
 from __future__ import annotations
 
@@ -30,12 +30,16 @@ T = TypeVar("T")
 
 
 class Client:
-    """A connection to one agent; an async context manager.
+    """An asynchronous client for one Consul agent; use it with ``async with``.
 
-    What is not given comes from the environment (``CONSUL_HTTP_ADDR``,
-    ``CONSUL_HTTP_TOKEN``, ...), unless ``options`` are passed, which then say
-    all. Calls raise ApiError for an answer that is no success, TransportError
-    when none came. Nothing connects before the first call.
+    Settings that are not passed are read from the environment (``CONSUL_HTTP_ADDR``,
+    ``CONSUL_HTTP_TOKEN`` and so on). If ``options`` is passed, it replaces both the
+    connection arguments and the environment. ``service`` is the identity that
+    ``connect`` uses in the service mesh.
+
+    The API is grouped into ``kv``, ``catalog``, ``health``, ``session``, ``agent``,
+    ``event``, ``txn`` and ``status``. Calls raise ApiError for an error response and
+    TransportError if no response arrives. The first call opens the connection.
     """
 
     def __init__(
@@ -54,7 +58,7 @@ class Client:
         )
         self.transport: Transport = transport or HttpTransport(self.options)
         self.queries = Queries(self.options.datacenter)
-        """Makes the queries a ``Views`` watches."""
+        """Builds the queries that a ``Views`` can watch."""
         caller = Caller(self.transport, self.options)
         self.kv = KVApi(caller)
         self.catalog = CatalogApi(caller)
@@ -79,14 +83,14 @@ class Client:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Close every connection; the client can be used again."""
+        """Close all connections. The client reconnects if it is used again."""
         if self._connect is not None:
             await self._connect.aclose()
         await self.transport.aclose()
 
     @property
     def connect(self) -> Connect:
-        """Connections of the mesh: ``async with client.connect.dial("db")``."""
+        """The service mesh API, as in ``async with client.connect.dial("db")``."""
         if self._connect is None:
             from .mesh.connect import Connect
 
@@ -102,11 +106,13 @@ class Client:
         timeout: float | None = None,
         rules: LockRules | None = None,
     ) -> Lock:
-        """Return a lock on ``key``, for ``async with``; one holder at a time.
+        """Return an exclusive lock on ``key``; acquire it with ``async with``.
 
-        ``value`` is what others may read of the holder, ``name`` the session's,
-        ``timeout`` in seconds (``None``: wait for ever; 0: do not wait).
-        ``consul lock PREFIX`` uses the key ``PREFIX/.lock``.
+        ``value`` is stored in the key, so that other clients can identify the holder.
+        ``name`` is the session name. ``timeout`` is the time to wait in seconds:
+        ``None`` waits indefinitely, and 0 tries only once.
+
+        To share a lock with ``consul lock PREFIX``, use the key ``PREFIX/.lock``.
         """
         claim = Mutex(self.kv, key, value)
         return Lock(self.session, claim, name=name, timeout=timeout, rules=rules)
@@ -121,10 +127,11 @@ class Client:
         timeout: float | None = None,
         rules: LockRules | None = None,
     ) -> Lock:
-        """Return one of ``limit`` places below ``prefix``, for ``async with``.
+        """Return a semaphore with ``limit`` slots; acquire a slot with ``async with``.
 
-        All contenders have to give the same limit. The other parameters are
-        those of ``lock``; the keys those of ``consul lock -n``.
+        All contenders must use the same ``limit``. The keys under ``prefix`` are
+        compatible with ``consul lock -n``. The other parameters are the same as for
+        :meth:`lock`.
         """
         claim = Semaphore(self.kv, prefix, limit, value)
         return Lock(self.session, claim, name=name, timeout=timeout, rules=rules)
@@ -138,13 +145,14 @@ class Client:
         name: str = "",
         rules: LockRules | None = None,
     ) -> T:
-        """Do ``work`` whenever we lead; return its result once it returns one.
+        """Join the leader election on ``key`` and run ``work`` while being the leader.
 
-        Of all who call this with the same key one leads. ``work`` gets the lock;
-        it is cancelled when we lead no more, and called again when we do again.
+        ``work`` receives the lock. It is cancelled if leadership is lost, and called
+        again when leadership is regained. When ``work`` returns, the lock is released
+        and its result is returned.
         """
         return await lead(lambda: self.lock(key, value, name=name, rules=rules), work)
 
     async def leader(self, key: str) -> KVPair | None:
-        """Return the key of an election while somebody leads, else ``None``."""
+        """Return the election's KV entry if there is a leader, else ``None``."""
         return await holder(self.kv, key)

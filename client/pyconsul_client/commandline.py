@@ -1,10 +1,11 @@
-"""Commands on click, with the grammar and the messages of Go's ``flag`` package.
+"""click commands that use the syntax and error messages of Go's ``flag`` package.
 
-``-name`` and ``--name`` are one flag; ``-name=value`` and ``-name value`` both
-give a value; a boolean takes one only with ``=``. Parsing stops at the first
-operand, a lone ``-`` is an operand, and ``--`` ends the flags and is dropped.
-Observed: Consul 1.10.11 command line. Everything else is click's: contexts,
-groups, errors, exit statuses, completion.
+``-name`` and ``--name`` are the same flag. A value is given as ``-name=value`` or
+``-name value``, but a boolean accepts a value only with ``=``. Parsing stops at the
+first positional argument (operand). A lone ``-`` is an operand, and ``--`` ends the
+flags and is dropped. This matches the Consul 1.10.11 CLI.
+
+click provides the rest: contexts, groups, errors, exit statuses and completion.
 """
 
 from __future__ import annotations
@@ -41,17 +42,17 @@ HELP = frozenset(("-h", "-help", "--help"))
 COMMAND_GROUP = "Command Options"
 HTTP_GROUP = "HTTP API Options"
 _HELP = click.Option(["-help", "--help"], is_flag=True, expose_value=False)
-# Set here, and not left to click, which loads ``inspect`` and ``locale`` for it.
-_HELP.help = "Show the help of the command."
+# Assigned afterwards, because click would import ``inspect`` and ``locale`` for it.
+_HELP.help = "Show the command's help."
 
 
 class Kind(ParamType):
-    """What a flag or operand holds: how it is read, and what completes it.
+    """The type of a flag or operand: how to parse it and how to complete it.
 
-    ``read`` raises ValueError; its text is shown if ``explained``. Observed: only
-    some of Consul's flags explain themselves, others say ``parse error``.
-    ``offers`` is one of the names in ``completion.py``, or the words to choose
-    from.
+    ``read`` parses a value and raises ValueError if it is invalid. The error's message
+    is shown only if ``explained`` is set, because some of Consul's flags report only
+    ``parse error``. ``offers`` is a completion source from ``completion.py``, or a
+    tuple of words to suggest.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Kind(ParamType):
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> Any:
-        """Return what a word says."""
+        """Parse a command-line argument into a value of this type."""
         try:
             return self.read(value)
         except ValueError as error:
@@ -82,14 +83,14 @@ class Kind(ParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> list[CompletionItem]:
-        """Return the values that begin like this."""
+        """Return the values that complete the partial argument ``incomplete``."""
         from .completion import suggest
 
         return suggest(self.offers, ctx, incomplete)
 
 
 def one_of(*words: str) -> Kind:
-    """Return the kind of a flag that takes one of these words."""
+    """Return a flag type that accepts only the given words."""
 
     def read(text: str) -> str:
         if text not in words:
@@ -100,7 +101,7 @@ def one_of(*words: str) -> Kind:
 
 
 def words(*offers: str) -> Kind:
-    """Return the kind of a text for which these words are usual."""
+    """Return a string flag type that suggests these words but accepts any value."""
     return Kind("value", zero="", offers=offers)
 
 
@@ -119,16 +120,16 @@ DATACENTER = Kind("value", zero="", offers="datacenters")
 
 
 def explained(kind: Kind) -> Kind:
-    """Return the kind of flags that say why a value is none."""
+    """Return a copy of a flag type that reports why a value is invalid."""
     return Kind(kind.name, kind.read, kind.zero, offers=kind.offers)
 
 
 class Flag(click.Option):
-    """An option as Go has them: ``-name``, of which ``--name`` is another form.
+    """A Go-style flag, written as ``-name`` or ``--name``.
 
-    ``default`` is the kind's zero unless given. ``multiple`` flags may be given
-    several times, of others the last one wins. Flags with the same ``dest`` are
-    kept in one list, in their order on the command line.
+    ``default`` is the zero value of ``kind`` unless it is given. A ``multiple`` flag
+    collects all its values; for other flags, the last value wins. Flags with the same
+    ``dest`` share one list, in command-line order.
     """
 
     def __init__(
@@ -155,68 +156,71 @@ class Flag(click.Option):
         self.label = name
         self.group = group
         self.placeholder = placeholder or kind.name
-        # Set here, as click would load ``inspect`` to clean what is clean.
+        # Assigned afterwards, because click would import ``inspect`` to dedent it.
         self.help = help
 
     def about(self) -> str:
-        """Return what the help of the command says of it."""
+        """Return the flag's description for the help text."""
         return self.help or ""
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
-        """Return a default as it is: only words are read, by :class:`Command`."""
+        """Return a default value unchanged; :class:`Command` parses the arguments."""
         return () if self.multiple and value is None else value
 
 
 CLIENT_FLAGS = (
     Flag(
         "http-addr",
-        "The `address` and port of the agent: an IP or DNS name, or "
-        "unix:///path for a socket, with http:// or https:// before it if wanted. "
-        "Also CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.",
+        "Address of the agent's HTTP API: HOST:PORT with an optional http:// or "
+        "https:// scheme, or unix:///path for a socket. Can also be set with "
+        "CONSUL_HTTP_ADDR. The default is http://127.0.0.1:8500.",
         group=HTTP_GROUP,
         placeholder="address",
     ),
     Flag(
         "token",
-        "ACL token to use in the request. Also CONSUL_HTTP_TOKEN. If unspecified, "
-        "the token of the agent at the HTTP address is used.",
+        "ACL token to use in the request. Can also be set with CONSUL_HTTP_TOKEN. By "
+        "default, the agent's default token is used.",
         group=HTTP_GROUP,
     ),
     Flag(
         "token-file",
-        "File with the ACL token; wins over -token. Also CONSUL_HTTP_TOKEN_FILE.",
+        "File that contains the ACL token. Overrides -token. Can also be set with "
+        "CONSUL_HTTP_TOKEN_FILE.",
         FILE,
         group=HTTP_GROUP,
     ),
     Flag(
         "ca-file",
-        "File with the CA certificates to trust for TLS. Also CONSUL_CACERT.",
+        "File of CA certificates to trust for TLS. Can also be set with CONSUL_CACERT.",
         FILE,
         group=HTTP_GROUP,
     ),
     Flag(
         "ca-path",
-        "Directory of CA certificates to trust for TLS. Also CONSUL_CAPATH.",
+        "Directory of CA certificates to trust for TLS. Can also be set with "
+        "CONSUL_CAPATH.",
         FOLDER,
         group=HTTP_GROUP,
     ),
     Flag(
         "client-cert",
-        "Client certificate file for TLS when the agent verifies clients. Also "
-        "CONSUL_CLIENT_CERT.",
+        "Client certificate file, for an agent that requires mTLS. Can also be set "
+        "with CONSUL_CLIENT_CERT.",
         FILE,
         group=HTTP_GROUP,
     ),
     Flag(
         "client-key",
-        "Client key file for TLS when the agent verifies clients. Also "
+        "Client key file, for an agent that requires mTLS. Can also be set with "
         "CONSUL_CLIENT_KEY.",
         FILE,
         group=HTTP_GROUP,
     ),
     Flag(
         "tls-server-name",
-        "Server name for SNI and verification. Also CONSUL_TLS_SERVER_NAME.",
+        "Server name for SNI and certificate verification. Can also be set with "
+        "CONSUL_TLS_SERVER_NAME.",
         group=HTTP_GROUP,
     ),
 )
@@ -224,33 +228,32 @@ CLIENT_FLAGS = (
 SERVER_FLAGS = (
     Flag(
         "datacenter",
-        "Name of the datacenter to query. If unspecified, this will default to "
-        "the datacenter of the queried agent.",
+        "Name of the datacenter to query. The default is the agent's datacenter.",
         DATACENTER,
         group=HTTP_GROUP,
     ),
     Flag(
         "stale",
-        "Permit any server to answer, not only the leader. This allows for "
-        "lower latency and higher throughput, but may give older data.",
+        "Allow any server to respond, not only the leader. This lowers latency and "
+        "raises throughput, but the data might be stale.",
         explained(BOOL),
         group=HTTP_GROUP,
     ),
 )
-"""The flags of commands that servers answer."""
+"""The flags of commands whose requests are forwarded to the servers."""
 
 
 class Flags(click.Context):
-    """What a command line says: its flags by name, and its operands."""
+    """A parsed command line: the flag values by name, and the operands."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self.given: set[str] = set()
-        """Names that the command line set."""
+        """The names of the flags that were set on the command line."""
 
     @property
     def operands(self) -> list[str]:
-        """What follows the flags."""
+        """The positional arguments that follow the flags."""
         return self.args
 
     def __contains__(self, name: str) -> bool:
@@ -289,16 +292,16 @@ class Flags(click.Context):
         return list(cast("Iterable[str]", self.value(name)))
 
     def mapping(self, name: str) -> dict[str, str]:
-        """Return the pairs of a ``key=value`` flag."""
+        """Return the values of a repeatable ``key=value`` flag as a dictionary."""
         return dict(cast("Iterable[tuple[str, str]]", self.value(name)))
 
 
 class WrongUsageError(click.UsageError, FlagError):
-    """A command was called wrongly, in a way that its help explains."""
+    """A command was used incorrectly; the error is shown with the command's help."""
 
     exit_code = 1
     between = "\n\n"
-    """What stands between the text and the help."""
+    """The separator between the error message and the help text."""
 
     def __init__(
         self, message: str, ctx: click.Context | None = None, hint: str = ""
@@ -307,9 +310,10 @@ class WrongUsageError(click.UsageError, FlagError):
         self.hint = hint
 
     def show(self, file: Any = None) -> None:
-        """Print the text, the help of the command, and the text with its hint.
+        """Print the message, the command's help, and the message again with a hint.
 
-        What stands first is Consul's, for programs; people see the end.
+        The first copy matches Consul's output, for scripts. The last is for people, who
+        see the end of the output.
         """
         shown = self.ctx.get_help() if self.ctx else ""
         if self.message:
@@ -318,21 +322,21 @@ class WrongUsageError(click.UsageError, FlagError):
 
 
 class BadFlagError(WrongUsageError):
-    """A flag is unknown, or its value cannot be read; the text is Go's."""
+    """A flag is unknown or has an invalid value; the message matches Go's."""
 
     between = "\n"
 
 
 class Command(click.Command):
-    """A command whose flags are Go's; ``run`` returns the exit status.
+    """A command with Go-style flags, implemented by ``run``.
 
-    ``usage`` is the beginning of its help. ``operand`` says what completes the
-    words after the flags.
+    ``run`` returns the exit status. ``usage`` is the start of the help text.
+    ``operand`` is the type used to complete positional arguments.
     """
 
     context_class = Flags
     helps_anywhere = True
-    """Whether ``-help`` counts among the operands, too, as it does in Consul."""
+    """Whether ``-help`` is also recognized among the operands, as in Consul."""
 
     def __init__(
         self,
@@ -350,7 +354,7 @@ class Command(click.Command):
         self.run = run
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Read the words; click itself fills in what they do not say."""
+        """Parse the flags and return the operands; click supplies the defaults."""
         assert isinstance(ctx, Flags)
         super().parse_args(ctx, [])
         end = args.index("--") if "--" in args else len(args)
@@ -363,17 +367,17 @@ class Command(click.Command):
             if args[at - 1] == "--":
                 break
             try:
-                at += self._take(ctx, known, args[at - 1], args[at : at + 1])
+                at += self._parse_flag(ctx, known, args[at - 1], args[at : at + 1])
             except click.UsageError:
                 if not ctx.resilient_parsing:
                     raise
         ctx.args = args[at:]
         return ctx.args
 
-    def _take(
+    def _parse_flag(
         self, ctx: Flags, known: Mapping[str, Flag], word: str, after: list[str]
     ) -> int:
-        """Note what a word sets; return how many of those after it are its value."""
+        """Parse one flag; return how many following arguments it consumed (0 or 1)."""
         name = word[2:] if word[1] == "-" else word[1:]
         if not name or name[0] in "-=":
             self.refuse(ctx, f"bad flag syntax: {word}")
@@ -406,13 +410,13 @@ class Command(click.Command):
         return taken
 
     def unknown(self, name: str) -> tuple[str, str]:
-        """Return what is said of a flag that there is not, and which may be meant."""
+        """Return the error message for an unknown flag, and a "did you mean" hint."""
         known = {flag.label: f"-{flag.label}" for flag in self.flags()}
         text = f"flag provided but not defined: -{name}"
         return text, did_you_mean(name, known)
 
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
-        """Raise the error for a command line that makes no sense."""
+        """Raise the usage error for an invalid command line."""
         raise BadFlagError(text, ctx, hint)
 
     def flags(self) -> list[Flag]:
@@ -421,12 +425,12 @@ class Command(click.Command):
         return sorted(flags, key=lambda flag: flag.label)
 
     def invoke(self, ctx: click.Context) -> NoReturn:
-        """Run the command and end with its status."""
+        """Run the command and exit with the status that it returns."""
         try:
             status = ctx.invoke(self.run, ctx)
             sys.stdout.flush()
         except BrokenPipeError:
-            _end_of_readers()
+            _die_of_sigpipe()
             raise
         ctx.exit(status)
 
@@ -436,13 +440,13 @@ class Command(click.Command):
             ctx.exit()
 
     def get_help(self, ctx: click.Context) -> str:
-        """Return the usage, then the flags by group and name."""
+        """Return the help text: the usage, then the flags by group and name."""
         return help_text(self.usage, self.flags())
 
     def shell_complete(
         self, ctx: click.Context, incomplete: str
     ) -> list[CompletionItem]:
-        """Return the flags that begin like this, with ``--`` only when asked for."""
+        """Complete a flag name; suggest ``--`` forms only if ``--`` was typed."""
         found = super().shell_complete(ctx, incomplete)
         for item in found:
             item.help = (item.help or "").partition(". ")[0].rstrip(".")
@@ -451,10 +455,10 @@ class Command(click.Command):
 
 
 class Group(click.Group):
-    """Commands that are imported when they are called.
+    """A group of commands that are imported only when they are used.
 
-    ``places`` has module and name of each (``module:NAME``), by what is typed for
-    it: ``kv get`` is the command ``get`` of the group ``kv``.
+    ``places`` maps each full command name to its ``module:NAME`` location. For example,
+    ``kv get`` is the command ``get`` in the group ``kv``.
     """
 
     def __init__(self, places: Mapping[str, str], path: str = "") -> None:
@@ -463,18 +467,18 @@ class Group(click.Group):
         self.path = path
 
     def below(self, name: str) -> str:
-        """Return what is typed for a command of this group."""
+        """Return the full name of one of this group's commands, such as ``kv get``."""
         return f"{self.path} {name}" if self.path else name
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names of the commands and groups directly below."""
+        """Return the names of this group's direct commands and subgroups."""
         start = self.below("")
         at = len(start)
         found = (place[at:] for place in self.places if place.startswith(start))
         return sorted({name.partition(" ")[0] for name in found})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import a command, or return the group of that name."""
+        """Return the named command, importing it, or the subgroup with that name."""
         name = self.below(cmd_name)
         if name in self.places:
             module, _, attribute = self.places[name].partition(":")
@@ -485,7 +489,10 @@ class Group(click.Group):
 
 
 def did_you_mean(word: str, known: Mapping[str, str]) -> str:
-    """Return a question: what ``known`` has for the word that is nearest, if any is."""
+    """Return a "Did you mean" hint for the key of ``known`` closest to ``word``.
+
+    The hint shows that key's value. It is empty if no key is similar.
+    """
     from difflib import get_close_matches
 
     near = get_close_matches(word, known, 1)
@@ -493,7 +500,7 @@ def did_you_mean(word: str, known: Mapping[str, str]) -> str:
 
 
 def help_text(usage: str, flags: Iterable[Flag]) -> str:
-    """Return a help text: ``usage``, then the flags by group."""
+    """Return a help text: ``usage``, the command's own flags, then shared flags."""
     from textwrap import wrap
 
     groups: dict[str, list[str]] = {}
@@ -515,8 +522,8 @@ def help_text(usage: str, flags: Iterable[Flag]) -> str:
     return "\n\n".join(parts)
 
 
-def _end_of_readers() -> None:
-    """End as programs do whose output nobody reads any more: by SIGPIPE."""
+def _die_of_sigpipe() -> None:
+    """Terminate with SIGPIPE, as Unix programs do when their output is closed."""
     import signal
 
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
@@ -525,9 +532,9 @@ def _end_of_readers() -> None:
 
 
 def end(status: int) -> NoReturn:
-    """End the process as the interpreter does, but for taking itself apart.
+    """Exit the process like the interpreter does, but skip interpreter teardown.
 
-    That would be a sixth of the time of a short command.
+    Teardown would take a sixth of a short command's run time.
     """
     import atexit
     import threading
@@ -536,14 +543,14 @@ def end(status: int) -> NoReturn:
     threading._shutdown()  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
     atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]
     for stream in (sys.stdout, sys.stderr):
-        # Commands have reported what they could not write.
+        # The commands have already reported any write errors.
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()
     os._exit(status)
 
 
 def run(command: click.Command, name: str, argv: Sequence[str] | None = None) -> int:
-    """Run a command with these words, or the process's; return its exit status."""
+    """Run a command with ``argv`` (default: ``sys.argv``); return its exit status."""
     if f"_{name.replace('-', '_').upper()}_COMPLETE" in os.environ:
         from .completion import keep_flags
 

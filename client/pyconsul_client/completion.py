@@ -1,6 +1,6 @@
-"""What completes a value on a command line: files, words, or what the agent knows.
+"""Shell completion of values: files, fixed words, or names fetched from the agent.
 
-The agent is asked quickly or not at all: an error is no suggestion.
+Requests to the agent have a short timeout, and any error results in no suggestions.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from .options import Options
 
 TIMEOUT_S = 1.0
-"""Longest silence of an agent before nothing is suggested."""
+"""Timeout in seconds for a completion request to the agent."""
 SUGGESTIONS_MAX = 500
-"""More than anybody reads; shells ask before they show a hundred."""
+"""Maximum number of suggestions; shells already prompt before showing a hundred."""
 _FILES = {"files": "file", "folders": "dir"}
 _PATHS = {
     "datacenters": "/v1/catalog/datacenters",
@@ -51,7 +51,7 @@ _TOOL_FLAGS = {
 
 
 class _WithFlags(ShellComplete):
-    """Keeps ``-flag=`` before a value, where a shell takes both for one word."""
+    """Keeps ``-flag=`` in suggestions, because shells treat it as part of the word."""
 
     def get_completions(self, args: list[str], incomplete: str) -> list[CompletionItem]:
         found = super().get_completions(args, incomplete)
@@ -63,7 +63,7 @@ class _WithFlags(ShellComplete):
 
 
 def keep_flags() -> None:
-    """Make all shells keep the flag before a value that is given by ``=``."""
+    """Register completion classes that support ``-flag=value`` in every shell."""
     for shell in (BashComplete, ZshComplete, FishComplete):
         add_completion_class(type(shell.__name__, (_WithFlags, shell), {}))
 
@@ -71,18 +71,23 @@ def keep_flags() -> None:
 def suggest(
     offers: str | tuple[str, ...], ctx: click.Context, incomplete: str
 ) -> list[CompletionItem]:
-    """Return what begins like ``incomplete``: of words, or of a kind of things."""
+    """Return the completions of ``incomplete`` from a word list or a named source.
+
+    The sources are files, folders, keys, nodes, services and datacenters.
+    """
     if offers in _FILES:
         return [CompletionItem(incomplete, type=_FILES[str(offers)])]
     try:
-        words = _ask(offers, ctx, incomplete) if isinstance(offers, str) else offers
+        words = (
+            _fetch_names(offers, ctx, incomplete) if isinstance(offers, str) else offers
+        )
     except (ClientError, OSError, ValueError, TypeError, KeyError):
         return []
     found = [word for word in words if word.startswith(incomplete)]
     return [CompletionItem(word) for word in found[:SUGGESTIONS_MAX]]
 
 
-def _ask(what: str, ctx: click.Context, incomplete: str) -> list[str]:
+def _fetch_names(what: str, ctx: click.Context, incomplete: str) -> list[str]:
     options = _connection(ctx)
     if what == "keys":
         return _keys(options, incomplete)
@@ -93,7 +98,7 @@ def _ask(what: str, ctx: click.Context, incomplete: str) -> list[str]:
 
 
 def _connection(ctx: click.Context) -> Options:
-    """Return the way to the agent that the command line names so far."""
+    """Return the connection options given on the partial command line."""
     if "http_addr" in ctx.params:
         return from_flags(cast("Flags", ctx))
     given: dict[str, Any] = {
@@ -103,9 +108,10 @@ def _connection(ctx: click.Context) -> Options:
 
 
 def _keys(options: Options, prefix: str) -> list[str]:
-    """Return keys and folders below a prefix.
+    """Return the keys and sub-prefixes directly under a KV prefix.
 
-    A folder alone is opened: shells take a single suggestion for the whole word.
+    If the only match is a sub-prefix, descend into it, because a shell would treat a
+    single suggestion as the complete word.
     """
     while True:
         path = f"/v1/kv/{_quoted(prefix)}?keys&separator=/"

@@ -1,6 +1,6 @@
-"""Every error the client library raises.
+"""The exceptions that the client library raises.
 
-``str(error)`` is the text the commands print; it never holds a token.
+``str(error)`` is the message that the commands print. It never contains a token.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ import os
 
 
 class ClientError(Exception):
-    """Base of all errors of the library."""
+    """The base class of all exceptions in the client library."""
 
     retryable: bool = False
-    """Whether asking again later may help."""
+    """Whether the same request might succeed if it is retried later."""
 
 
 class TransportError(ClientError):
@@ -22,21 +22,22 @@ class TransportError(ClientError):
 
 
 class ConnectionRefusedByLimitError(TransportError):
-    """The server turned a new connection away: too many from this address."""
+    """The agent rejected a connection because this address has too many open."""
 
 
 class UnansweredError(TransportError):
-    """A new connection ended before the first byte of an answer."""
+    """A new connection was closed before the first byte of a response arrived."""
 
 
 class ProtocolError(TransportError):
-    """The peer's bytes are not the HTTP or JSON expected, or exceed a limit."""
+    """The response is not the expected HTTP or JSON, or it exceeds a size limit."""
 
 
 class ApiError(ClientError):
-    """The agent answered with a status that is not a success.
+    """The agent responded with an error status.
 
-    ``retry_after`` is in seconds, ``None`` when the agent did not say.
+    ``status`` is the HTTP status and ``text`` is the response body. ``retry_after`` is
+    the ``Retry-After`` header in seconds, or ``None`` if the header is absent.
     """
 
     def __init__(
@@ -45,7 +46,7 @@ class ApiError(ClientError):
         self.status = status
         self.text = text
         self.retry_after = retry_after
-        # Consul answers reads with 500 while it has no leader: worth retrying.
+        # Consul returns 500 while it has no leader, so 5xx errors are worth retrying.
         self.retryable = status == 429 or status >= 500
         super().__init__(status, text)
 
@@ -54,15 +55,15 @@ class ApiError(ClientError):
 
 
 class OptionsError(ClientError):
-    """An option, flag or environment variable makes no sense."""
+    """An option, flag or environment variable has an invalid value."""
 
 
 class SettingsError(ClientError):
-    """A settings file is wrong; the text names the file and the field."""
+    """A configuration file is invalid; the message gives the file and the field."""
 
 
 class FlagError(ClientError):
-    """A command line is wrong; the text is that of Go's ``flag`` package."""
+    """The command line is invalid; the message matches Go's ``flag`` package."""
 
 
 class HelpRequested(ClientError):
@@ -70,32 +71,33 @@ class HelpRequested(ClientError):
 
 
 class LockConflictError(ClientError):
-    """The keys of a lock are used for something else, or with another limit."""
+    """A lock's keys are in use for another purpose or with another semaphore limit."""
 
 
 class LockTimeoutError(ClientError):
-    """A lock was not acquired in time."""
+    """A lock was not acquired before the timeout."""
 
 
 class LockLostError(ClientError):
-    """A lock that was held is not any more; the text says why."""
+    """A lock that was held has been lost; the message gives the reason."""
 
 
 _REMEDIES = {
-    "certificate required": " (CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY name yours)",
+    "certificate required": " (set CONSUL_CLIENT_CERT and CONSUL_CLIENT_KEY)",
 }
 
 
 def reason_of(error: OSError) -> str:
-    """Return Go's words for an operating system's error."""
+    """Describe an operating system or TLS error in the words that Go uses."""
     if isinstance(error, TimeoutError):
         return "i/o timeout"
-    # asyncio puts words of its own over the system's; TLS errors have numbers of
-    # their own (``ssl`` is not imported to recognise them: it takes a while).
+    # asyncio replaces the system's message, so look it up by errno. TLS errors use
+    # their own numbers; they are detected by attribute because importing ``ssl`` is
+    # slow.
     if (error.errno or 0) > 0 and not hasattr(error, "library"):
         return os.strerror(error.errno or 0).lower()
-    _, alert, said = str(getattr(error, "reason", "")).partition("_ALERT_")
-    if alert:  # the other side has refused
-        said = said.lower().replace("_", " ")
-        return f"remote error: tls: {said}{_REMEDIES.get(said, '')}"
+    _, alert, description = str(getattr(error, "reason", "")).partition("_ALERT_")
+    if alert:  # The peer sent a TLS alert.
+        description = description.lower().replace("_", " ")
+        return f"remote error: tls: {description}{_REMEDIES.get(description, '')}"
     return (error.strerror or "").lower() or str(error) or type(error).__name__

@@ -1,7 +1,8 @@
-"""``FlagSet``: flags declared one by one, for programs of your own.
+"""``FlagSet``: a Go-style flag parser for your own programs.
 
-The commands here declare theirs at once, see ``commandline.py``, which reads both.
-The readers of values in ``formats/govalues.py`` can be had from here, too.
+It declares flags one at a time and parses them with ``commandline.py``, like the
+built-in commands. This module also re-exports ``parse_bool``, ``parse_duration`` and
+``quoted``.
 """
 
 from __future__ import annotations
@@ -37,20 +38,20 @@ if TYPE_CHECKING:
 
 
 class FlagSet(Flags):
-    """The flags of one command: declare, :meth:`parse`, then read by name."""
+    """A command's flags: declare them, call :meth:`parse`, then read them by name."""
 
     def __init__(self) -> None:
         self._command = Command("", lambda _: 0)
         super().__init__(self._command)
 
     def add(self, *flags: Flag) -> None:
-        """Declare flags."""
+        """Declare flags from existing ``Flag`` objects."""
         self._command.params += flags
         for flag in flags:
             self.params[str(flag.name)] = () if flag.multiple else flag.default
 
     def add_client(self) -> None:
-        """Declare the flags of every command that calls the HTTP API."""
+        """Declare the address, token and TLS flags for calling the HTTP API."""
         self.add(*CLIENT_FLAGS)
 
     def add_server(self) -> None:
@@ -66,7 +67,7 @@ class FlagSet(Flags):
         placeholder: str = "value",
         group: str = COMMAND_GROUP,
     ) -> None:
-        """Declare a text flag; the last one given wins."""
+        """Declare a string flag; if it is repeated, the last value wins."""
         self.add(Flag(name, text, TEXT, default, placeholder=placeholder, group=group))
 
     def strings(
@@ -77,7 +78,7 @@ class FlagSet(Flags):
         placeholder: str = "value",
         group: str = COMMAND_GROUP,
     ) -> None:
-        """Declare a repeatable text flag."""
+        """Declare a repeatable string flag."""
         self.add(Flag(name, text, multiple=True, placeholder=placeholder, group=group))
 
     def pairs(self, name: str, text: str = "", *, group: str = COMMAND_GROUP) -> None:
@@ -93,8 +94,8 @@ class FlagSet(Flags):
         group: str = COMMAND_GROUP,
         explained: bool = False,
     ) -> None:
-        """Declare a switch; ``explained`` ones say why a value is none."""
-        self._one(name, text, BOOL, default, group, explained)
+        """Declare a boolean flag; with ``explained``, parse errors give the reason."""
+        self._declare(name, text, BOOL, default, group, explained)
 
     def integer(
         self,
@@ -106,8 +107,8 @@ class FlagSet(Flags):
         group: str = COMMAND_GROUP,
         explained: bool = False,
     ) -> None:
-        """Declare a 64-bit number flag (decimal, or with Go's 0x, 0o, 0b)."""
-        self._one(name, text, UINT if unsigned else INT, default, group, explained)
+        """Declare a 64-bit integer flag (decimal, or with a 0x, 0o or 0b prefix)."""
+        self._declare(name, text, UINT if unsigned else INT, default, group, explained)
 
     def duration(
         self,
@@ -118,8 +119,8 @@ class FlagSet(Flags):
         group: str = COMMAND_GROUP,
         explained: bool = False,
     ) -> None:
-        """Declare a flag of a Go duration, read in seconds."""
-        self._one(name, text, DURATION, default, group, explained)
+        """Declare a flag that accepts a Go duration; its value is in seconds."""
+        self._declare(name, text, DURATION, default, group, explained)
 
     def custom(
         self,
@@ -131,7 +132,11 @@ class FlagSet(Flags):
         placeholder: str = "value",
         group: str = COMMAND_GROUP,
     ) -> None:
-        """Declare a flag read by ``parse``, whose FlagError text is shown."""
+        """Declare a flag whose value is converted by the function ``parse``.
+
+        ``parse`` can raise FlagError to show a message, or ValueError for ``parse
+        error``.
+        """
 
         def read(word: str) -> object:
             try:
@@ -144,23 +149,29 @@ class FlagSet(Flags):
         kind = Kind(placeholder, read)
         self.add(Flag(name, text, kind, default, group=group))
 
-    def _one(
-        self, name: str, text: str, kind: Kind, default: object, group: str, says: bool
+    def _declare(
+        self,
+        name: str,
+        text: str,
+        kind: Kind,
+        default: object,
+        group: str,
+        explains: bool,
     ) -> None:
-        kind = explained(kind) if says else kind
+        kind = explained(kind) if explains else kind
         self.add(Flag(name, text, kind, default, group=group))
 
     def listed(self) -> list[tuple[str, bool, str]]:
-        """Return name, whether it takes a value, and text of every flag, sorted."""
+        """Return ``(name, takes a value, help text)`` for each flag, sorted by name."""
         flags = self._command.flags()
         return [(flag.label, not flag.is_flag, flag.help or "") for flag in flags]
 
     def parse(self, argv: Sequence[str]) -> None:
-        """Read ``argv``; raises FlagError, or HelpRequested for ``-h``."""
+        """Parse ``argv``; raise FlagError if invalid, or HelpRequested for ``-h``."""
         self._command.parse_args(self, list(argv))
 
     def get_help(self) -> NoReturn:
-        """Tell :meth:`parse`'s caller, who has the usage, that help is wanted."""
+        """Raise HelpRequested, so that the caller of :meth:`parse` prints the help."""
         raise HelpRequested
 
     def help(self, usage: str) -> str:

@@ -1,7 +1,7 @@
-"""Bounds with a name, which say what happens at them and count how often it did.
+"""Named resource limits that count how often they are reached.
 
-``docs/reference/limits.md`` is generated from them, and an agent counts each time
-one is reached in the metric ``limits.reached``.
+``docs/reference/limits.md`` is generated from the limits' docstrings. An agent reports
+the counts in the ``limits.reached`` metric.
 """
 
 from __future__ import annotations
@@ -12,36 +12,37 @@ if TYPE_CHECKING:
 
 
 class Limit(int):
-    """A number that bounds something.
+    """An integer limit with a name and a counter of how often it was reached.
 
-    The text under it says what it bounds and, after a semicolon, what happens at it.
-    It compares as fast as any number; msgspec encodes only ``int(limit)``.
+    The docstring of each limit states what it limits and, after a semicolon, what
+    happens at the limit. Comparisons are as fast as for a plain ``int``. Convert it
+    with ``int(limit)`` before encoding it with msgspec.
     """
 
     known: ClassVar[dict[str, Limit]] = {}
-    """Those of all modules that were imported, by name."""
+    """The limits of all imported modules, by name."""
     times: int
-    """How often it was reached in this process."""
+    """The number of times that the limit was reached in this process."""
 
     def __new__(cls, value: int, name: str) -> Self:
-        """Declare a limit by a name of its own."""
+        """Create a limit and register it under a unique name."""
         limit = cls.known[name] = super().__new__(cls, value)
         limit.times = 0
         return limit
 
     def reached(self) -> None:
-        """Count one that had to go without."""
+        """Count one occurrence of the limit being reached."""
         self.times += 1
 
     def is_full(self, count: int) -> bool:
-        """Whether there is no room beside ``count`` others; counted if so."""
+        """Return whether ``count`` has reached the limit, and count it if so."""
         if count < self:
             return False
         self.times += 1
         return True
 
     def is_below(self, size: int) -> bool:
-        """Whether ``size`` is more than may be; counted if so."""
+        """Return whether ``size`` exceeds the limit, and count it if so."""
         if size <= self:
             return False
         self.times += 1

@@ -1,9 +1,9 @@
-"""What locks and semaphores are in the KV store: the layout of ``consul lock``.
+"""The KV layout of locks and semaphores, compatible with ``consul lock``.
 
-A lock is a key with ``LOCK_FLAGS`` that one session holds. A semaphore is a
-prefix: each contender holds ``<prefix>/<session>``, and ``<prefix>/.lock`` says,
-as JSON, how many may hold it and who does; it is changed by compare-and-set.
-Observed: Consul 1.10.11 ``consul lock``.
+A lock is a key with ``LOCK_FLAGS`` that one session holds. A semaphore is a prefix
+under which each contender holds the key ``<prefix>/<session>``. ``<prefix>/.lock``
+contains the limit and the current holders as JSON, and is updated by check-and-set. The
+layout was observed with Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ CONSISTENT = Read(consistent=True)
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """How an attempt ended.
+    """The outcome of one attempt to acquire a lock.
 
-    Held: ``index`` is the fencing number. Else it is the index to ask from
-    again, or 0: nobody holds it and yet it was refused, so that it takes a pause.
+    If ``held`` is true, ``index`` is the fencing token. Otherwise, it is the index to
+    block on, or 0 if the lock is free but could not be acquired (as during a lock
+    delay), in which case the caller must pause.
     """
 
     held: bool
@@ -37,29 +38,29 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class Claim(Protocol):
-    """One kind of lock, for any session; every call may raise ClientError."""
+    """The KV operations of one lock type; every method can raise ClientError."""
 
     behavior: str
-    """What the session's end does to its keys: ``release`` or ``delete``."""
+    """The session behaviour that this lock type needs: ``release`` or ``delete``."""
 
     async def enter(self, session: str) -> None:
-        """Prepare a new session's attempts."""
+        """Prepare a new session for acquiring the lock."""
         ...
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
-        """Try to get it; with ``index``, wait first for the keys to change."""
+        """Try to acquire the lock; if ``index`` is set, first wait for a change."""
         ...
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
-        """Return whether it is held, and the index to ask from again."""
+        """Return whether the session holds the lock, and the index to block on next."""
         ...
 
     async def release(self, session: str) -> None:
-        """Give it back; nothing when it is not held."""
+        """Release the lock; do nothing if the session does not hold it."""
         ...
 
     async def remove(self) -> bool:
-        """Remove the key unless it is in use; whether it is gone."""
+        """Delete the lock key unless it is in use; return whether it is now absent."""
         ...
 
 
@@ -68,7 +69,7 @@ def _reading(index: int, wait: float) -> Read:
 
 
 class Mutex:
-    """A key that one session holds."""
+    """An exclusive lock: a key that at most one session holds."""
 
     behavior = "release"
 
@@ -78,16 +79,18 @@ class Mutex:
         self._value = value
 
     async def enter(self, session: str) -> None:
-        """Nothing to prepare."""
+        """Do nothing, because a mutex needs no preparation."""
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
-        """Acquire the key when it is free."""
+        """Acquire the key if it is free; if ``index`` is set, first wait for a
+        change.
+        """
         pair, seen = await self._read(index, wait)
         if pair is None or not pair.session:
             await self._kv.put(
                 self._key, self._value, flags=LOCK_FLAGS, acquire=session
             )
-            # Read whatever the answer was: it tells who has it, and since when.
+            # Read again regardless of the result, to get the holder and the index.
             pair, seen = await self._read(0, wait)
         if pair is None or not pair.session:
             return Attempt(False)
@@ -96,17 +99,17 @@ class Mutex:
         return Attempt(False, seen)
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
-        """Say whether the key is the session's."""
+        """Return whether the session holds the key, and the index to block on next."""
         found = await self._kv.get(self._key, _reading(index, wait))
         pair = found.value
         return pair is not None and pair.session == session, found.index
 
     async def release(self, session: str) -> None:
-        """Give the key back."""
+        """Release the session's lock on the key."""
         await self._kv.put(self._key, self._value, flags=LOCK_FLAGS, release=session)
 
     async def remove(self) -> bool:
-        """Delete the key unless somebody holds it."""
+        """Delete the key unless a session holds it; return whether it is now absent."""
         pair, _ = await self._read(0, 0.0)
         if pair is None:
             return True
@@ -122,30 +125,30 @@ class Mutex:
 
 
 class Holders(msgspec.Struct, frozen=True, rename="pascal"):
-    """The value of a semaphore's key: its places, and the sessions that have one."""
+    """The JSON value of a semaphore's lock key: the limit and the holding sessions."""
 
     limit: int
     holders: dict[str, bool] = {}
 
 
 class Contest(msgspec.Struct, frozen=True):
-    """A semaphore's keys at one index."""
+    """The state of a semaphore, as read at one index."""
 
     holders: dict[str, bool]
-    """Those whose contender key lives."""
+    """The holding sessions whose contender key is still locked."""
     version: int
-    """``ModifyIndex`` of the lock key, 0: there is none."""
+    """The ``ModifyIndex`` of the lock key, or 0 if it does not exist."""
     index: int
 
 
 class Semaphore:
-    """A prefix of which ``limit`` sessions hold a place."""
+    """A semaphore: a KV prefix with ``limit`` slots that sessions can hold."""
 
     behavior = "delete"
 
     def __init__(self, kv: KVApi, prefix: str, limit: int, value: bytes = b"") -> None:
         if limit < 1:
-            raise ValueError("a semaphore has one place or more")
+            raise ValueError("a semaphore needs a limit of at least 1")
         self._kv = kv
         self._prefix = prefix.rstrip("/") + "/"
         self._key = self._prefix + LOCK_KEY
@@ -153,15 +156,15 @@ class Semaphore:
         self._value = value
 
     async def enter(self, session: str) -> None:
-        """Hold the contender key."""
-        made = await self._kv.put(
+        """Create and lock the session's contender key."""
+        acquired = await self._kv.put(
             self._prefix + session, self._value, flags=SEMAPHORE_FLAGS, acquire=session
         )
-        if not made:
+        if not acquired:
             raise LockConflictError("failed to make contender entry")
 
     async def attempt(self, session: str, index: int, wait: float) -> Attempt:
-        """Take a place when one is free; again at once when others were quicker."""
+        """Take a slot if one is free, retrying immediately after a lost CAS race."""
         while True:
             contest = await self._read(index, wait)
             if session in contest.holders:
@@ -172,12 +175,12 @@ class Semaphore:
             index = 0
 
     async def check(self, session: str, index: int, wait: float) -> tuple[bool, int]:
-        """Say whether the session has a place."""
+        """Return whether the session holds a slot, and the index to block on next."""
         contest = await self._read(index, wait)
         return session in contest.holders, contest.index
 
     async def release(self, session: str) -> None:
-        """Give the place back and withdraw."""
+        """Release the session's slot and delete its contender key."""
         while True:
             contest = await self._read(0, 0.0)
             if session not in contest.holders:
@@ -188,7 +191,9 @@ class Semaphore:
         await self._kv.delete(self._prefix + session)
 
     async def remove(self) -> bool:
-        """Delete the lock key unless somebody has a place."""
+        """Delete the lock key unless a slot is held; return whether it is now
+        absent.
+        """
         contest = await self._read(0, 0.0)
         if contest.holders:
             return False
@@ -209,20 +214,23 @@ class Semaphore:
             if pair.flags != SEMAPHORE_FLAGS:
                 raise LockConflictError("Existing key does not match semaphore use")
             try:
-                told = msgspec.json.decode(pair.raw, type=Holders)
+                stored = msgspec.json.decode(pair.raw, type=Holders)
             except msgspec.MsgspecError as error:
                 raise LockConflictError(f"failed to decode {self._key}") from error
-            if told.limit != self._limit:
+            if stored.limit != self._limit:
                 raise LockConflictError(
-                    f"semaphore limit conflict (lock: {told.limit}, "
+                    f"semaphore limit conflict (lock: {stored.limit}, "
                     f"local: {self._limit})"
                 )
-            holders = {one: True for one in told.holders if one in live}
+            holders = {one: True for one in stored.holders if one in live}
             return Contest(holders, pair.modify_index, found.index)
         return Contest({}, 0, found.index)
 
 
 async def holder(kv: KVApi, key: str, how: Read = PLAIN) -> KVPair | None:
-    """Return the key of a lock while somebody holds it: its value tells who."""
+    """Return a lock's KV entry if a session holds it, else ``None``.
+
+    The entry's value identifies the holder.
+    """
     found = await kv.get(key, how)
     return found.value if found.value is not None and found.value.session else None

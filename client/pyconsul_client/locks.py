@@ -1,12 +1,12 @@
-"""Locks, semaphores and leader election on sessions and the KV store.
+"""Locks, semaphores and leader election, built on sessions and the KV store.
 
     async with client.lock("jobs/nightly"):
-        ...  # cancelled, and LockLostError raised, should the lock be lost
+        ...  # If the lock is lost, this is cancelled and LockLostError is raised.
 
-A session is trusted by our own clock: no longer than its TTL after the moment
-its last renewal was *asked for*. The servers keep it at least that long, so that
-a process which was suspended finds its lock lost before anybody else can have
-it. What the keys look like is in ``lock_keys.py``.
+The holder trusts its session for one TTL, measured on the local clock from the moment
+the last successful renewal was *sent*. The servers keep the session at least that long.
+A process that was suspended therefore sees its lock as lost before another client can
+acquire it. ``lock_keys.py`` describes the KV layout.
 """
 
 from __future__ import annotations
@@ -30,38 +30,41 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CLEANUP_S = 10.0
-"""Seconds that releasing may take when a block ends."""
+"""Timeout in seconds for releasing the lock when an ``async with`` block exits."""
 LOOK_S = 1.0
-"""How often the clock is looked at: timers stand still while a machine sleeps."""
+"""Seconds between clock checks, because timers stop while a machine is suspended."""
 QUESTION_S = 15.0
-"""Seconds a blocking question waits for the holder to change."""
+"""Wait time in seconds of the blocking queries that watch the lock."""
 
 
 class LockRules(msgspec.Struct, frozen=True, kw_only=True):
-    """How a lock is held. Times in seconds."""
+    """Session and retry settings for a lock. All times are in seconds."""
 
     ttl: float = 15.0
-    """The session's time to live, 10 to 86400: how soon others can take over from
-    a holder that vanished, and how long one without an agent may go on."""
+    """The session's TTL, from 10 to 86400.
+
+    It determines how soon another client can take over from a failed holder, and how
+    long a holder can continue without reaching its agent.
+    """
     lock_delay: float | None = None
-    """How long nobody gets a lock whose holder vanished; ``None``: 15."""
+    """How long the lock is unavailable after its holder fails; ``None`` means 15."""
     retries: int | None = None
-    """Errors in a row that are borne; ``None``: any number, while the TTL lasts."""
+    """Consecutive errors to tolerate; ``None`` means any number within the TTL."""
     retry: float = 1.0
-    """Pause after an error, and between attempts during a lock delay."""
+    """Delay after an error, and between attempts during a lock delay."""
     tidy: bool = False
-    """Remove the key after the release, unless somebody else waits for it."""
+    """Whether to delete the key after releasing it, unless it is in use again."""
 
 
 def now() -> float:
-    """Return seconds of a clock that goes on while the machine sleeps."""
+    """Return monotonic seconds, including time suspended where the OS supports it."""
     if hasattr(time, "CLOCK_BOOTTIME"):
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()
 
 
 class Lease:
-    """For how long a session can be trusted. Pure; once over, it stays so."""
+    """Tracks how long a session can be trusted. Once expired, it stays expired."""
 
     __slots__ = ("_over", "_ttl", "_until")
 
@@ -71,26 +74,30 @@ class Lease:
         self._over = False
 
     def renewed(self, asked_at: float) -> None:
-        """The servers renewed it, having been asked at ``asked_at``."""
+        """Extend the lease after a successful renewal that was sent at ``asked_at``."""
         self._until = max(self._until, asked_at + self._ttl)
 
     def end(self) -> None:
-        """The servers do not know it any more."""
+        """Expire the lease immediately, because the session no longer exists."""
         self._over = True
 
     def left(self, at: float) -> float:
-        """Return the seconds left; 0 when it is over, for good."""
+        """Return the seconds remaining at time ``at``, or 0 if the lease has
+        expired.
+        """
         if at >= self._until:
             self._over = True
         return 0.0 if self._over else self._until - at
 
 
 class Lock:
-    """A lock or one place of a semaphore; ``async with`` holds it.
+    """A distributed lock or semaphore slot, held during an ``async with`` block.
 
-    The block is cancelled when the lock is lost, and LockLostError raised after
-    it. LockTimeoutError: not acquired within ``timeout``. Can be used again, not
-    at the same time. The methods are for those who need the steps one by one.
+    If the lock is lost, the block is cancelled and LockLostError is raised. If it is
+    not acquired within ``timeout``, LockTimeoutError is raised. A ``Lock`` can be
+    reused, but not concurrently.
+
+    For manual control, call ``acquire``, ``watch``, ``release`` and ``close``.
     """
 
     def __init__(
@@ -114,31 +121,34 @@ class Lock:
         self._context: AbstractAsyncContextManager[Lock] | None = None
         self._held = False
         self.session = ""
-        """The session that holds, or waits."""
+        """The ID of the session that holds or is waiting for the lock."""
         self.fence = 0
-        """Grows whenever the lock gets another holder: hand it to what the lock
-        protects, which can refuse whoever comes with a smaller one."""
+        """A fencing token that increases with each new holder.
+
+        Pass it to the protected resource, which can then reject requests with older
+        tokens.
+        """
 
     @property
     def held(self) -> bool:
-        """Whether the lock is ours at this moment, as far as can be known here."""
+        """Whether the lock is currently held, according to the local lease."""
         return self.left > 0
 
     @property
     def left(self) -> float:
-        """For how many seconds the lock is ours without another renewal."""
+        """The seconds for which the lock remains valid without another renewal."""
         return self._lease.left(self._clock()) if self._held else 0.0
 
     def check(self) -> None:
-        """Raise LockLostError unless the lock is ours at this moment."""
+        """Raise LockLostError unless the lock is currently held."""
         if not self.held:
             raise LockLostError("the lock is not held")
 
-    # -- with a block
+    # -- context manager
 
     async def __aenter__(self) -> Lock:
         if self._context is not None:
-            raise RuntimeError("this lock is in use; make another one")
+            raise RuntimeError("this Lock object is already in use; create another one")
         self._context = self._block()
         try:
             return await self._context.__aenter__()
@@ -163,7 +173,7 @@ class Lock:
         try:
             if not await self.acquire(self._timeout):
                 raise LockTimeoutError("the lock was not acquired in time")
-            # Exceptions are carried around the group, which would wrap them.
+            # Re-raise outside the task group, which would wrap the exception.
             async with anyio.create_task_group() as group:
 
                 async def watch() -> None:
@@ -179,14 +189,14 @@ class Lock:
                 group.cancel_scope.cancel()
         finally:
             with anyio.move_on_after(CLEANUP_S, shield=True):
-                await self._leave()
+                await self._clean_up()
         if failure is not None:
             raise failure
         if lost:
             raise LockLostError(lost)
 
-    async def _leave(self) -> None:
-        """Give everything back; what cannot be is freed by the session's TTL."""
+    async def _clean_up(self) -> None:
+        """Release the lock and session; on failure, the session's TTL frees them."""
         try:
             await self.release()
             await self.close()
@@ -195,79 +205,82 @@ class Lock:
         except ClientError:
             await self._try_close()
 
-    # -- step by step
+    # -- manual control
 
     async def acquire(self, timeout: float | None = None) -> bool:  # noqa: ASYNC109
-        """Wait for the lock; false after ``timeout`` seconds (0: do not wait).
+        """Wait for the lock; return ``False`` if ``timeout`` seconds pass first.
 
-        Begin ``watch`` at once when it is ours. Raises LockConflictError when the
-        keys are used otherwise, and ClientError after too many errors.
+        A ``timeout`` of 0 tries only once. After acquiring the lock, run ``watch``
+        immediately to keep it. Raises LockConflictError if the keys are used for
+        something else, and ClientError after too many errors.
         """
         self._held = False
         if timeout is not None and timeout <= 0:
             return await self._attempts(once=True)
         with anyio.move_on_after(timeout):
-            await _alongside(self._keep_waiting, self._attempts)
+            await _alongside(self._renew_while_waiting, self._attempts)
         if not self._held:
             with anyio.move_on_after(CLEANUP_S, shield=True):
-                # The last attempt may have had its way unheard.
+                # The cancelled attempt might have succeeded on the server.
                 await self._release_quietly()
         return self._held
 
     async def watch(self) -> str:
-        """Keep the lock; return why it is lost, once it is."""
+        """Renew the session and monitor the lock until it is lost; return the
+        reason.
+        """
         reason = ""
         async with anyio.create_task_group() as group:
 
             async def run(part: Callable[[], Awaitable[str]]) -> None:
                 nonlocal reason
-                told = await part()
-                reason = reason or told
+                outcome = await part()
+                reason = reason or outcome
                 self._held = False
                 group.cancel_scope.cancel()
 
-            for part in (self._expire, self._keep, self._observe):
+            for part in (self._expire, self._renew_loop, self._observe):
                 group.start_soon(run, part)
         return reason
 
     async def release(self) -> None:
-        """Let others have it; nothing when it is not ours any more."""
+        """Release the lock; do nothing if it is no longer held."""
         self._held = False
         if self.session:
             await self._claim.release(self.session)
 
     async def close(self) -> None:
-        """End the session."""
+        """Destroy the lock's session."""
         session, self.session = self.session, ""
         self._lease.end()
         if session:
             await self._sessions.destroy(session)
 
     async def remove(self) -> bool:
-        """Remove the key; false when somebody else uses it."""
+        """Delete the lock's key; return ``False`` if another session is using it."""
         return await self._claim.remove()
 
     # -- the session
 
     async def _open(self) -> None:
         rules = self._rules
-        asked = self._clock()
-        delay = "" if rules.lock_delay is None else _go(rules.lock_delay)
+        sent_at = self._clock()
+        delay = "" if rules.lock_delay is None else _go_duration(rules.lock_delay)
         self.session = await self._sessions.create(
             self._name,
-            ttl=_go(rules.ttl),
+            ttl=_go_duration(rules.ttl),
             lock_delay=delay,
             behavior=self._claim.behavior,
         )
-        self._lease = Lease(rules.ttl, asked)
-        self._renew_at = asked + rules.ttl / 2
+        self._lease = Lease(rules.ttl, sent_at)
+        self._renew_at = sent_at + rules.ttl / 2
         await self._claim.enter(self.session)
 
     async def _try_close(self) -> None:
         try:
             await self.close()
         except ClientError:
-            # It ends by itself after its TTL.
+            # The session expires after its TTL anyway.
             pass
 
     async def _release_quietly(self) -> None:
@@ -276,8 +289,8 @@ class Lock:
         except ClientError:
             pass
 
-    async def _keep(self) -> str:
-        """Renew until the session is over; return why it is."""
+    async def _renew_loop(self) -> str:
+        """Renew the session until it is lost; return the reason."""
         while True:
             at = self._clock()
             if self._lease.left(at) <= 0:
@@ -299,13 +312,13 @@ class Lock:
                     self._renew_at = at + self._rules.ttl / 2
             if not found:
                 self._lease.end()
-                return "the session is gone"
+                return "the session no longer exists"
 
-    async def _keep_waiting(self) -> None:
-        """Renew while waiting; the attempts notice a lease that is over."""
+    async def _renew_while_waiting(self) -> None:
+        """Renew the session while waiting; ``_attempts`` replaces an expired one."""
         while True:
             if self.session and self._lease.left(self._clock()) > 0:
-                await self._keep()
+                await self._renew_loop()
             await anyio.sleep(LOOK_S / 4)
 
     async def _expire(self) -> str:
@@ -325,12 +338,12 @@ class Lock:
                     await self._try_close()
                     await self._open()
                     index = 0
-                told = await self._claim.attempt(self.session, index, QUESTION_S)
+                outcome = await self._claim.attempt(self.session, index, QUESTION_S)
             except ClientError as error:
                 failures += 1
                 limit = self._rules.retries
-                borne = limit is None or failures <= limit
-                if not borne or once or not error.retryable:
+                tolerated = limit is None or failures <= limit
+                if not tolerated or once or not error.retryable:
                     raise
                 if isinstance(error, ApiError) and "invalid session" in error.text:
                     self._lease.end()
@@ -338,13 +351,13 @@ class Lock:
                 await anyio.sleep(self._rules.retry)
                 continue
             failures = 0
-            if told.held and self._lease.left(self._clock()) > 0:
-                self.fence = told.index
+            if outcome.held and self._lease.left(self._clock()) > 0:
+                self.fence = outcome.index
                 self._held = True
                 return True
             if once:
                 return False
-            index = told.index
+            index = outcome.index
             if not index:
                 await anyio.sleep(self._rules.retry)
 
@@ -352,7 +365,9 @@ class Lock:
         failures = index = 0
         while True:
             try:
-                ours, index = await self._claim.check(self.session, index, QUESTION_S)
+                is_held, index = await self._claim.check(
+                    self.session, index, QUESTION_S
+                )
             except ClientError as error:
                 failures += 1
                 limit = self._rules.retries
@@ -362,17 +377,17 @@ class Lock:
                 await anyio.sleep(self._rules.retry)
                 continue
             failures = 0
-            if not ours:
-                return "somebody took the lock away"
+            if not is_held:
+                return "the lock was released or acquired by another client"
 
 
 async def lead(
     make_lock: Callable[[], Lock], work: Callable[[Lock], Awaitable[T]]
 ) -> T:
-    """Do ``work`` whenever we lead, until it returns; then return its result.
+    """Run ``work`` while holding the lock, and return its result.
 
-    The work is cancelled when we lead no more, and begun anew when we do again.
-    Its exceptions end the candidacy.
+    If the lock is lost, ``work`` is cancelled, and it restarts when the lock is
+    acquired again. An exception from ``work`` releases the lock and propagates.
     """
     while True:
         try:
@@ -386,7 +401,7 @@ async def _alongside(
     background: Callable[[], Coroutine[Any, Any, None]],
     main: Callable[[], Awaitable[object]],
 ) -> None:
-    """Run ``main`` with ``background``, which ends with it; its errors are bare."""
+    """Run ``background`` until ``main`` finishes; raise ``main``'s error unwrapped."""
     failure: Exception | None = None
     async with anyio.create_task_group() as group:
         group.start_soon(background)
@@ -399,6 +414,6 @@ async def _alongside(
         raise failure
 
 
-def _go(seconds: float) -> str:
-    """Return a duration as Go writes it."""
+def _go_duration(seconds: float) -> str:
+    """Format seconds as a Go duration."""
     return f"{seconds:g}s" if seconds >= 1 else f"{round(seconds * 1000)}ms"

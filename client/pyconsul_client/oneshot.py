@@ -1,8 +1,8 @@
-"""One blocking HTTP/1.1 request on a plain socket, for short-lived commands.
+"""Synchronous HTTP/1.1 requests on a plain socket, for short-lived commands.
 
-Neither asyncio nor httpx nor msgspec is imported; ``ssl`` only for ``https``.
-Each request has its own connection. RFC 9112 framing: ``Content-Length``,
-chunked, or until the end of the connection.
+For fast startup, this module does not import asyncio, httpx or msgspec, and imports
+``ssl`` only for HTTPS. Each request uses its own connection. Bodies are framed as in
+RFC 9112: by ``Content-Length``, chunked encoding or connection close.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAX_REDIRECTS = 5
 CHUNK = 64 * 1024
 CONNECT_TIMEOUT = 30.0
 READ_TIMEOUT = 11 * 60.0
-"""Longest silence in seconds: the longest blocking query and its jitter."""
+"""Read timeout in seconds; it covers the longest blocking query and its jitter."""
 _REDIRECTS = frozenset((301, 302, 307, 308))
 
 
@@ -40,15 +40,16 @@ def request(
     options: Options | None = None,
     timeout: float = READ_TIMEOUT,
 ) -> tuple[int, dict[str, str], bytes]:
-    """Return status, headers (names in lower case) and body of one request.
+    """Send one request; return the status, headers (lowercase names) and body.
 
-    ``target`` is percent-encoded and begins with ``/v1/``; a file as the body is
-    sent whole, without being read into memory; without ``options``
-    the environment's are used; ``timeout`` is the longest silence in seconds.
-    Raises TransportError, with Go's wording for what went wrong, or
-    OptionsError.
+    ``target`` is the percent-encoded path and query, beginning with ``/v1/``. If
+    ``body`` is a file, it is sent without being loaded into memory. ``options``
+    defaults to the settings in the environment. ``timeout`` limits each read, in
+    seconds.
+
+    Raises TransportError, with a message worded as in Go, or OptionsError.
     """
-    status, answer, chunks = stream(
+    status, response_headers, chunks = stream(
         method, target, body, headers, options=options, timeout=timeout
     )
     parts: list[bytes] = []
@@ -57,9 +58,9 @@ def request(
         size += len(chunk)
         if size > MAX_BODY:
             chunks.close()
-            raise ProtocolError(f"the answer is larger than {MAX_BODY} bytes")
+            raise ProtocolError(f"the response is larger than {MAX_BODY} bytes")
         parts.append(chunk)
-    return status, answer, b"".join(parts)
+    return status, response_headers, b"".join(parts)
 
 
 def stream(
@@ -71,23 +72,23 @@ def stream(
     options: Options | None = None,
     timeout: float = READ_TIMEOUT,
 ) -> tuple[int, dict[str, str], Chunks]:
-    """Like :func:`request`, but the body comes as it arrives, unlimited.
+    """Send a request like :func:`request`, but stream the body without a size limit.
 
-    Close the chunks, or read them to the end, to free the connection.
+    Close the returned chunks, or read them to the end, to release the connection.
     """
     options = options or resolve()
     for _ in range(MAX_REDIRECTS):
-        status, answer, chunks = _exchange(
+        status, response_headers, chunks = _exchange(
             method, target, body, headers or {}, options, timeout
         )
-        location = answer.get("location", "")
+        location = response_headers.get("location", "")
         if method not in ("GET", "HEAD") or status not in _REDIRECTS or not location:
-            return status, answer, chunks
+            return status, response_headers, chunks
         chunks.close()
         if location.startswith(options.url + "/"):
             location = location[len(options.url) :]
         elif not location.startswith("/") or location.startswith("//"):
-            # A token must not follow to another origin.
+            # Never send the token to another origin.
             raise ProtocolError(f"redirected to another origin: {location}")
         else:
             location = location.removeprefix(options.prefix)
@@ -96,7 +97,7 @@ def stream(
 
 
 class Chunks:
-    """The body of an answer, chunk by chunk; owns the connection."""
+    """An iterator over the chunks of a response body; it owns the connection."""
 
     def __init__(
         self, sock: socket.socket, label: str, head: dict[str, str], rest: bytes
@@ -117,16 +118,16 @@ class Chunks:
             raise
 
     def close(self) -> None:
-        """Close the connection; further iteration ends."""
+        """Close the connection and end the iteration."""
         self._pieces = iter(())
         self._socket.close()
 
     def interrupt(self) -> None:
-        """End the body from another thread: the iteration stops, or raises."""
+        """Interrupt a read from another thread; the iteration then stops or raises."""
         try:
             self._socket.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # It has ended by itself.
+            pass  # The connection is already closed.
 
     def _frame(self, head: dict[str, str]) -> Iterator[bytes]:
         if head.get("transfer-encoding", "").lower() == "chunked":
@@ -135,7 +136,7 @@ class Chunks:
         if length is None:
             return self._to_end()
         if not (length.isascii() and length.isdecimal() and len(length) < 19):
-            raise self._broken(f"bad Content-Length {length!r}")
+            raise self._protocol_error(f"bad Content-Length {length!r}")
         return self._counted(int(length))
 
     def _to_end(self) -> Iterator[bytes]:
@@ -146,7 +147,7 @@ class Chunks:
         while left:
             piece = self._take(min(left, CHUNK))
             if not piece:
-                raise self._broken("unexpected EOF")
+                raise self._protocol_error("unexpected EOF")
             left -= len(piece)
             yield piece
 
@@ -154,9 +155,9 @@ class Chunks:
         while True:
             size_text = self._line().partition(b";")[0].strip()
             if not size_text or size_text.strip(b"0123456789abcdefABCDEF"):
-                raise self._broken("malformed chunk")
+                raise self._protocol_error("malformed chunk")
             if len(size_text) > 15:
-                raise self._broken("chunk too large")
+                raise self._protocol_error("chunk too large")
             size = int(size_text, 16)
             if size == 0:
                 while self._line():
@@ -164,7 +165,7 @@ class Chunks:
                 return
             yield from self._counted(size)
             if self._line():
-                raise self._broken("malformed chunk")
+                raise self._protocol_error("malformed chunk")
 
     def _take(self, size: int) -> bytes:
         if not self._buffer:
@@ -176,7 +177,7 @@ class Chunks:
         while b"\r\n" not in self._buffer:
             more = self._receive()
             if not more or len(self._buffer) > MAX_HEAD:
-                raise self._broken("unexpected EOF")
+                raise self._protocol_error("unexpected EOF")
             self._buffer += more
         line, _, self._buffer = self._buffer.partition(b"\r\n")
         return line
@@ -187,7 +188,7 @@ class Chunks:
         except OSError as error:
             raise TransportError(f"{self._label}: {reason_of(error)}") from error
 
-    def _broken(self, reason: str) -> ProtocolError:
+    def _protocol_error(self, reason: str) -> ProtocolError:
         return ProtocolError(f"{self._label}: {reason}")
 
 
@@ -199,7 +200,7 @@ def _exchange(
     options: Options,
     timeout: float,
 ) -> tuple[int, dict[str, str], Chunks]:
-    label = f'{method.capitalize()} "{options.url}{_shown(target)}"'
+    label = f'{method.capitalize()} "{options.url}{_display_target(target)}"'
     lines = [
         f"{method} {options.prefix}{target} HTTP/1.1",
         f"Host: {options.authority}",
@@ -223,14 +224,14 @@ def _exchange(
             if file:
                 sock.sendfile(file)
         except (BrokenPipeError, ConnectionResetError):
-            # The agent may refuse a large body early: its answer says why.
+            # The agent can reject a large body early; its response gives the reason.
             pass
-        status, answer, rest = _read_head(sock, label)
+        status, response_headers, rest = _read_head(sock, label)
         if method == "HEAD" or status in (204, 304):
             sock.close()
-            answer["content-length"] = "0"
+            response_headers["content-length"] = "0"
             rest = b""
-        return status, answer, Chunks(sock, label, answer, rest)
+        return status, response_headers, Chunks(sock, label, response_headers, rest)
     except OSError as error:
         sock.close()
         raise TransportError(f"{label}: {reason_of(error)}") from error
@@ -239,10 +240,10 @@ def _exchange(
         raise
 
 
-def _shown(target: str) -> str:
-    """Return a target as Go writes it: its query sorted, each name with ``=``.
+def _display_target(target: str) -> str:
+    """Format a target for errors as Go does: sorted query, each name with ``=``.
 
-    ``raw`` is left out: it only asks for another form of the answer.
+    ``raw`` is omitted, because it only selects the response format.
     """
     path, _, query = target.partition("?")
     words = sorted(
@@ -254,7 +255,7 @@ def _shown(target: str) -> str:
 
 
 def _connect(options: Options, label: str, timeout: float) -> socket.socket:
-    # Before the socket: its files may be unusable.
+    # Load the TLS files first, so that an invalid file does not leak a socket.
     context = options.ssl_context() if options.tls else None
     if options.socket_path:
         where = f"dial unix {options.socket_path}: connect"
@@ -270,7 +271,7 @@ def _connect(options: Options, label: str, timeout: float) -> socket.socket:
                 sock.close()
                 raise
         else:
-            # Texts would go through ``encodings.idna``, which is slow to import.
+            # A str host would import ``encodings.idna``, which is slow.
             host = options.host.encode() if options.host.isascii() else options.host
             sock = socket.create_connection(
                 (host, options.port),  # pyright: ignore[reportArgumentType] bytes do
@@ -323,12 +324,12 @@ def _read_head(sock: socket.socket, label: str) -> tuple[int, dict[str, str], by
 
 
 _UNTRUSTED = frozenset((18, 19, 20, 21))
-"""OpenSSL's numbers for certificates that nobody we trust has signed."""
+"""OpenSSL's verification codes for a certificate without a trusted issuer."""
 
 
 def _tls_reason(error: OSError) -> str:
-    """Return Go's words for a handshake that failed."""
-    # Duck-typed: without ``https`` the module ``ssl`` is not imported.
+    """Describe a failed TLS handshake in the words that Go uses."""
+    # Use getattr, so that ``ssl`` need not be imported here.
     code: object = getattr(error, "verify_code", None)
     if code is not None:
         why = (

@@ -1,8 +1,8 @@
-"""Where the agent is and how to speak to it: flags and environment, resolved.
+"""Resolve the agent's address, token and TLS settings from flags and environment.
 
-A flag beats the environment; a non-empty token file beats both token sources.
-Observed: Consul 1.10.11 command line. Light imports only: ``kv get`` has a
-start-up budget, so ``ssl`` comes when TLS does.
+Flags override the environment, and a non-empty token file overrides a token from either
+source, as in the Consul 1.10.11 CLI. To keep ``kv get`` fast, this module avoids heavy
+imports and loads ``ssl`` only when TLS is used.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MAX_CA_FILE = 4 * 1024 * 1024
 
 
 class Options:
-    """Resolved connection options; make them with :func:`resolve`."""
+    """The settings for connecting to an agent; create them with :func:`resolve`."""
 
     __slots__ = (
         "_token_seen",
@@ -59,20 +59,20 @@ class Options:
         self.host = "127.0.0.1"
         self.port = 8500
         self.socket_path = ""
-        """The unix socket to use instead of host and port."""
+        """The path of a Unix socket to use instead of ``host`` and ``port``."""
         self.prefix = ""
-        """Put before every path, for agents behind a proxy."""
+        """A prefix for every URL path, for agents behind a reverse proxy."""
         self.token = ""
         self.token_file = ""
-        """Where the token is from, if a file; another one in it replaces it."""
+        """The file that the token comes from, if any; it is reread when it changes."""
         self._token_seen: tuple[int, ...] = ()
         self.auth = ""
-        """``user:password`` of HTTP basic authentication."""
+        """The ``user:password`` credentials for HTTP basic authentication."""
         self.datacenter = ""
         self.stale = False
         self.verify = True
         self.ca_data = ""
-        """PEM of certificates to believe besides those of the files."""
+        """PEM CA certificates to trust in addition to ``ca_file`` and ``ca_path``."""
         self.ca_file = ""
         self.ca_path = ""
         self.client_cert = ""
@@ -84,12 +84,12 @@ class Options:
 
     @property
     def scheme(self) -> str:
-        """``http`` or ``https``."""
+        """The URL scheme: ``http`` or ``https``."""
         return "https" if self.tls else "http"
 
     @property
     def authority(self) -> str:
-        """The ``Host`` header."""
+        """The value of the ``Host`` header."""
         if self.socket_path:
             return "localhost"
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -101,7 +101,7 @@ class Options:
         return f"{self.scheme}://{self.authority}{self.prefix}"
 
     def headers(self) -> dict[str, str]:
-        """Return the headers of a request: token, basic authentication."""
+        """Return the request headers for the ACL token and basic authentication."""
         self.renew_token()
         headers: dict[str, str] = {}
         if self.token:
@@ -112,16 +112,16 @@ class Options:
         return headers
 
     def renew_token(self) -> None:
-        """Read the file of the token if it has changed.
+        """Reload the token from the token file if the file has changed.
 
-        While it is empty, away or being written, the token that is known stays.
+        The current token is kept while the file is empty, missing or invalid.
         """
         if not self.token_file:
             return
         try:
             found = os.stat(self.token_file)
             seen = found.st_mtime_ns, found.st_ino, found.st_size
-            # A pipe gives what it has once.
+            # A pipe can be read only once.
             if seen == self._token_seen or not S_ISREG(found.st_mode):
                 return
             token = _read_token(self.token_file)
@@ -132,7 +132,7 @@ class Options:
             self.token = token
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Return a new TLS context; raises OptionsError for unusable files."""
+        """Create a TLS context; raise OptionsError if a TLS file cannot be loaded."""
         import ssl
 
         if self.ca_file:
@@ -147,14 +147,13 @@ class Options:
             if self.ca_file:
                 given.append(_read_pem(self.ca_file))
                 if "-----BEGIN " not in given[-1]:
-                    # Without any, the system's would be trusted.
+                    # With no certificates, Python would trust the system CAs instead.
                     raise OSError(f"no certificates in {self.ca_file}")
             given += [authorities(self.ca_path)] if self.ca_path else []
-            # Beside the certificates there may be names, with any letters.
+            # Text between the certificates can contain non-ASCII characters.
             text = "\n".join(filter(None, given)).encode("ascii", "replace").decode()
             context = ssl.create_default_context(cadata=text or None)
-            # Python's default since 3.13, and Consul's: a CA file with an intermediate
-            # alone is enough.
+            # Accept an intermediate CA as a trust anchor, as Consul and Python 3.13 do.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             if not self.verify:
                 context.check_hostname = False
@@ -183,10 +182,11 @@ def resolve(
     client_key: str = "",
     server_name: str = "",
 ) -> Options:
-    """Return the options of what was given, then of ``environ`` (``os.environ``).
+    """Build connection options from the arguments, falling back to the environment.
 
-    Raises OptionsError for an unknown scheme, a bad port, or a token file that cannot
-    be read or, while there is another token, is empty.
+    ``environ`` defaults to ``os.environ``. Raises OptionsError for an unknown scheme,
+    an invalid port or an unreadable token file. It also raises if ``token_file`` is
+    empty while another token is set.
     """
     env = os.environ if environ is None else environ
     options = Options()
@@ -198,9 +198,9 @@ def resolve(
     if path:
         found = _read_token(path)
         if token_file and not found and options.token:
-            # The other one may have many more rights than was meant.
+            # The other token might have more permissions than the caller intended.
             raise OptionsError(
-                f"{token_file} has no token in it, and no other is taken in its place"
+                f"{token_file} has no token in it; not falling back to another token"
             )
         options.token = found or options.token
         options.token_file = path
@@ -214,15 +214,17 @@ def resolve(
     options.server_name = server_name or env.get("CONSUL_TLS_SERVER_NAME", "")
     for value in (options.token, options.auth):
         if not value.isprintable():
-            # A line break would end the header and begin another.
-            raise OptionsError("the token holds characters a header cannot carry")
+            # A newline would allow header injection.
+            raise OptionsError(
+                "the token contains characters that are not valid in an HTTP header"
+            )
     return options
 
 
 def authorities(folder: str) -> str:
-    """Return the PEM of all certificates in a folder; OSError when there are none.
+    """Return all PEM certificates in a directory; raise OSError if there are none.
 
-    OpenSSL itself would want files that are named by the hash of what they hold.
+    OpenSSL's own ``capath`` option would require files named by certificate hash.
     """
     import re
 
@@ -246,7 +248,7 @@ def _read_pem(path: str) -> str:
 
 
 def add_client_flags(flags: FlagSet) -> None:
-    """Declare the flags of every command that calls the HTTP API."""
+    """Declare the address, token and TLS flags for calling the HTTP API."""
     flags.add_client()
 
 
@@ -256,7 +258,7 @@ def add_server_flags(flags: FlagSet) -> None:
 
 
 def from_flags(flags: Flags, environ: Mapping[str, str] | None = None) -> Options:
-    """Return the options of parsed flags (client flags, maybe server flags)."""
+    """Build connection options from the parsed client flags and any server flags."""
     server = "datacenter" in flags
     return resolve(
         environ,

@@ -1,9 +1,9 @@
-"""Commands: each in a process group of its own, within limits, none left behind.
+"""Run child processes in their own process groups, with time and output limits.
 
-No shell is used unless :func:`shell_argv` is asked for one. A child that ended
-stays a zombie until its group was told to end, too, so that its number can
-belong to nobody else. Whoever is cancelled while a child runs ends it. Works on
-asyncio, also under its own cancellation, and on trio.
+No shell is involved unless the caller uses :func:`shell_argv`. An exited child is not
+reaped until its group has been signalled, so that its PID cannot be reused in between.
+Cancelling a task stops the child that it is running. This works on asyncio, including
+native asyncio cancellation, and on trio.
 """
 
 from __future__ import annotations
@@ -25,36 +25,36 @@ from .tool.signals import send_signal
 GRACE = 2.0
 """Seconds between SIGTERM and SIGKILL."""
 HELD_S = 0.5
-"""Seconds others may hold a command's output open after its end."""
+"""Seconds to keep reading after a command exits, if its descendants hold the pipe."""
 END_S = 1.0
-"""Seconds a killed child may take to be gone; afterwards a thread waits for it."""
+"""Seconds to wait for a killed child to exit; after that, a thread reaps it."""
 POLL_S = 0.05
-"""Seconds between two looks at a child, on systems without process descriptors."""
+"""Seconds between checks of a child's status, on systems without pidfd."""
 OUTPUT_MAX = 4096
 CHUNK = 65536
 SLOW_AFTER = 1 << 20
-"""Bytes after which an output is read slowly: the pipe holds the writer back."""
+"""Output bytes after which reads are throttled, so the pipe blocks the writer."""
 SLOW_S = 0.02
-"""Seconds between two pieces of a flood."""
+"""Seconds between reads while the output is throttled."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """How a child ended."""
+    """The result of running a child process: exit status, timeout or start failure."""
 
     code: int | None
-    """Exit status, negative for a signal; ``None`` when it could not start."""
+    """The exit status, negative for a signal; ``None`` if the child did not start."""
     timed_out: bool = False
     reason: str = ""
-    """Why it could not start."""
+    """The reason why the child could not be started."""
 
     @property
     def ok(self) -> bool:
-        """Whether it ended by itself with status 0."""
+        """Whether the child exited with status 0 before the timeout."""
         return self.code == 0 and not self.timed_out
 
     @property
     def started(self) -> bool:
-        """Whether there was a child at all."""
+        """Whether the child process was started."""
         return self.code is not None or self.timed_out
 
     def __str__(self) -> str:
@@ -63,7 +63,7 @@ class Outcome(msgspec.Struct, frozen=True):
         if self.code is None:
             return self.reason
         if self.code < 0:
-            # Go has the same words, but for the case.
+            # Go uses the same signal descriptions, in lowercase.
             words = (signal.strsignal(-self.code) or str(-self.code)).lower()
             return f"signal: {words}"
         return f"exit status {self.code}"
@@ -74,21 +74,23 @@ class StartError(Exception):
 
 
 class Tail:
-    """The end of an output, at most ``limit`` bytes."""
+    """A buffer that keeps only the last ``limit`` bytes of a process's output."""
 
     def __init__(self, limit: int = OUTPUT_MAX) -> None:
         self._limit = limit
         self.data = b""
         self.total = 0
-        """Bytes seen in all."""
+        """The total number of bytes added, including discarded bytes."""
 
     def add(self, data: bytes) -> None:
-        """Take in more output."""
+        """Append output, discarding the oldest bytes beyond the limit."""
         self.total += len(data)
         self.data = (self.data + data)[-self._limit :]
 
     def text(self) -> str:
-        """Return the end; its first line says so when something is left out."""
+        """Return the buffered output as text, preceded by a note if it was
+        truncated.
+        """
         shown = self.data.decode(errors="replace")
         if self.total > len(self.data):
             return f"Captured {len(self.data)} of {self.total} bytes\n...\n{shown}"
@@ -96,10 +98,11 @@ class Tail:
 
 
 class Child:
-    """A running program with its process group.
+    """A running child process and its process group.
 
-    An ``async with`` block kills it at its end, should it still run; what it left
-    running in its group lives on unless ``stop`` is called.
+    Leaving an ``async with`` block kills the child if it is still running. If the child
+    has already exited, other processes in its group keep running unless ``stop`` is
+    called.
     """
 
     def __init__(
@@ -114,10 +117,12 @@ class Child:
         stdout: int | None = None,
         stderr: int | None = None,
     ) -> None:
-        """Start it; raises StartError. The last three are those of ``subprocess``.
+        """Start the process; raise StartError on failure.
 
-        ``env`` is added to our environment, or all it has if ``pristine``. Without
-        ``group`` it stays in ours, as a child in the foreground of a terminal must.
+        ``env`` extends this process's environment, or replaces it if ``pristine`` is
+        set. With ``group=False``, the child stays in this process's group, which it
+        needs to read from a terminal. ``stdin``, ``stdout`` and ``stderr`` are passed
+        to ``subprocess.Popen``.
         """
         if not argv:
             raise StartError("no command given")
@@ -148,7 +153,11 @@ class Child:
         inherit_stdin: bool = False,
         cwd: str | None = None,
     ) -> Child:
-        """Start a program whose output is ours; its input is empty, fed or ours."""
+        """Start a program that inherits stdout and stderr.
+
+        Its input is empty by default, a pipe with ``stdin``, or inherited with
+        ``inherit_stdin``.
+        """
         feed = subprocess.PIPE if stdin else subprocess.DEVNULL
         return cls(argv, env=env, cwd=cwd, stdin=None if inherit_stdin else feed)
 
@@ -158,21 +167,24 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """The process id, also of the group."""
+        """The child's process ID, which is also the ID of its process group."""
         return self._popen.pid
 
     @property
     def running(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the child is still running."""
         return self._status() is None
 
     def send_signal(self, number: int, *, whole: bool = True) -> None:
-        """Send a signal to the group, or to the child alone; nothing when gone."""
-        if self._popen.returncode is None:  # Else the number may be another's.
+        """Signal the child's group, or only the child if ``whole`` is false.
+
+        This does nothing once the child has been reaped.
+        """
+        if self._popen.returncode is None:  # A reaped PID can be reused.
             send_signal(self.pid, number, group=whole and self._has_group)
 
     async def feed(self, data: bytes) -> None:
-        """Write its input and close it; a child that does not read is fine."""
+        """Write ``data`` to the child's stdin and close it, ignoring a broken pipe."""
         pipe = self._popen.stdin
         if pipe is None:
             return
@@ -187,14 +199,14 @@ class Child:
             pipe.close()
 
     async def read(self, size: int = CHUNK, *, errors: bool = False) -> bytes:
-        """Return the next output (or ``errors``) there is, ``b""`` at its end."""
+        """Read from stdout, or from stderr with ``errors``; return ``b""`` at EOF."""
         pipe = self._popen.stderr if errors else self._popen.stdout
         assert pipe is not None
         await anyio.wait_readable(pipe)
         return os.read(pipe.fileno(), size)
 
     async def wait(self) -> int:
-        """Return the exit status, negative for a signal."""
+        """Wait for the child to exit; return its status, negative for a signal."""
         while (status := self._status()) is None:
             try:
                 watched = os.pidfd_open(self.pid)
@@ -208,13 +220,15 @@ class Child:
         return status
 
     def _status(self) -> int | None:
-        """Return the exit status without letting go of the zombie."""
+        """Return the exit status, or ``None`` while running, without reaping the
+        child.
+        """
         if self._popen.returncode is not None:
             return self._popen.returncode
         try:
-            found = os.waitid(os.P_PID, self.pid, _LOOK)
+            found = os.waitid(os.P_PID, self.pid, _PEEK_FLAGS)
         except ChildProcessError:
-            return self._popen.poll()  # Somebody else has waited for it.
+            return self._popen.poll()  # Another waiter has reaped it.
         if found is None:
             return None
         return found.si_status * (1 if found.si_code == os.CLD_EXITED else -1)
@@ -227,9 +241,10 @@ class Child:
         errors: Tail | None = None,
         within: float | None = None,
     ) -> int | None:
-        """Feed it, read it and wait for its end: the exit status.
+        """Write the child's input, collect its output and return its exit status.
 
-        ``None`` when that takes more than ``within`` seconds; it goes on running.
+        Returns ``None``, and leaves the child running, if it does not exit in
+        ``within`` seconds.
         """
         code: int | None = None
         with anyio.move_on_after(within):
@@ -242,22 +257,22 @@ class Child:
                     if errors is not None:
                         reading.start_soon(self._drain, errors, True)
                     code = await self.wait()
-                    # What it has started may hold its output open.
+                    # The child's descendants might keep the output pipe open.
                     reading.cancel_scope.deadline = anyio.current_time() + HELD_S
-                # Or its input, without ever reading it.
+                # They might also keep the input pipe open without reading it.
                 feeding.cancel_scope.cancel()
         return code
 
-    async def _drain(self, kept: Tail, errors: bool) -> None:
+    async def _drain(self, tail: Tail, errors: bool) -> None:
         while data := await self.read(errors=errors):
-            kept.add(data)
-            if kept.total > SLOW_AFTER:
+            tail.add(data)
+            if tail.total > SLOW_AFTER:
                 await anyio.sleep(SLOW_S)
 
     async def stop(self, number: int = signal.SIGTERM, grace: float = GRACE) -> int:
-        """Ask the group to end, after ``grace`` seconds kill it; return the status.
+        """Signal the process group, kill it after ``grace`` seconds; return the status.
 
-        Completes even when cancelled: no child stays behind.
+        This completes even if the task is cancelled, so that no child is left running.
         """
         status = -signal.SIGKILL
         try:
@@ -266,20 +281,20 @@ class Child:
                     self.send_signal(number)
                     with anyio.move_on_after(grace):
                         await self.wait()
-                # Members of the group may have survived their leader.
+                # Other processes in the group might have outlived the child.
                 self.send_signal(signal.SIGKILL)
                 with anyio.move_on_after(END_S):
                     status = await self.wait()
         finally:
             self.send_signal(signal.SIGKILL)
-            self._let_go()
+            self._release()
         return status
 
     async def close(self) -> None:
-        """Let go of a child that has ended, and of our ends of its pipes."""
-        self._let_go()
+        """Close the pipes to an exited child and reap it."""
+        self._release()
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         for pipe in self._pipes():
             pipe.close()
         if self._popen.poll() is None:
@@ -292,14 +307,14 @@ class Child:
         if self.running:
             await self.stop(grace=0.0)
         else:
-            self._let_go()
+            self._release()
 
     def __del__(self) -> None:
         if (popen := getattr(self, "_popen", None)) is not None:
-            popen.poll()  # Of a child that was only waited for.
+            popen.poll()  # Reap a child that was waited for but never closed.
 
 
-_LOOK = os.WEXITED | os.WNOWAIT | os.WNOHANG
+_PEEK_FLAGS = os.WEXITED | os.WNOWAIT | os.WNOHANG
 
 
 async def run(
@@ -314,11 +329,13 @@ async def run(
     sweep: bool = True,
     started: Callable[[Child], None] | None = None,
 ) -> Outcome:
-    """Run a command to its end, ``within`` so many seconds.
+    """Run a command to completion, with a timeout of ``within`` seconds.
 
-    Without ``errors`` these are in ``output``, without that both are ours. Whoever
-    is late or cancelled has ``grace`` seconds between SIGTERM and SIGKILL.
-    ``sweep`` also kills what a command leaves running. Never raises for what it does.
+    ``output`` captures stdout, and also stderr unless ``errors`` is given. Streams that
+    are not captured are inherited. After a timeout or cancellation, the command has
+    ``grace`` seconds between SIGTERM and SIGKILL. ``sweep`` also kills the processes
+    that it leaves in its group. A failure of the command is reported in the result and
+    is never raised.
     """
     merged = subprocess.STDOUT if output is not None else None
     try:
@@ -349,14 +366,14 @@ async def run(
 def run_blocking(
     argv: Sequence[str], *, within: float, output: Tail, errors: Tail
 ) -> Outcome:
-    """Do what ``run`` does while the caller waits, perhaps on a loop of its own."""
+    """Call ``run`` synchronously in a thread; it is safe inside an event loop."""
     command = partial(run, argv, within=within, output=output, errors=errors)
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(anyio.run, command).result()
 
 
 class Runner:
-    """Runs commands one at a time, and passes signals on to the current one."""
+    """Runs commands one at a time and forwards signals to the current command."""
 
     def __init__(self) -> None:
         self._child: Child | None = None
@@ -373,7 +390,7 @@ class Runner:
             self._child.send_signal(number)
 
     async def wait_idle(self) -> None:
-        """Return once no child is running."""
+        """Wait until no child is running."""
         if self._idle is not None:
             await self._idle.wait()
 
@@ -387,10 +404,11 @@ class Runner:
         grace: float = GRACE,
         output: Tail | None = None,
     ) -> Outcome:
-        """Run a command to its end; ``timeout`` and ``grace`` in seconds.
+        """Run a command to completion; ``timeout`` and ``grace`` are in seconds.
 
-        What it leaves running lives on, unless its ``output`` is captured. Never
-        raises for what the command does.
+        Processes that the command leaves behind are killed only if ``output`` is
+        captured. A failure of the command is reported in the result and is never
+        raised.
         """
         assert not self.busy, "one command at a time"
         self._idle = anyio.Event()
@@ -421,7 +439,7 @@ def shell_argv(command: str) -> list[str]:
 
 
 def start_failure(program: str, error: OSError | ValueError) -> str:
-    """Say why a program could not be started, in Go's words."""
+    """Return the message that Go gives when a program cannot be started."""
     if "/" not in program and isinstance(error, FileNotFoundError | PermissionError):
         return f'exec: "{program}": executable file not found in $PATH'
     reason = getattr(error, "strerror", None) or str(error)

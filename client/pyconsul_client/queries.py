@@ -1,7 +1,7 @@
-"""Queries a view can watch: what is asked, and how its answer is decoded.
+"""The queries that a view can watch: each request and how to decode its response.
 
-A :class:`Query` is hashable: equal ones share one view. ``Queries`` makes them
-by noun; ``dc`` and ``near`` are left out of the request when empty.
+A :class:`Query` is hashable, and equal queries share one view. ``Queries`` builds the
+common ones. Empty ``dc`` and ``near`` values are omitted from the request.
 """
 
 from __future__ import annotations
@@ -27,54 +27,56 @@ from .records import (
 
 
 class Kind(enum.Enum):
-    """What a query answers; names the decoder."""
+    """The result type of a query, which selects the decoder for its response."""
 
     KV_PAIR = enum.auto()
-    """``KVPair``."""
+    """The result is a ``KVPair``."""
     KV_PAIRS = enum.auto()
-    """``list[KVPair]``."""
+    """The result is a ``list[KVPair]``."""
     KV_KEYS = enum.auto()
-    """``list[str]``."""
+    """The result is a ``list[str]`` of key names."""
     SERVICES = enum.auto()
-    """``dict[str, list[str]]``: tags by service name."""
+    """The result is a ``dict[str, list[str]]`` of tags by service name."""
     SERVICE = enum.auto()
-    """``list[ServiceEntry]``."""
+    """The result is a ``list[ServiceEntry]``."""
     NODES = enum.auto()
-    """``list[CatalogNode]``."""
+    """The result is a ``list[CatalogNode]``."""
     NODE = enum.auto()
-    """``NodeServices``."""
+    """The result is a ``NodeServices``."""
     DATACENTERS = enum.auto()
-    """``list[str]``; the agent does not block on it, so it is polled."""
+    """The result is a ``list[str]``. The endpoint does not block, so it is polled."""
     CHECKS = enum.auto()
-    """``list[HealthCheck]``."""
+    """The result is a ``list[HealthCheck]``."""
     EVENTS = enum.auto()
-    """``list[UserEvent]``; its index is a digest and not monotonic."""
+    """The result is a ``list[UserEvent]``. Its index is a hash and is not monotonic."""
     JSON = enum.auto()
-    """Any JSON, as plain Python values."""
+    """The result is any JSON value, decoded to plain Python objects."""
 
 
 class Query(msgspec.Struct, frozen=True, cache_hash=True):
-    """One distinct question to the agent.
+    """A read request that a view can watch.
 
-    ``path`` begins with ``/v1/`` and is not yet percent-encoded; ``params``
-    have no ``index``, ``wait`` or consistency mode, which the view adds.
+    ``path`` begins with ``/v1/`` and is not percent-encoded. ``params`` must not
+    include ``index``, ``wait`` or a consistency mode, because the view adds those.
     """
 
     path: str
     params: tuple[tuple[str, str], ...] = ()
     kind: Kind = Kind.JSON
     blocking: bool = True
-    """Whether the agent's answer carries an index to block on."""
+    """Whether the endpoint supports blocking queries; if not, it is polled."""
     monotonic: bool = True
-    """Whether a lower index means the agent's state went back."""
+    """Whether the index only increases, so that a decrease means a state reset."""
 
     @property
     def missing_is_data(self) -> bool:
-        """Whether 404 says that the thing asked for does not exist."""
+        """Whether a 404 is a valid "not found" result instead of an error."""
         return self.path.startswith("/v1/kv/")
 
     def target(self, extra: Iterable[tuple[str, str]] = ()) -> str:
-        """Return the request target, percent-encoded, with ``extra`` parameters."""
+        """Return the percent-encoded path and query string, with ``extra``
+        parameters.
+        """
         params = [*self.params, *extra]
         path = self.path
         if _PLAIN(path) is None:
@@ -85,7 +87,7 @@ class Query(msgspec.Struct, frozen=True, cache_hash=True):
         return f"{path}?{'&'.join(words)}"
 
 
-# Most names need no quoting, and quoting takes longer than looking.
+# Most names need no quoting, and checking for that is faster than quoting.
 _PLAIN = re.compile(r"[\w/.~-]*", re.ASCII).fullmatch
 _PLAIN_WORD = re.compile(r"[\w.~-]*", re.ASCII).fullmatch
 
@@ -95,9 +97,9 @@ def _quoted(text: str) -> str:
 
 
 def decode(query: Query, status: int, body: bytes) -> Any:
-    """Return the data of an answer (see ``Kind``), ``None`` when it is missing.
+    """Decode a response body according to the query's ``Kind``; a 404 gives ``None``.
 
-    Raises ProtocolError when the body is not what the kind promises.
+    Raises ProtocolError if the body does not match that type.
     """
     if status == 404:
         return None
@@ -113,9 +115,9 @@ def _decode_pair(body: bytes) -> Any:
 
 
 def _decode_entries(body: bytes) -> list[ServiceEntry] | None:
-    """Decode instances; nodes that are known already are not kept twice.
+    """Decode service instances, sharing one object among equal nodes.
 
-    Of a thousand services on a hundred nodes, the nodes were a fifth of the data.
+    With 1,000 services on 100 nodes, duplicate nodes took a fifth of the memory.
     """
     entries = _ENTRIES.decode(body)
     for entry in entries or ():
@@ -152,27 +154,35 @@ _DECODERS: dict[Kind, Callable[[bytes], Any]] = {
 
 
 class Queries:
-    """Makes queries; ``datacenter`` stands in where a call names none."""
+    """Builds ``Query`` objects for ``Views``; ``datacenter`` is the default ``dc``."""
 
     def __init__(self, datacenter: str = "") -> None:
         self._datacenter = datacenter
 
     def kv_key(self, key: str, dc: str = "") -> Query:
-        """One key: ``KVPair``, or ``None`` while it does not exist."""
+        """Return a query for one key; it yields a ``KVPair``, or ``None`` if
+        missing.
+        """
         return Query(f"/v1/kv/{key}", self._params(dc), Kind.KV_PAIR)
 
     def kv_prefix(self, prefix: str, dc: str = "") -> Query:
-        """All pairs below a prefix: ``list[KVPair]``, or ``None`` when none."""
+        """Return a query for the entries under a prefix.
+
+        It yields a ``list[KVPair]``, or ``None`` if there are no entries.
+        """
         params = self._params(dc, ("recurse", ""))
         return Query(f"/v1/kv/{prefix}", params, Kind.KV_PAIRS)
 
     def kv_keys(self, prefix: str, dc: str = "", separator: str = "") -> Query:
-        """The key names below a prefix: ``list[str]``, or ``None`` when none."""
+        """Return a query for the key names under a prefix.
+
+        It yields a ``list[str]``, or ``None`` if there are no keys.
+        """
         params = self._params(dc, ("keys", ""), ("separator", separator))
         return Query(f"/v1/kv/{prefix}", params, Kind.KV_KEYS)
 
     def services(self, dc: str = "") -> Query:
-        """All service names with their tags."""
+        """Return a query for all service names and their tags."""
         return Query("/v1/catalog/services", self._params(dc), Kind.SERVICES)
 
     def service(
@@ -184,7 +194,7 @@ class Queries:
         passing: bool = False,
         filter: str = "",
     ) -> Query:
-        """The instances of a service that have all ``tags``."""
+        """Return a query for the instances of a service that have all ``tags``."""
         extra = [("tag", tag) for tag in tags]
         extra += [("near", near), ("filter", filter)]
         if passing:
@@ -193,25 +203,30 @@ class Queries:
         return Query(f"/v1/health/service/{name}", params, Kind.SERVICE)
 
     def nodes(self, dc: str = "", near: str = "") -> Query:
-        """All nodes."""
+        """Return a query for all nodes in the catalog."""
         params = self._params(dc, ("near", near))
         return Query("/v1/catalog/nodes", params, Kind.NODES)
 
     def node(self, name: str, dc: str = "") -> Query:
-        """One node with its services: ``NodeServices``, or ``None``."""
+        """Return a query for one node and its services.
+
+        It yields a ``NodeServices``, or ``None`` if the node does not exist.
+        """
         return Query(f"/v1/catalog/node/{name}", self._params(dc), Kind.NODE)
 
     def datacenters(self) -> Query:
-        """The known datacenters, nearest first; polled."""
+        """Return a polled query for the known datacenters, nearest first."""
         return Query("/v1/catalog/datacenters", (), Kind.DATACENTERS, blocking=False)
 
     def checks(self, state: str = "any", service: str = "", dc: str = "") -> Query:
-        """The checks of a service, or when none is named those in a state."""
+        """Return a query for the checks of ``service``, or else the checks in
+        ``state``.
+        """
         path = f"checks/{service}" if service else f"state/{state}"
         return Query(f"/v1/health/{path}", self._params(dc), Kind.CHECKS)
 
     def events(self, name: str = "") -> Query:
-        """The recent user events, oldest first; at most 256."""
+        """Return a query for up to 256 recent user events, oldest first."""
         params = (("name", name),) if name else ()
         return Query("/v1/event/list", params, Kind.EVENTS, monotonic=False)
 

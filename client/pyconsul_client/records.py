@@ -1,8 +1,8 @@
-"""What the HTTP API answers, as immutable records.
+"""Immutable records for the responses of the HTTP API.
 
-Attribute names are the wire names in snake case; unknown members are ignored,
-absent ones keep their default, so answers of newer agents decode too. Indexes
-are Raft indexes. Observed: Consul 1.10.11 HTTP API.
+Attribute names are the API's field names in snake case. Unknown fields are ignored and
+missing fields get defaults, so responses from newer agents also decode. All indexes are
+Raft indexes. The fields were observed in the Consul 1.10.11 HTTP API.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import msgspec
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, rename="pascal"):
-    """Base of all records: wire names in Pascal case unless a field says."""
+    """The base class of API records; JSON field names are PascalCase by default."""
 
 
 class KVPair(Record, frozen=True, kw_only=True):
-    """A key of the KV store; ``value`` is ``None`` for an empty value."""
+    """An entry in the KV store; ``value`` is ``None`` if the value is empty."""
 
     key: str = ""
     create_index: int = 0
@@ -29,7 +29,7 @@ class KVPair(Record, frozen=True, kw_only=True):
 
     @property
     def raw(self) -> bytes:
-        """The value, ``b""`` when empty."""
+        """The value as bytes, with ``b""`` for an empty value."""
         return self.value or b""
 
     @property
@@ -39,21 +39,21 @@ class KVPair(Record, frozen=True, kw_only=True):
 
 
 class ServiceAddress(Record, frozen=True, kw_only=True):
-    """An address under a tag such as ``lan`` or ``wan``."""
+    """A tagged address of a service, such as its ``lan`` or ``wan`` address."""
 
     address: str = ""
     port: int = 0
 
 
 class Weights(Record, frozen=True, kw_only=True):
-    """DNS SRV weights by health."""
+    """A service's DNS SRV weights while its health is passing or warning."""
 
     passing: int = 1
     warning: int = 1
 
 
 class CatalogNode(Record, frozen=True, kw_only=True):
-    """A machine in the catalog."""
+    """A node in the catalog."""
 
     id: str = msgspec.field(name="ID", default="")
     node: str = ""
@@ -66,7 +66,7 @@ class CatalogNode(Record, frozen=True, kw_only=True):
 
 
 class AgentService(Record, frozen=True, kw_only=True):
-    """A service instance as its node holds it."""
+    """A service instance as registered on its node."""
 
     kind: str = ""
     id: str = msgspec.field(name="ID", default="")
@@ -87,7 +87,7 @@ class AgentService(Record, frozen=True, kw_only=True):
 
 
 class CatalogService(Record, frozen=True, kw_only=True):
-    """A service instance with its node's fields: ``catalog/service``."""
+    """A service instance and its node's fields, from ``/v1/catalog/service``."""
 
     id: str = msgspec.field(name="ID", default="")
     node: str = ""
@@ -110,7 +110,7 @@ class CatalogService(Record, frozen=True, kw_only=True):
 
 
 class HealthCheck(Record, frozen=True, kw_only=True):
-    """One check on a node, or on a service instance of it.
+    """A health check of a node or of a service instance on that node.
 
     ``status`` is ``passing``, ``warning`` or ``critical``.
     """
@@ -131,7 +131,7 @@ class HealthCheck(Record, frozen=True, kw_only=True):
 
 
 class ServiceEntry(Record, frozen=True, kw_only=True):
-    """An instance with its node and all checks that speak for it."""
+    """A service instance with its node and the node's and instance's health checks."""
 
     node: CatalogNode
     service: AgentService
@@ -139,7 +139,7 @@ class ServiceEntry(Record, frozen=True, kw_only=True):
 
     @property
     def status(self) -> str:
-        """The worst status of the checks, or ``maintenance``."""
+        """The worst status of the checks, or ``maintenance`` in maintenance mode."""
         worst = "passing"
         for check in self.checks or ():
             if check.check_id == "_node_maintenance" or check.check_id.startswith(
@@ -154,14 +154,14 @@ class ServiceEntry(Record, frozen=True, kw_only=True):
 
 
 class NodeServices(Record, frozen=True, kw_only=True):
-    """A node and its service instances by service id: ``catalog/node``."""
+    """A node and its service instances by service ID, from ``/v1/catalog/node``."""
 
     node: CatalogNode
     services: dict[str, AgentService] | None = None
 
 
 class Session(Record, frozen=True, kw_only=True):
-    """A lock holder's lease; ``lock_delay`` in nanoseconds, ``ttl`` as given."""
+    """A session; ``lock_delay`` is in nanoseconds and ``ttl`` is a duration string."""
 
     id: str = msgspec.field(name="ID", default="")
     name: str = ""
@@ -188,7 +188,7 @@ class UserEvent(Record, frozen=True, kw_only=True):
 
 
 class TxnResult(Record, frozen=True, kw_only=True):
-    """One result of a transaction; exactly one member is set."""
+    """The result of one transaction operation; exactly one field is set."""
 
     kv: KVPair | None = msgspec.field(name="KV", default=None)
     node: CatalogNode | None = None
@@ -197,14 +197,14 @@ class TxnResult(Record, frozen=True, kw_only=True):
 
 
 class TxnError(Record, frozen=True, kw_only=True):
-    """Why one operation of a transaction failed."""
+    """The error of one transaction operation, identified by ``op_index``."""
 
     op_index: int = 0
     what: str = ""
 
 
 class TxnResponse(Record, frozen=True, kw_only=True):
-    """The results, or the errors when nothing was applied."""
+    """A transaction's results, or its errors if it was rolled back."""
 
     results: list[TxnResult] | None = None
     errors: list[TxnError] | None = None

@@ -1,7 +1,7 @@
-"""JSON settings files of the tools, read into typed structs.
+"""Load JSON configuration files into typed structs.
 
-Errors name the file and the field. Durations are Go's (``"1m30s"``) or plain
-numbers of seconds.
+Errors include the file and the field. Durations are Go duration strings (``"1m30s"``)
+or plain numbers of seconds.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ _MISSING = re.compile(r"Object missing required field `(.*)`")
 
 
 def load(path: str | Path, kind: type[T]) -> T:
-    """Return the file's settings as ``kind``.
+    """Read a JSON file and decode it as the type ``kind``.
 
-    Raises SettingsError: unreadable, too large, not JSON (with line and column),
-    an unknown or missing field, a wrong type.
+    Raises SettingsError if the file is unreadable, too large or not valid JSON (with
+    the line and column), or if a field is unknown, missing or of the wrong type.
     """
     return parse(read_text(path).encode(), kind, str(path))
 
 
 def parse(data: bytes, kind: type[T], name: str) -> T:
-    """Return JSON text as ``kind``; ``name`` stands for it in errors."""
+    """Decode JSON as the type ``kind``; ``name`` identifies the source in errors."""
     try:
         return msgspec.json.decode(data, type=kind)
     except msgspec.ValidationError as error:
@@ -52,7 +52,7 @@ def parse(data: bytes, kind: type[T], name: str) -> T:
 
 
 def seconds(value: str | float, field: str) -> float:
-    """Return the seconds of a duration setting; SettingsError names ``field``."""
+    """Convert a duration setting to seconds; a SettingsError mentions ``field``."""
     if isinstance(value, str):
         try:
             return parse_seconds(value)

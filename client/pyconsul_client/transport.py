@@ -1,10 +1,10 @@
-"""How questions reach the agent: ordinary requests, first fetches, long polls.
+"""The HTTP transport: ordinary requests, non-blocking fetches and blocking queries.
 
-``request`` is for ordinary calls and runs on httpx. Long polls each have a
-connection of their own (a *lane*): one httpx pool takes 38 s for 500 polls of
-one second. First fetches share a few connections, so 1,500 views settle within a
-server's limit of connections per client, 200 by default; when lanes meet that
-limit, the surplus views poll through the pool.
+``request`` sends ordinary calls with httpx. Each blocking query has a dedicated
+connection, called a *lane*, because one httpx pool takes 38 s for 500 one-second polls.
+Non-blocking fetches share a small pool, so that 1,500 views can load within the agent's
+limit of connections per client (200 by default). If the lanes reach that limit, the
+remaining views poll through the pool.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ if TYPE_CHECKING:
 
 POOL_SIZE = 8
 MAX_LANES = 80
-"""Lanes unless told otherwise.
+"""The default maximum number of lanes (connections for blocking queries).
 
-An agent takes 200 connections of a host, and Consul counts those that were closed
-until their questions end. So there is room for another run of the same program,
-and for others.
+An agent accepts 200 connections per host, and Consul counts a closed connection until
+its query finishes. This value leaves room for a restart of the same program, and for
+other programs.
 """
 RESERVED_MAX = 16
-"""Lanes that may be had beyond ``max_lanes``."""
+"""The maximum number of reserved lanes, which are granted even at ``max_lanes``."""
 LIMIT_HINT = 100
-"""Lanes open from which a connection closed unanswered counts as turned away."""
+"""Above this many lanes, a close without a response is blamed on the agent's limit."""
 REQUEST_TIMEOUT = 60.0
 USER_AGENT = "pyconsul-client"
 
 
 class Lane(Protocol):
-    """A connection of its own for one view's long polls."""
+    """A dedicated connection for one view's blocking queries."""
 
     @property
     def surplus(self) -> bool:
-        """Whether the server's limit asks to give this lane up."""
+        """Whether this lane must be closed because the lane limit has been lowered."""
         ...
 
     async def get(self, target: str, within: float) -> Response:
-        """Return the answer to ``GET target``; raises TransportError."""
+        """Send ``GET target`` and return the response; raises TransportError."""
         ...
 
     async def aclose(self) -> None:
@@ -72,7 +72,7 @@ class Lane(Protocol):
 
 
 class Transport(Protocol):
-    """What the client needs; a test may put its own in place."""
+    """The interface through which ``Client`` sends requests; tests can replace it."""
 
     async def request(
         self,
@@ -83,15 +83,17 @@ class Transport(Protocol):
         headers: Mapping[str, str] | None = None,
         within: float = REQUEST_TIMEOUT,
     ) -> Response:
-        """Return the answer to any request; raises TransportError."""
+        """Send any request and return the response; raises TransportError."""
         ...
 
     async def fetch(self, target: str, within: float) -> Response:
-        """Return the answer to a ``GET`` that is answered at once."""
+        """Send a non-blocking ``GET`` and return the response."""
         ...
 
     def lane(self) -> Lane | None:
-        """Return a lane for long polls, ``None`` when there is none left."""
+        """Return a dedicated connection for blocking queries, or ``None`` if none is
+        free.
+        """
         ...
 
     async def aclose(self) -> None:
@@ -100,22 +102,22 @@ class Transport(Protocol):
 
 
 class HttpTransport:
-    """The transport over TCP, TLS or a unix socket."""
+    """The default transport: HTTP over TCP, TLS or a Unix socket."""
 
     def __init__(self, options: Options, max_lanes: int | None = None) -> None:
         self._options = options
         self._context: ssl.SSLContext | None = None
         self._httpx: httpx.AsyncClient | None = None
-        # Few lanes were asked for to have few connections: the pool is no larger.
+        # A low lane limit is meant to save connections, so it also caps the pool.
         pool = min(POOL_SIZE, max_lanes or POOL_SIZE)
         self._slots = anyio.Semaphore(pool, fast_acquire=True)
-        self._first = FetchPool(self._shared)
+        self._fetch_pool = FetchPool(self._shared)
         self._idle: list[KeepAliveConnection] = []
         self._lanes: set[_HttpLane] = set()
         self.max_lanes: int = _lanes_by_files() if max_lanes is None else max_lanes
-        """Lanes allowed; lowered when the server turns connections away."""
+        """The lane limit; it is lowered when the agent rejects connections."""
         self.trims: int = 0
-        """How often ``max_lanes`` was lowered."""
+        """The number of times that ``max_lanes`` has been lowered."""
         self._headers = header_lines(options, USER_AGENT)
 
     async def request(
@@ -127,7 +129,7 @@ class HttpTransport:
         headers: Mapping[str, str] | None = None,
         within: float = REQUEST_TIMEOUT,
     ) -> Response:
-        """Return the answer to any request; raises TransportError."""
+        """Send any request and return the response; raises TransportError."""
         import httpx
 
         client = self._client()
@@ -142,42 +144,46 @@ class HttpTransport:
                     headers={**self._options.headers(), **(headers or {})},
                     timeout=within,
                     extensions=extensions,
-                ) as answer:
+                ) as reply:
                     parts: list[bytes] = []
                     size = 0
-                    async for part in answer.aiter_bytes():
+                    async for part in reply.aiter_bytes():
                         size += len(part)
                         if size > MAX_BODY:
-                            raise ProtocolError(f"an answer over {MAX_BODY} bytes")
+                            raise ProtocolError(
+                                f"the response is larger than {MAX_BODY} bytes"
+                            )
                         parts.append(part)
                     response = Response(
-                        answer.status_code, dict(answer.headers), b"".join(parts)
+                        reply.status_code, dict(reply.headers), b"".join(parts)
                     )
             except (httpx.HTTPError, httpx.InvalidURL) as error:
                 label = f'{method.capitalize()} "{self._options.url}{target}"'
                 reason = _reason(error, self._options)
                 raise TransportError(f"{label}: {reason}") from error
-            onward = redirected(response, self._options.url, target)
-            if onward is None or method not in ("GET", "HEAD"):
+            next_target = redirected(response, self._options.url, target)
+            if next_target is None or method not in ("GET", "HEAD"):
                 return response
-            target = onward
+            target = next_target
         raise ProtocolError(f"stopped after {MAX_REDIRECTS} redirects")
 
     async def fetch(self, target: str, within: float) -> Response:
-        """Return the answer to a ``GET`` over one of a few shared connections."""
+        """Send a non-blocking ``GET`` on a pooled connection and return the
+        response.
+        """
         async with self._shared() as fetch:
             return await fetch(target, within)
 
     def soon(self, question: FetchRequest) -> bool:
-        """Ask like ``fetch`` without a task for it; false where that cannot be."""
+        """Queue a ``fetch`` for the worker pool; return ``False`` if not on asyncio."""
         if not _is_asyncio():
             return False
-        self._first.add(question)
+        self._fetch_pool.add(question)
         return True
 
     @asynccontextmanager
     async def _shared(self) -> AsyncGenerator[Fetch]:
-        """Lend one of the shared connections."""
+        """Borrow a connection from the shared pool for the duration of the block."""
         async with self._slots:
             connection = self._idle.pop() if self._idle else self.connection()
             try:
@@ -193,14 +199,14 @@ class HttpTransport:
         try:
             return await self.follow(connection, target, within)
         except ConnectionRefusedByLimitError as error:
-            raise self._full(error, trims) from error
+            raise self._limit_error(error, trims) from error
         except UnansweredError as error:
             if self.lanes > LIMIT_HINT:
-                raise self._full(error, trims) from error
+                raise self._limit_error(error, trims) from error
             raise
 
     def lane(self) -> Lane | None:
-        """Return a lane, ``None`` when ``max_lanes`` are in use."""
+        """Return a dedicated connection, or ``None`` if ``max_lanes`` are in use."""
         if len(self._lanes) >= self.max_lanes:
             return None
         lane = _HttpLane(self)
@@ -208,10 +214,12 @@ class HttpTransport:
         return lane
 
     def reserve(self) -> Lane | None:
-        """Return a lane though ``max_lanes`` are in use: another is given up.
+        """Return a reserved lane, evicting an ordinary lane if ``max_lanes`` are in
+        use.
 
-        At once, for its question may be open for minutes, and what is left to
-        other programs is theirs. ``None`` when there are too few lanes.
+        The eviction is immediate, because the evicted query could otherwise stay open
+        for minutes and use a connection meant for other programs. Returns ``None`` if
+        the quota of reserved lanes is used up.
         """
         reserved = sum(lane.is_reserved for lane in self._lanes)
         if reserved >= min(RESERVED_MAX, self.max_lanes // 4):
@@ -219,24 +227,24 @@ class HttpTransport:
         lane = _HttpLane(self, is_reserved=True)
         if len(self._lanes) >= self.max_lanes:
             for one in self._lanes:
-                if one.is_asking and not one.is_reserved:
+                if one.in_flight and not one.is_reserved:
                     one.give_up()
                     break
         self._lanes.add(lane)
         return lane
 
     def release(self, lane: _HttpLane) -> None:
-        """Forget a lane that is closing."""
+        """Stop counting a lane that is closing."""
         self._lanes.discard(lane)
 
     @property
     def lanes(self) -> int:
-        """Lanes in use."""
+        """The number of lanes (connections for blocking queries) in use."""
         return len(self._lanes)
 
     async def aclose(self) -> None:
         """Close every connection."""
-        await self._first.aclose()
+        await self._fetch_pool.aclose()
         for lane in list(self._lanes):
             await lane.aclose()
         while self._idle:
@@ -256,7 +264,7 @@ class HttpTransport:
                     uds=options.socket_path or None,
                     verify=self._tls() if options.tls else False,
                 ),
-                # A proxy from the environment must not see the token.
+                # A proxy configured in the environment must not see the token.
                 trust_env=False,
             )
         return self._httpx
@@ -267,10 +275,10 @@ class HttpTransport:
         return self._context
 
     def connection(self) -> KeepAliveConnection:
-        """Return a connection not yet opened."""
+        """Create an unopened keep-alive connection for the running async library."""
         if _is_asyncio():
             return FastConnection(connector(self._options, self._tls), self._headers)
-        # Only trio needs it.
+        # Imported late, because only trio needs it.
         from .http.anyio_connection import Connection, stream_connector
 
         return Connection(stream_connector(self._options, self._tls), self._headers)
@@ -278,21 +286,21 @@ class HttpTransport:
     async def follow(
         self, connection: KeepAliveConnection, target: str, within: float
     ) -> Response:
-        """Return the answer to a ``GET``, redirects within the origin followed."""
+        """Send a ``GET`` on a connection, following same-origin redirects."""
         options = self._options
         for _ in range(MAX_REDIRECTS):
             response = await connection.get(options.prefix + target, within)
-            onward = redirected(response, options.url, target)
-            if onward is None:
+            next_target = redirected(response, options.url, target)
+            if next_target is None:
                 return response
-            target = onward
+            target = next_target
         raise ProtocolError(f"stopped after {MAX_REDIRECTS} redirects")
 
-    def _full(self, error: TransportError, trims: int) -> TransportError:
-        """Return what to raise for a fetch that met the limit of connections.
+    def _limit_error(self, error: TransportError, trims: int) -> TransportError:
+        """Return the exception for a fetch that hit the agent's connection limit.
 
-        When lanes of ours are in the way some are closed: nothing is wrong. Else
-        others have taken all connections, which is worth telling.
+        If this transport's lanes caused it, some are closed and the error is benign.
+        Otherwise, other programs hold the connections, and the error must be reported.
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
@@ -300,24 +308,24 @@ class HttpTransport:
         return ConnectionRefusedByLimitError(str(error))
 
     def turned_away(self, trims: int) -> None:
-        """Lower ``max_lanes``, and close lanes until no more than that are open.
+        """Lower ``max_lanes`` after a rejected connection, and close the excess lanes.
 
-        ``trims`` is the count from before the refused connection was begun: what
-        was under way during the last trim says nothing about the new limit.
+        ``trims`` is the value of ``self.trims`` from before that connection was opened.
+        A connection that began before the last reduction is ignored.
         """
         if trims != self.trims:
             return
         self.trims += 1
-        held = [lane for lane in self._lanes if lane.is_open]
-        # A tenth is left to other programs on this machine, and to ours.
-        self.max_lanes = max(1, min(self.max_lanes, len(held) * 9 // 10))
-        given_up = len(held) - self.max_lanes
-        for lane in [lane for lane in held if not lane.is_reserved][:given_up]:
+        open_lanes = [lane for lane in self._lanes if lane.is_open]
+        # Leave a tenth for other programs on this host and for our own pool.
+        self.max_lanes = max(1, min(self.max_lanes, len(open_lanes) * 9 // 10))
+        excess = len(open_lanes) - self.max_lanes
+        for lane in [lane for lane in open_lanes if not lane.is_reserved][:excess]:
             lane.give_up()
 
 
 def _is_asyncio() -> bool:
-    """Whether we run on asyncio, be it under anyio."""
+    """Return whether an asyncio event loop is running, including under anyio."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -326,7 +334,7 @@ def _is_asyncio() -> bool:
 
 
 def _reason(error: Exception, options: Options) -> str:
-    """Return Go's words for why a request failed, as ``oneshot`` has them."""
+    """Describe a failed request in Go's words, consistently with ``oneshot``."""
     cause = system_error(error)
     if cause is None:
         return str(error) or type(error).__name__
@@ -339,12 +347,12 @@ def _reason(error: Exception, options: Options) -> str:
 
 
 def system_error(error: BaseException | None) -> int | None:
-    """Return the number of the operating system's error behind another."""
+    """Return the errno of the OS error that caused an exception, or ``None``."""
     while error is not None:
         if isinstance(error, BaseExceptionGroup):
-            # One failure an address tried; the first says enough.
+            # There is one failure per address tried; the first is sufficient.
             error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
-        # The numbers of TLS errors are OpenSSL's; their texts say what is wrong.
+        # A TLS error's errno is OpenSSL's, not the system's.
         is_tls = hasattr(error, "library")
         if isinstance(error, OSError) and not is_tls and (error.errno or 0) > 0:
             return error.errno
@@ -353,7 +361,9 @@ def system_error(error: BaseException | None) -> int | None:
 
 
 def _lanes_by_files() -> int:
-    """Return the lanes the limit of open files allows; some are left for others."""
+    """Return the lane limit that fits the open-file limit, with room for other
+    files.
+    """
     try:
         import resource
     except ImportError:  # Windows has no such limit.
@@ -365,7 +375,7 @@ def _lanes_by_files() -> int:
 
 
 class _HttpLane:
-    """A lane of an ``HttpTransport``."""
+    """The ``Lane`` implementation of ``HttpTransport``."""
 
     __slots__ = ("_connection", "_scope", "_transport", "is_reserved")
 
@@ -385,12 +395,12 @@ class _HttpLane:
         return not self.is_reserved and transport.lanes > transport.max_lanes
 
     @property
-    def is_asking(self) -> bool:
-        """Whether a question is under way, not given up."""
+    def in_flight(self) -> bool:
+        """Whether a request is in flight and has not been cancelled."""
         return self._scope is not None and not self._scope.cancel_called
 
     def give_up(self) -> None:
-        """End the question under way with ConnectionRefusedByLimitError."""
+        """Abort the request in flight with ConnectionRefusedByLimitError."""
         if self._scope is not None:
             self._scope.cancel()
 
@@ -406,13 +416,16 @@ class _HttpLane:
             raise
         except UnansweredError as error:
             if fresh and transport.lanes > LIMIT_HINT:
-                # The limiter's 429 is often lost to the reset that follows it.
+                # The connection limiter's 429 is often lost in the reset that follows
+                # it.
                 transport.turned_away(trims)
                 raise ConnectionRefusedByLimitError(str(error)) from error
             raise
         finally:
             self._scope = None
-        raise ConnectionRefusedByLimitError("given up for the server's limit")
+        raise ConnectionRefusedByLimitError(
+            "closed to stay within the agent's connection limit"
+        )
 
     async def aclose(self) -> None:
         self._transport.release(self)

@@ -1,7 +1,8 @@
-"""Views: data of the agent kept up to date by blocking queries.
+"""Views: query results that are kept up to date by blocking queries.
 
-``ViewCore`` (``blocking/core.py``) has the rules; ``View`` (``blocking/driver.py``)
-asks; ``Views`` keeps one view a distinct query, whoever wants it.
+``ViewCore`` (``blocking/core.py``) is the state machine, and ``View``
+(``blocking/driver.py``) sends the requests. ``Views`` keeps one shared view per
+distinct query.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ if TYPE_CHECKING:
 __all__ = ["Ask", "Mode", "Rules", "Verdict", "View", "ViewCore", "Views"]
 
 PATIENCE_S = 5.0
-"""Patient views go on after this even if nobody told them to begin."""
+"""Seconds after which ``patient`` views start blocking even without ``begin``."""
 
 
-class _First:
-    """A view's first question, for the transport's ``soon``."""
+class _InitialRequest:
+    """A view's initial request, queued with the transport's ``soon``."""
 
     __slots__ = ("_done", "_view", "target", "within")
 
@@ -52,35 +53,35 @@ class _First:
         return not self._view.is_stopped
 
     def answered(self, response: Response) -> None:
-        self._tell(self._view.take, response)
+        self._deliver(self._view.take, response)
 
     def failed(self, error: ClientError) -> None:
-        self._tell(self._view.fail, error)
+        self._deliver(self._view.fail, error)
 
-    def _tell(self, take: Callable[[Any], None], what: object) -> None:
+    def _deliver(self, take: Callable[[Any], None], what: object) -> None:
         if self._view.is_stopped:
             return
         try:
             take(what)
         except Exception as error:
-            # A callback's error belongs to who entered the views, not to a worker.
+            # Raise a callback's exception in the task that entered ``Views``.
             self._done(self._view, error)
         else:
             self._done(self._view, None)
 
 
 class Views:
-    """One view a distinct query, whoever asks.
+    """A set of views with one view per distinct query; use it with ``async with``.
 
-    An async context manager: leaving it stops every view and closes its
-    connections. ``on_change`` is called with the query at the first answer of a
-    view and at each change, ``on_error`` with the query, the error and the
-    seconds until the next try; neither may block.
+    Leaving the block stops every view and closes its connections. ``on_change`` is
+    called with the query when a view gets its first result and after each change.
+    ``on_error`` is called with the query, the error and the seconds until the retry.
+    Neither callback is allowed to block.
 
-    ``patient`` views wait with their second question until ``begin``, for a
-    while: a thousand long polls are a thousand connections to open, which would
-    compete with the first answers. Nothing is lost, as a long poll names the
-    index it has seen.
+    With ``patient``, views delay their first blocking query until ``begin`` is called,
+    or for at most five seconds. Opening many connections would otherwise slow down the
+    initial results. No change is missed, because each blocking query includes the last
+    index.
     """
 
     def __init__(
@@ -101,7 +102,7 @@ class Views:
         self._sentinels: ViewMultiplexer | None = None
         self._can_park = False
         self._patient: list[View] | None = [] if patient else None
-        # Jitter only: nothing here needs to be unguessable.
+        # Used only for jitter, so it need not be cryptographically secure.
         self._random = random.Random()
 
     async def __aenter__(self) -> Views:
@@ -119,13 +120,13 @@ class Views:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> bool | None:
-        assert self._group is not None, "left before it was entered"
+        assert self._group is not None, "__aexit__ without __aenter__"
         self._group.cancel_scope.cancel()
         for view in self._views.values():
             view.stop()
         self._views.clear()
         if isinstance(error, Exception):
-            # Passed to the group it would come back wrapped in an ExceptionGroup.
+            # The task group would wrap the exception in an ExceptionGroup.
             await self._group.__aexit__(None, None, None)
             return None
         return await self._group.__aexit__(kind, error, trace)
@@ -135,11 +136,13 @@ class Views:
 
     @property
     def guarded(self) -> int:
-        """How many views have no connection, and sentinels that tell of changes."""
+        """The number of views that share a blocking query instead of having their
+        own.
+        """
         return 0 if self._sentinels is None else self._sentinels.core.guarded
 
     def get(self, query: Query) -> View:
-        """Return the query's view, started when it is new. Never waits."""
+        """Return the view for a query, starting it if it is new; this never blocks."""
         view = self._views.get(query)
         if view is None:
             if self._group is None:
@@ -160,23 +163,25 @@ class Views:
             self._sentinels.explain(query, view.index)
         self._on_change(query)
 
-    def _soon(self, question: FetchRequest) -> bool:
-        """Ask without a task for it, if that can be."""
-        # Not every transport can; those of tests have what they need alone.
+    def _soon(self, request: FetchRequest) -> bool:
+        """Queue a request with the transport's worker pool; ``False`` if it has
+        none.
+        """
+        # ``soon`` is optional, so that test transports need not implement it.
         soon = cast(
             "Callable[[FetchRequest], bool] | None",
             getattr(self._client.transport, "soon", None),
         )
-        return soon is not None and soon(question)
+        return soon is not None and soon(request)
 
     def _start(self, view: View) -> None:
-        if self._soon(_First(view, self._go_on)):
+        if self._soon(_InitialRequest(view, self._after_initial)):
             self._can_park = True
         else:
             self._run(view)
 
     def _park(self, view: View) -> bool:
-        """Let a view without a connection be asked when it may have changed."""
+        """Hand a view to the multiplexer; return ``False`` if it must poll instead."""
         assert self._group is not None
         if not self._can_park:
             return False
@@ -197,17 +202,19 @@ class Views:
         assert self._group is not None
         self._group.start_soon(_raise, error)
 
-    def _go_on(self, view: View, error: Exception | None) -> None:
-        """Let a view ask on once its first question is settled."""
+    def _after_initial(self, view: View, error: Exception | None) -> None:
+        """Continue a view's query loop after its initial request has finished."""
         if error is not None:
             self._fail(error)
         elif self._patient is not None and view.ready:
             self._patient.append(view)
         else:
-            self._place(view)
+            self._schedule(view)
 
-    def _place(self, view: View) -> None:
-        """Let a view wait: on a connection, or beside others of its folder on one."""
+    def _schedule(self, view: View) -> None:
+        """Run a view on its own connection, or multiplex it if connections are
+        scarce.
+        """
         connections: float = getattr(self._client.transport, "max_lanes", math.inf)
         is_one_of_many = len(self._views) > connections and is_of_folder(view.query)
         if not (is_one_of_many and not view.core.is_unsettled and self._park(view)):
@@ -218,11 +225,11 @@ class Views:
         self._group.start_soon(view.run, self._client.transport, self._park)
 
     def begin(self) -> None:
-        """End the patience of patient views."""
+        """Start the blocking queries that ``patient`` has been delaying."""
         waiting, self._patient = self._patient, None
         for view in waiting or ():
             if not view.is_stopped:
-                self._place(view)
+                self._schedule(view)
 
     async def _begin_later(self) -> None:
         import anyio
@@ -231,7 +238,7 @@ class Views:
         self.begin()
 
     def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all other queries."""
+        """Stop and remove every view whose query is not in ``queries``."""
         for query in [query for query in self._views if query not in queries]:
             self._views.pop(query).stop()
             if self._sentinels is not None:

@@ -1,1 +1,1 @@
-"""Typed calls by noun."""
+"""Typed wrappers for the HTTP API, one module per endpoint group."""

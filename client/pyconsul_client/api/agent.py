@@ -1,4 +1,4 @@
-"""The local agent: ``/v1/agent``."""
+"""Client methods for the local agent endpoints, ``/v1/agent``."""
 
 from __future__ import annotations
 
@@ -17,56 +17,63 @@ _CHECKS = msgspec.json.Decoder(dict[str, HealthCheck])
 
 
 class AgentApi:
-    """What this agent itself runs; registrations last across its restarts."""
+    """The local agent's services and checks. Registrations survive agent restarts."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
     async def self(self) -> dict[str, Any]:
-        """Return the agent's configuration and member data, wire names."""
+        """Return the agent's configuration and member data, as the API's raw JSON."""
         return (await self._caller.read("/v1/agent/self", _ANY)).value
 
     async def members(self, *, wan: bool = False) -> list[dict[str, Any]]:
-        """Return the gossip members, wire names; clients know none of the WAN."""
+        """Return the gossip members, as the API's raw JSON objects.
+
+        With ``wan``, return the WAN pool, which is empty on a client agent.
+        """
         params = [("wan", "1")] if wan else []
         found = await self._caller.read("/v1/agent/members", _MEMBERS, params)
         return found.value or []
 
     async def services(self, filter: str = "") -> dict[str, AgentService]:
-        """Return the agent's services by id."""
+        """Return the agent's services by service ID, optionally filtered."""
         params = [("filter", filter)] if filter else []
         return (await self._caller.read("/v1/agent/services", _SERVICES, params)).value
 
     async def checks(self, filter: str = "") -> dict[str, HealthCheck]:
-        """Return the agent's checks by id."""
+        """Return the agent's checks by check ID, optionally filtered."""
         params = [("filter", filter)] if filter else []
         return (await self._caller.read("/v1/agent/checks", _CHECKS, params)).value
 
     async def register_service(self, definition: Mapping[str, Any]) -> None:
-        """Register a service, with ``Check`` or ``Checks``; wire names."""
+        """Register a service with the agent.
+
+        ``definition`` uses the HTTP API's field names, such as ``Name`` and ``Port``.
+        It can include ``Check`` or ``Checks``.
+        """
         await self._caller.done("/v1/agent/service/register", body=encode(definition))
 
     async def deregister_service(self, id: str) -> None:
-        """Remove a service and its checks."""
+        """Deregister a service and its checks from the agent."""
         await self._caller.done(f"/v1/agent/service/deregister/{id}")
 
     async def register_check(self, definition: Mapping[str, Any]) -> None:
-        """Register a check; wire names."""
+        """Register a check; ``definition`` uses the HTTP API's field names."""
         await self._caller.done("/v1/agent/check/register", body=encode(definition))
 
     async def deregister_check(self, id: str) -> None:
-        """Remove a check."""
+        """Deregister a check from the agent."""
         await self._caller.done(f"/v1/agent/check/deregister/{id}")
 
     async def update_check(self, id: str, status: str, output: str = "") -> None:
-        """Report a TTL check's status: passing, warning or critical."""
+        """Set a TTL check's status to ``passing``, ``warning`` or ``critical``."""
         body = encode({"Status": status, "Output": output})
         await self._caller.done(f"/v1/agent/check/update/{id}", body=body)
 
     async def maintenance(
         self, enable: bool, reason: str = "", service_id: str = ""
     ) -> None:
-        """Take the node, or one service, out of use, or put it back."""
+        """Enable or disable maintenance mode for the node, or for one service."""
         path = f"service/maintenance/{service_id}" if service_id else "maintenance"
         params = [("enable", "true" if enable else "false"), ("reason", reason)]
         await self._caller.done(f"/v1/agent/{path}", params)

@@ -1,4 +1,4 @@
-"""Catalog: ``/v1/catalog``."""
+"""Client methods for the catalog endpoints, ``/v1/catalog``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NODE = msgspec.json.Decoder(NodeServices | None)
 
 
 class CatalogApi:
-    """Nodes and services as the servers know them."""
+    """The catalog: the servers' registry of nodes and services."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -28,34 +28,40 @@ class CatalogApi:
         return (await self._caller.read("/v1/catalog/datacenters", _NAMES)).value
 
     async def nodes(self, how: Read = PLAIN) -> Found[list[CatalogNode]]:
-        """Return all nodes."""
+        """Return all nodes in the catalog."""
         return await self._caller.read("/v1/catalog/nodes", _NODES, (), how)
 
     async def services(self, how: Read = PLAIN) -> Found[dict[str, list[str]]]:
-        """Return the tags in use by service name."""
+        """Return a mapping from each service name to the tags of its instances."""
         return await self._caller.read("/v1/catalog/services", _SERVICES, (), how)
 
     async def service(
         self, name: str, tags: Sequence[str] = (), how: Read = PLAIN
     ) -> Found[list[CatalogService]]:
-        """Return the instances that have all ``tags``, healthy or not."""
+        """Return a service's instances that have all ``tags``, regardless of health."""
         params = [("tag", tag) for tag in tags]
         return await self._caller.read(
             f"/v1/catalog/service/{name}", _INSTANCES, params, how
         )
 
     async def node(self, name: str, how: Read = PLAIN) -> Found[NodeServices | None]:
-        """Return a node with its services, ``None`` when there is none."""
+        """Return a node and its services; the value is ``None`` for an unknown node."""
         return await self._caller.read(f"/v1/catalog/node/{name}", _NODE, (), how)
 
     async def register(self, registration: Mapping[str, Any]) -> None:
-        """Write a node with ``Service`` and ``Check`` members, wire names."""
+        """Register a node, and optionally a service and a check, in the catalog.
+
+        ``registration`` uses the HTTP API's field names, such as ``Node``, ``Service``
+        and ``Check``.
+        """
         await self._caller.done("/v1/catalog/register", body=encode(registration))
 
     async def deregister(
         self, node: str, *, service_id: str = "", check_id: str = "", dc: str = ""
     ) -> None:
-        """Remove a node, or only one service or check of it."""
+        """Deregister a node, or only its service ``service_id`` or check
+        ``check_id``.
+        """
         body = {
             "Datacenter": dc or None,
             "Node": node,

@@ -1,4 +1,4 @@
-"""User events: ``/v1/event``."""
+"""Client methods for user events, ``/v1/event``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _EVENTS = msgspec.json.Decoder(list[UserEvent])
 
 
 class EventApi:
-    """Events spread by gossip; delivery is likely, not certain."""
+    """User events, which are broadcast by gossip without guaranteed delivery."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -29,7 +29,11 @@ class EventApi:
         tag: str = "",
         dc: str = "",
     ) -> UserEvent:
-        """Fire an event at the nodes the regular expressions match."""
+        """Fire a user event and return it.
+
+        ``node``, ``service`` and ``tag`` are regular expressions that limit which nodes
+        receive the event.
+        """
         params = [("node", node), ("service", service), ("tag", tag)]
         params = [(name, value) for name, value in params if value]
         return await self._caller.write(
@@ -39,6 +43,6 @@ class EventApi:
     async def list(
         self, name: str = "", how: Read = PLAIN
     ) -> Found[builtins.list[UserEvent]]:
-        """Return the recent events, oldest first; at most 256."""
+        """Return up to 256 recent events, oldest first, optionally filtered by name."""
         params = [("name", name)] if name else []
         return await self._caller.read("/v1/event/list", _EVENTS, params, how)

@@ -1,4 +1,4 @@
-"""Health: ``/v1/health``."""
+"""Client methods for the health endpoints, ``/v1/health``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _CHECKS = msgspec.json.Decoder(list[HealthCheck])
 
 
 class HealthApi:
-    """Checks, and instances with their checks."""
+    """Queries for health checks and for service instances with their checks."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -27,7 +27,10 @@ class HealthApi:
         passing: bool = False,
         how: Read = PLAIN,
     ) -> Found[list[ServiceEntry]]:
-        """Return the instances that have all ``tags``, only healthy if asked."""
+        """Return a service's instances that have all ``tags``, with their checks.
+
+        With ``passing``, return only the instances whose checks are all passing.
+        """
         params = [("tag", tag) for tag in tags]
         if passing:
             params.append(("passing", "1"))

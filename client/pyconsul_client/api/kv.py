@@ -1,4 +1,4 @@
-"""KV: ``/v1/kv``."""
+"""Client methods for the KV store, ``/v1/kv``."""
 
 from __future__ import annotations
 
@@ -15,26 +15,32 @@ _BOOL = msgspec.json.Decoder(bool)
 
 
 class KVApi:
-    """Keys and values; values are bytes, at most 512 KiB by default."""
+    """The KV store. Values are bytes, limited to 512 KiB by default."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
 
     async def get(self, key: str, how: Read = PLAIN) -> Found[KVPair | None]:
-        """Return the pair, ``None`` when the key does not exist."""
+        """Return a key's entry; the result's value is ``None`` if the key is
+        missing.
+        """
         found = await self._read(key, (), how)
         return Found(found.value[0] if found.value else None, found.index)
 
     async def list(
         self, prefix: str = "", how: Read = PLAIN
     ) -> Found[builtins.list[KVPair]]:
-        """Return the pairs whose keys begin with ``prefix``, sorted by key."""
+        """Return the entries whose keys begin with ``prefix``, sorted by key."""
         return await self._read(prefix, (("recurse", ""),), how)
 
     async def keys(
         self, prefix: str = "", separator: str = "", how: Read = PLAIN
     ) -> Found[builtins.list[str]]:
-        """Return the key names, cut after the first ``separator`` if given."""
+        """Return the names of the keys that begin with ``prefix``.
+
+        With ``separator``, each name is truncated after the first separator that
+        follows the prefix.
+        """
         params = [("keys", "")]
         if separator:
             params.append(("separator", separator))
@@ -53,10 +59,11 @@ class KVApi:
         release: str = "",
         dc: str = "",
     ) -> bool:
-        """Write a key; false when ``cas`` or the lock did not allow it.
+        """Write a key; return ``False`` if a check-and-set or lock operation failed.
 
-        ``cas`` is the ModifyIndex the key must have, 0: it must not exist;
-        ``acquire`` and ``release`` are session ids.
+        ``cas`` is the ModifyIndex that the key must have; 0 means that the key must not
+        exist. ``acquire`` and ``release`` are the ID of the session that locks or
+        unlocks the key.
         """
         params: builtins.list[tuple[str, str]] = []
         if flags:
@@ -74,7 +81,10 @@ class KVApi:
     async def delete(
         self, key: str, *, recurse: bool = False, cas: int | None = None, dc: str = ""
     ) -> bool:
-        """Delete a key, or all that begin with it; false when ``cas`` forbids it."""
+        """Delete a key, or with ``recurse`` all keys that begin with it.
+
+        Returns ``False`` if ``cas`` is given and does not match the key's ModifyIndex.
+        """
         params: builtins.list[tuple[str, str]] = []
         if recurse:
             params.append(("recurse", ""))

@@ -1,4 +1,4 @@
-"""Sessions: ``/v1/session``."""
+"""Client methods for sessions, ``/v1/session``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _UNKNOWN_NODE = "Missing node registration"
 
 
 class SessionApi:
-    """Leases that locks hang on."""
+    """Sessions, the leases that hold locks on KV entries."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -41,11 +41,15 @@ class SessionApi:
         node_checks: Sequence[str] | None = None,
         dc: str = "",
     ) -> str:
-        """Return the id of a new session; durations as Go writes them.
+        """Create a session and return its ID.
 
-        ``behavior`` is ``release`` or ``delete``: what becomes of held keys.
-        Without ``node`` it is the agent's. Another datacenter does not know that
-        one: a session with a TTL hangs on the TTL alone there, at some server.
+        ``ttl`` and ``lock_delay`` are Go durations, such as ``"15s"``. ``behavior`` is
+        ``release`` or ``delete``, and applies to the locked keys when the session is
+        invalidated.
+
+        ``node`` defaults to the agent's node, which does not exist in other
+        datacenters. There, a session with a TTL is instead attached to a healthy
+        server, without node checks, so that only the TTL keeps it alive.
         """
         body = {
             "Name": name or None,
@@ -58,15 +62,15 @@ class SessionApi:
         try:
             return await self._create(body, dc)
         except ApiError as error:
-            elsewhere = dc or self._caller.datacenter
-            if node or not ttl or not elsewhere or _UNKNOWN_NODE not in error.text:
+            remote_dc = dc or self._caller.datacenter
+            if node or not ttl or not remote_dc or _UNKNOWN_NODE not in error.text:
                 raise
-            there = await HealthApi(self._caller).service(
+            servers = await HealthApi(self._caller).service(
                 "consul", passing=True, how=Read(dc=dc)
             )
-            if not there.value:
+            if not servers.value:
                 raise
-        body |= {"Node": there.value[0].node.node, "NodeChecks": ()}
+        body |= {"Node": servers.value[0].node.node, "NodeChecks": ()}
         return await self._create(body, dc)
 
     async def _create(self, body: Mapping[str, Any], dc: str) -> str:
@@ -76,11 +80,15 @@ class SessionApi:
         return created.id
 
     async def destroy(self, id: str, dc: str = "") -> None:
-        """End a session; its locks are released after the lock delay."""
+        """Destroy a session. Its keys can be locked again after the lock delay."""
         await self._caller.write("PUT", f"/v1/session/destroy/{id}", _BOOL, dc=dc)
 
     async def renew(self, id: str, dc: str = "") -> Session | None:
-        """Renew the TTL; ``None`` when the session is gone, and its locks."""
+        """Renew a session's TTL and return the session.
+
+        Returns ``None`` if the session no longer exists, in which case its locks are
+        lost.
+        """
         response = await self._caller.send("PUT", f"/v1/session/renew/{id}", dc=dc)
         if response.status == 404:
             return None
@@ -88,7 +96,7 @@ class SessionApi:
         return sessions[0] if sessions else None
 
     async def info(self, id: str, how: Read = PLAIN) -> Found[Session | None]:
-        """Return one session, ``None`` when there is none."""
+        """Return a session by ID; the result's value is ``None`` if it is missing."""
         found = await self._list(f"/v1/session/info/{id}", how)
         return Found(found.value[0] if found.value else None, found.index)
 

@@ -1,4 +1,4 @@
-"""Transactions: ``PUT /v1/txn``."""
+"""Client methods for transactions, ``PUT /v1/txn``."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ _RESPONSE = msgspec.json.Decoder(TxnResponse)
 
 
 def kv_op(verb: str, key: str, value: bytes | None = None, **fields: Any) -> Any:
-    """Return a KV operation: ``set``, ``cas``, ``lock``, ``get``, ``delete``, ...
+    """Build a KV operation for a transaction.
 
-    ``fields`` are further members by wire name: ``Index``, ``Session``, ``Flags``.
+    ``verb`` is the operation, such as ``set``, ``cas``, ``lock``, ``get`` or
+    ``delete``. ``fields`` are additional HTTP API fields, such as ``Index``,
+    ``Session`` or ``Flags``.
     """
     body: dict[str, Any] = {"Verb": verb, "Key": key, **fields}
     if value is not None:
@@ -28,7 +30,7 @@ def kv_op(verb: str, key: str, value: bytes | None = None, **fields: Any) -> Any
 
 
 class TxnApi:
-    """Operations applied all together or not at all."""
+    """Transactions, which apply several operations atomically."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
@@ -36,9 +38,10 @@ class TxnApi:
     async def apply(
         self, operations: Sequence[Mapping[str, Any]], dc: str = ""
     ) -> TxnResponse:
-        """Apply operations; ``errors`` say why nothing was applied.
+        """Apply the operations atomically and return their results.
 
-        Raises ApiError for a request that could not be tried.
+        If the transaction is rolled back, the result's ``errors`` give the reasons.
+        Raises ApiError if the request is rejected before the transaction is attempted.
         """
         body = msgspec.json.encode(operations)
         response = await self._caller.send("PUT", "/v1/txn", body=body, dc=dc)
@@ -47,4 +50,4 @@ class TxnApi:
         try:
             return _RESPONSE.decode(response.body)
         except msgspec.MsgspecError as error:
-            raise ProtocolError(f"unexpected answer: {error}") from error
+            raise ProtocolError(f"unexpected response: {error}") from error

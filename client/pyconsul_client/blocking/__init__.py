@@ -1,1 +1,1 @@
-"""Blocking queries behind ``view.py``: rules, driver, multiplexing."""
+"""The blocking-query machinery of ``view.py``: state machine, driver, multiplexer."""

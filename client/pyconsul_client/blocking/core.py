@@ -1,15 +1,17 @@
-"""The rules of a view, without I/O: what to ask next, and what an answer means.
+"""Sans-IO state machine of a view: plans blocking queries and evaluates responses.
 
-* An index below 1 counts as 1; one lower than the last means that the state
-  went back (a restore): the answer is dropped and asked again from 0.
-* An unchanged index, or an equal payload under a new one, is no change.
-* A list that was not empty and now is, or a stale answer that is too old, is
-  asked again with ``consistent`` before it is believed: servers just elected
-  may answer emptily.
-* Fast loops are held to ``rate`` questions a second; errors back off
-  exponentially with jitter, forget the index and keep the data.
+- An index below 1 is treated as 1. An index below the previous one means that the state
+  went back (after a restore). The response is dropped, and the query restarts from
+  index 0.
+- An unchanged index, or an equal payload with a new index, is not a change.
+- A result that has become empty is confirmed with a ``consistent`` read, because a
+  newly elected server can return empty results. A stale response that is too old is
+  read again from the leader.
+- Requests are limited to ``rate`` per second. After an error, the view backs off
+  exponentially with jitter, resets the index and keeps the data.
 
-Source: Consul documentation "Blocking Queries"; consul-template's behaviour.
+Sources: the Consul documentation on blocking queries, and the observed behaviour of
+consul-template.
 """
 
 from __future__ import annotations
@@ -26,33 +28,36 @@ from ..http.responses import Freshness
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """How views ask; times in seconds."""
+    """Timing and consistency settings for views. All times are in seconds."""
 
     wait: float = 60.0
-    """How long the agent may hold a question; a dead peer shows after it."""
+    """Maximum duration of a blocking query; it bounds detection of a dead peer."""
     margin: float = 10.0
-    """Added to the agent's own jitter (wait/16) before a read times out."""
+    """Time added to ``wait`` and the agent's jitter (wait/16) to get the timeout."""
     stale: bool = True
-    """Let any server answer, unless the answer is older than ``max_stale``."""
+    """Whether any server can respond, within the ``max_stale`` limit."""
     max_stale: float = 2.0
-    """Infinite: take any answer, also from a server that knows no leader."""
+    """Maximum staleness of a response before it is read again from the leader.
+
+    Infinity accepts any response, even from a server that has no leader.
+    """
     rate: float = 10.0
-    """Questions a second a view may ask in the long run."""
+    """Sustained limit on each view's requests per second."""
     burst: int = 5
-    """Questions it may ask at once before ``rate`` holds it back."""
+    """Number of requests that a view can send before ``rate`` applies."""
     backoff_base: float = 0.25
     backoff_cap: float = 60.0
     refused_delay: float = 10.0
-    """Pause after an error that asking again will hardly heal, such as 403."""
+    """Delay after an error that a retry is unlikely to fix, such as a 403."""
     poll_interval: float = 10.0
-    """Pause of views that cannot block: no index, or no connection left."""
+    """Polling interval of views that have no index or no free connection."""
     guarded_interval: float = 300.0
-    """The same while sentinels tell of changes (``multiplex_core.py``)."""
+    """Polling interval of views that a sentinel watches (``multiplex_core.py``)."""
     confirm_empty: bool = True
 
 
 class Mode(enum.Enum):
-    """Which server may answer."""
+    """The consistency mode of a read."""
 
     DEFAULT = ""
     STALE = "stale"
@@ -60,20 +65,20 @@ class Mode(enum.Enum):
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """The next question; ``index`` 0 is answered at once."""
+    """The parameters of a view's next request; an ``index`` of 0 does not block."""
 
     index: int
     delay: float
-    """Seconds to let pass first."""
+    """Seconds to wait before sending the request."""
     timeout: float
-    """Seconds after which the connection is taken for dead."""
+    """Seconds after which the connection is considered dead."""
     wait: float
     mode: Mode
     hash: str = ""
-    """Waited for in place of the index, if there is one."""
+    """Content hash to block on instead of the index, if set."""
 
     def params(self) -> list[tuple[str, str]]:
-        """Return the request parameters that say this."""
+        """Return the URL query parameters for this request."""
         params = [(self.mode.value, "")] if self.mode is not Mode.DEFAULT else []
         if self.index > 0:
             seen = ("hash", self.hash) if self.hash else ("index", str(self.index))
@@ -82,28 +87,29 @@ class Ask(msgspec.Struct, frozen=True):
 
 
 class Verdict(enum.Enum):
-    """What an answer means."""
+    """The outcome of evaluating a response: changed, unchanged or discarded."""
 
     CHANGED = enum.auto()
     SAME = enum.auto()
     DISTRUSTED = enum.auto()
-    """Dropped; the next question goes to the leader."""
+    """The response was discarded, and the next request goes to the leader."""
 
 
 class ViewCore:
-    """The rules of one view; ``now`` is monotonic time in seconds.
+    """Sans-IO state machine for one view's blocking-query loop.
 
-    ``ask`` and one of ``answered`` or ``failed`` alternate.
+    Call ``ask`` to plan a request, then ``answered`` or ``failed`` with its outcome.
+    ``now`` is always monotonic time in seconds.
     """
 
     __slots__ = (
-        "_again",
-        "_asked",
         "_digest",
         "_failures",
         "_hash",
         "_mode",
+        "_must_retry",
         "_not_before",
+        "_pending",
         "_random",
         "_refilled_at",
         "_tokens",
@@ -127,10 +133,10 @@ class ViewCore:
         self.blocking = blocking
         self.monotonic = monotonic
         self.index = 0
-        """The index to block on; 0 while there is none."""
+        """The index to block on, or 0 if there is none."""
         self.data: Any = None
         self.ready = False
-        """Whether an answer was believed yet."""
+        """Whether a response has been accepted yet."""
         self._random = rng
         self._digest = b""
         self._hash = ""
@@ -138,37 +144,40 @@ class ViewCore:
         self._tokens = float(rules.burst)
         self._refilled_at = 0.0
         self._not_before = 0.0
-        self._asked: Ask | None = None
+        self._pending: Ask | None = None
         self._mode_reset()
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the last answer was no good: there is more to ask at once."""
-        return not self.ready or self._again or self._failures > 0
+        """Whether the view must query again: it has no data, or the last read failed.
+
+        A discarded response counts as a failed read.
+        """
+        return not self.ready or self._must_retry or self._failures > 0
 
     def doubt(self) -> None:
-        """Ask the leader next: it knows at least what others have told of."""
+        """Send the next request to the leader, which has every reported change."""
         self._mode = Mode.DEFAULT
 
     def ask(
         self, now: float, *, may_block: bool = True, is_urgent: bool = False
     ) -> Ask:
-        """Return the next question; without ``may_block`` one answered at once.
+        """Plan the next request; it is non-blocking unless ``may_block`` is set.
 
-        ``is_urgent`` ones need no pause between polls.
+        ``is_urgent`` skips the polling interval before a non-blocking request.
         """
         may_block = may_block and self.blocking
         index = self.index if may_block else 0
-        held = max(self._not_before - now, 0.0)
-        is_calm = self.ready and not (self._again or self._failures)
-        if is_calm and not (may_block or is_urgent):
-            held = self.rules.poll_interval * self._random.uniform(0.9, 1.1)
-        delay = held + self._take_token(now + held)
+        backoff = max(self._not_before - now, 0.0)
+        is_settled = self.ready and not (self._must_retry or self._failures)
+        if is_settled and not (may_block or is_urgent):
+            backoff = self.rules.poll_interval * self._random.uniform(0.9, 1.1)
+        delay = backoff + self._take_token(now + backoff)
         wait = self.rules.wait if index else 0.0
         timeout = wait + wait / 16 + self.rules.margin
         mode = self._mode
-        self._asked = Ask(index, delay, timeout, wait, mode, self._hash)
-        return self._asked
+        self._pending = Ask(index, delay, timeout, wait, mode, self._hash)
+        return self._pending
 
     def answered(
         self,
@@ -176,21 +185,24 @@ class ViewCore:
         digest: bytes,
         decoded: Callable[[], Any],
     ) -> Verdict:
-        """Judge an answer; ``decoded`` is called only if its bytes are new."""
-        asked = self._asked
-        assert asked is not None, "an answer without a question"
-        self._asked = None
+        """Evaluate a response and update the state.
+
+        ``decoded`` is called only if ``digest`` shows that the body has changed.
+        """
+        request = self._pending
+        assert request is not None, "a response without a request"
+        self._pending = None
         self._not_before = 0.0
         self._hash = freshness.content_hash
         index = max(freshness.index, 1)
-        if self._too_old(freshness, asked.mode):
-            return self._distrust(Mode.DEFAULT)
+        if self._too_old(freshness, request.mode):
+            return self._discard(Mode.DEFAULT)
         if self.monotonic and self.blocking and index < self.index:
             self._failures = 0
-            return self._distrust(Mode.DEFAULT)
+            return self._discard(Mode.DEFAULT)
         indexed = self.blocking and freshness.index >= 1
-        # What cannot be waited for may have the same index for ever (observed:
-        # prepared queries).
+        # Endpoints that do not support blocking, such as prepared queries, can return
+        # the same index indefinitely.
         if self.ready and indexed and index == self.index:
             return self._settle(index)
         if self.ready and digest == self._digest:
@@ -198,12 +210,12 @@ class ViewCore:
         data = decoded()
         if (
             self.rules.confirm_empty
-            and asked.mode is not Mode.CONSISTENT
+            and request.mode is not Mode.CONSISTENT
             and self.ready
             and self.data
             and not data
         ):
-            return self._distrust(Mode.CONSISTENT)
+            return self._discard(Mode.CONSISTENT)
         self._digest = digest
         changed = not self.ready or data != self.data
         self.ready = True
@@ -218,17 +230,17 @@ class ViewCore:
         retryable: bool = True,
         retry_after: float | None = None,
     ) -> float:
-        """Note an error; return the seconds until the next question.
+        """Record a failed request and return the backoff delay in seconds.
 
-        The index is forgotten, as the agent may have lost its state; the data
-        is kept.
+        The index is reset, because the agent might have lost its state. The data is
+        kept.
         """
-        self._asked = None
+        self._pending = None
         self._failures += 1
         self.index = 0
-        self._again = False
+        self._must_retry = False
         rules = self.rules
-        # 2**n overflows a float for n of a thousand; the cap is reached long before.
+        # Limit the exponent, because 2**n overflows a float near n = 1000.
         exponent = min(self._failures - 1, 32)
         delay = min(rules.backoff_base * 2**exponent, rules.backoff_cap)
         if not retryable:
@@ -241,8 +253,8 @@ class ViewCore:
         return delay
 
     def unanswered(self) -> None:
-        """Note that a question was turned away; nothing is wrong with the data."""
-        self._asked = None
+        """Discard the pending request without counting it as a failure."""
+        self._pending = None
 
     def _too_old(self, freshness: Freshness, mode: Mode) -> bool:
         if mode is not Mode.STALE or self.rules.max_stale == math.inf:
@@ -251,10 +263,10 @@ class ViewCore:
             not freshness.known_leader or freshness.last_contact > self.rules.max_stale
         )
 
-    def _distrust(self, mode: Mode) -> Verdict:
+    def _discard(self, mode: Mode) -> Verdict:
         self.index = 0
         self._mode = mode
-        self._again = True
+        self._must_retry = True
         return Verdict.DISTRUSTED
 
     def _settle(self, index: int) -> Verdict:
@@ -266,10 +278,12 @@ class ViewCore:
 
     def _mode_reset(self) -> None:
         self._mode = Mode.STALE if self.rules.stale else Mode.DEFAULT
-        self._again = False
+        self._must_retry = False
 
     def _take_token(self, now: float) -> float:
-        """Return how long after ``now`` the rate allows a question."""
+        """Take a rate-limit token; return the seconds from ``now`` until it is
+        valid.
+        """
         rules = self.rules
         passed = max(now - self._refilled_at, 0.0)
         self._refilled_at = max(now, self._refilled_at)

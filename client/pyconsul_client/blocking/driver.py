@@ -1,6 +1,6 @@
-"""``View``: the data of one query, kept up to date by asking for what is newer.
+"""``View``: keeps the result of one query up to date with blocking queries.
 
-``ViewCore`` (``core.py``) has the rules; here the questions are asked.
+``ViewCore`` (``core.py``) makes the decisions, and this module performs the I/O.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ OnError = Callable[[Query, ClientError, float], None]
 
 
 class View:
-    """The data of one query, kept up to date while its ``Views`` lives."""
+    """The result of one query, kept up to date while the owning ``Views`` is open."""
 
     __slots__ = (
         "_on_change",
@@ -50,14 +50,14 @@ class View:
     ) -> None:
         self.query = query
         self.core = core
-        """The rules it goes by; for ``ViewMultiplexer``."""
+        """The view's state machine, also used by ``ViewMultiplexer``."""
         self.error: ClientError | None = None
-        """Why the last question failed; ``None`` once one succeeded again."""
-        # Copies of the core's: a template of a thousand views reads both of each.
+        """The error of the last request, or ``None`` if that request succeeded."""
+        # Copied from the core for speed: a template can read thousands of views.
         self.ready = core.ready
-        """Whether an answer (of existing or missing data) has come."""
+        """Whether the first result has arrived, even if it is "not found"."""
         self.data: Any = core.data
-        """The decoded answer (see ``Kind``); ``None`` when missing."""
+        """The decoded result, whose type depends on ``Kind``; ``None`` if missing."""
         self._on_change = on_change
         self._on_error = on_error
         self._scope: anyio.CancelScope | None = None
@@ -66,11 +66,11 @@ class View:
 
     @property
     def index(self) -> int:
-        """The index of the data; 0 before the first answer and after errors."""
+        """The data's Raft index; 0 before the first response and after an error."""
         return self.core.index
 
     async def wait_ready(self) -> None:
-        """Return once :attr:`ready` is true."""
+        """Wait until the first result has arrived and :attr:`ready` is true."""
         if self.ready:
             return
         import anyio
@@ -84,36 +84,38 @@ class View:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether the view asks no more."""
+        """Whether the view has been stopped and sends no more requests."""
         return self._stopped
 
     def stop(self) -> None:
-        """Stop asking; the data stays. ``Views.keep`` is the usual way."""
+        """Stop updating the view but keep its data. Prefer ``Views.keep``."""
         self._stopped = True
         if self._scope is not None:
             self._scope.cancel()
 
     def lane(self, transport: Transport) -> Lane | None:
-        """Return a lane to wait on, ``None`` when there is none."""
+        """Reserve a connection for blocking queries; return ``None`` if none is
+        free.
+        """
         return transport.lane()
 
     async def run(self, transport: Transport, park: Park | None = None) -> None:
-        """Ask until stopped or cancelled; ``Views`` calls this.
+        """Run the query loop until it is stopped or cancelled; called by ``Views``.
 
-        ``park`` may take the view over when it has data and no lane.
+        If the view has data but no free connection, ``park`` can take it over.
         """
         import anyio
 
         if self._scope is not None:
-            raise RuntimeError("a view runs once at a time")
+            raise RuntimeError("the view is already running")
         lane: Lane | None = None
         with anyio.CancelScope() as self._scope:
             try:
-                # Stopped before the task began: there was no scope to cancel.
+                # stop() might have run before this task had a scope to cancel.
                 while not self._stopped:
                     if lane is None and self.core.index and self.query.blocking:
                         lane = self.lane(transport)
-                        if lane is None and self._is_parked(park):
+                        if lane is None and self._try_park(park):
                             return
                     ask = self.core.ask(
                         anyio.current_time(), may_block=lane is not None
@@ -121,9 +123,10 @@ class View:
                     if ask.delay > 0:
                         await anyio.sleep(ask.delay)
                     try:
-                        await self._ask(transport, lane, ask)
+                        await self._send(transport, lane, ask)
                     except ConnectionRefusedByLimitError:
-                        # Too many connections: without a lane this view polls.
+                        # The agent's connection limit was reached, so fall back to
+                        # polling.
                         self.core.unanswered()
                         if lane is not None:
                             await lane.aclose()
@@ -136,12 +139,12 @@ class View:
                     await lane.aclose()
                 self._scope = None
 
-    def _is_parked(self, park: Park | None) -> bool:
-        """Let others ask from now on, unless something has to be asked at once."""
+    def _try_park(self, park: Park | None) -> bool:
+        """Try to hand a settled view to the multiplexer; return whether it took it."""
         return park is not None and not self.core.is_unsettled and park(self)
 
     def again(self, *, certain: bool) -> Ask:
-        """Return a question to ask now, ``certain`` ones of the leader."""
+        """Plan an immediate refresh, sent to the leader if ``certain`` is set."""
         import anyio
 
         if certain:
@@ -149,16 +152,16 @@ class View:
         return self.core.ask(anyio.current_time(), may_block=False, is_urgent=True)
 
     def first(self) -> Ask:
-        """Return the first question; ``take`` or ``fail`` follows."""
+        """Plan the initial request; pass its outcome to ``take`` or ``fail``."""
         import anyio
 
         return self.core.ask(anyio.current_time(), may_block=False)
 
     def target(self, ask: Ask) -> str:
-        """Return the request target of a question."""
+        """Return the URL path and query string for a planned request."""
         return self.query.target(ask.params())
 
-    async def _ask(self, transport: Transport, lane: Lane | None, ask: Ask) -> None:
+    async def _send(self, transport: Transport, lane: Lane | None, ask: Ask) -> None:
         target = self.target(ask)
         try:
             if ask.index and lane is not None:
@@ -173,7 +176,7 @@ class View:
             self.take(response)
 
     def take(self, response: Response) -> None:
-        """Judge an answer, and tell of a change."""
+        """Process a response and, if the data changed, call the change callback."""
         try:
             verdict = self.judge(response)
         except ClientError as error:
@@ -188,7 +191,7 @@ class View:
             self._on_change(self.query)
 
     def fail(self, error: ClientError) -> None:
-        """Note a question without an answer."""
+        """Record a failed request, start the backoff and call the error callback."""
         import anyio
 
         if isinstance(error, ConnectionRefusedByLimitError):
@@ -204,7 +207,7 @@ class View:
             self._on_error(self.query, error, delay)
 
     def judge(self, response: Response) -> Verdict:
-        """Take an answer; raises what it says went wrong."""
+        """Evaluate a response; raise ClientError if it reports an error."""
         status, body = response.status, response.body
         if status != 200 and not (status == 404 and self.query.missing_is_data):
             raise error_of(response)

@@ -1,7 +1,9 @@
-"""Parked views: kept up to date by sentinels, without a connection or task of each.
+"""Keep views up to date without a separate connection or task for each view.
 
-``MultiplexCore`` (``multiplex_core.py``) has the rules; here sentinels are asked, and
-the views of which they say that they may have changed.
+A view without a connection is "parked". A sentinel is one broad blocking query whose
+index changes whenever one of several parked views might have changed. ``MultiplexCore``
+(``multiplex_core.py``) makes the decisions. This module runs the sentinels and
+refreshes the affected views.
 """
 
 from __future__ import annotations
@@ -37,17 +39,19 @@ if TYPE_CHECKING:
     from ..transport import Lane, Transport
 
 BODY_MAX = 256 * 1024
-"""A sentinel with a longer answer would cost more than it saves."""
+"""Maximum size in bytes of a sentinel's response; larger ones cost more than they
+save.
+"""
 LISTING_MAX = 8 * 1024 * 1024
-"""The same for one that tells of hundreds of keys what has changed."""
+"""Maximum response size in bytes of a sentinel that lists a KV prefix."""
 LISTING_BYTES_S = 4 * 1024 * 1024
-"""Of listings a second; a folder that changes without end is asked less often."""
+"""Bytes per second allowed for a KV listing; limits how often a busy prefix is read."""
 KEYS_A_VIEW = 50
-"""Keys a folder may have for each that is wanted ..."""
+"""A prefix is listed only if it has at most this many keys per watched key."""
 KEYS_MIN = 200
-"""... or in any case, to be listed at each change."""
+"""A prefix with at most this many keys is always small enough to be listed."""
 GROUPING_S = 0.5
-"""How long to let more views come before sentinels are chosen."""
+"""Seconds to wait for more views to be parked before choosing the sentinels."""
 
 Soon = Callable[["FetchRequest"], bool]
 T = TypeVar("T")
@@ -63,17 +67,20 @@ _NAMES = msgspec.json.Decoder(list[str])
 
 
 class IndexUpdate(msgspec.Struct, frozen=True):
-    """What a sentinel has told."""
+    """The index that a sentinel query returned."""
 
     index: int
     versions: Versions | None = None
-    """Of a listing's keys."""
+    """For a KV listing, the ModifyIndex of each key."""
 
 
 class IndexWatch(View):
-    """A view of which the index matters, and of a folder's keys theirs."""
+    """A sentinel: a view that tracks only a query's index.
 
-    __slots__ = ("_is_lost", "_keys_max", "_rules", "_sizes_up")
+    For a KV prefix, it also tracks the ModifyIndex of each key.
+    """
+
+    __slots__ = ("_counts_keys", "_has_failed", "_keys_max", "_rules")
 
     def __init__(
         self,
@@ -83,58 +90,60 @@ class IndexWatch(View):
         on_error: OnError,
         views: int = 1,
     ) -> None:
-        """``views`` is how many of them it stands for."""
+        """Create the sentinel; ``views`` is the number of views that it covers."""
         super().__init__(query, core, on_change, on_error)
         self._rules = core.rules
-        self._is_lost = False
-        """Whether it failed since it last told of an answer."""
+        self._has_failed = False
+        """Whether a request has failed since the last reported update."""
         self._keys_max = max(KEYS_MIN, views * KEYS_A_VIEW)
-        self._sizes_up = is_listing(query)
-        """Whether to count the keys before their data is asked for."""
+        self._counts_keys = is_listing(query)
+        """Whether the next request only counts the keys, before listing them."""
 
     def fail(self, error: ClientError) -> None:
-        """Note a question without an answer."""
-        self._is_lost = True
-        self._sizes_up = is_listing(self.query)
+        """Record a failed request, so that the recovery is reported as a change."""
+        self._has_failed = True
+        self._counts_keys = is_listing(self.query)
         super().fail(error)
 
     def lane(self, transport: Transport) -> Lane | None:
-        """Return a lane though views have them all; none: it is polled."""
+        """Reserve a connection, even above the views' limit; ``None`` means polling."""
         reserve = getattr(transport, "reserve", transport.lane)
         return reserve()
 
     def target(self, ask: Ask) -> str:
-        """Return the request target of a question."""
-        query = names_of(self.query) if self._sizes_up else self.query
+        """Return the request's URL; it lists only names while keys are being
+        counted.
+        """
+        query = names_of(self.query) if self._counts_keys else self.query
         return query.target(ask.params())
 
     def judge(self, response: Response) -> Verdict:
-        """Judge an answer by its index."""
+        """Evaluate a response by its index; raise if it is unfit as a sentinel."""
         status, body = response.status, response.body
         if status != 200 and not (status == 404 and self.query.missing_is_data):
             raise error_of(response)
         freshness = freshness_of(response.headers)
         lists = is_listing(self.query)
         if len(body) > (LISTING_MAX if lists else BODY_MAX) or freshness.index < 1:
-            raise ProtocolError(f"{self.query.path}: no sentinel")
-        if self._sizes_up:
+            raise ProtocolError(f"{self.query.path}: not usable as a sentinel")
+        if self._counts_keys:
             if status == 200 and len(_decoded(_NAMES, body)) > self._keys_max:
                 raise ProtocolError(f"{self.query.path}: too many keys")
-            self._sizes_up = False
+            self._counts_keys = False
             self.core.unanswered()
             return Verdict.DISTRUSTED
         index = freshness.index
         verdict = self.core.answered(
-            freshness, b"%d" % index, lambda: self._told(index, status, body)
+            freshness, b"%d" % index, lambda: self._decode_update(index, status, body)
         )
-        if verdict is Verdict.SAME and self._is_lost:
-            # That it works again has to be told, whatever its index.
+        if verdict is Verdict.SAME and self._has_failed:
+            # Report the recovery even if the index is unchanged.
             verdict = Verdict.CHANGED
         if verdict is Verdict.CHANGED:
-            self._is_lost = False
+            self._has_failed = False
         return verdict
 
-    def _told(self, index: int, status: int, body: bytes) -> IndexUpdate:
+    def _decode_update(self, index: int, status: int, body: bytes) -> IndexUpdate:
         if not is_listing(self.query):
             return IndexUpdate(index)
         rate = min(self._rules.rate, LISTING_BYTES_S / max(len(body), 1))
@@ -147,11 +156,11 @@ def _decoded(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
     try:
         return decoder.decode(body)
     except msgspec.MsgspecError as error:
-        raise ProtocolError(f"no sentinel: {error}") from error
+        raise ProtocolError(f"not usable as a sentinel: {error}") from error
 
 
-class _Again:
-    """A question of a parked view, for the transport's ``soon``."""
+class _RefreshRequest:
+    """A refresh request for a parked view, queued with the transport's ``soon``."""
 
     __slots__ = ("_done", "_view", "target", "within")
 
@@ -176,7 +185,7 @@ class _Again:
 
 
 class ViewMultiplexer:
-    """The parked views of a ``Views``, and their sentinels."""
+    """Runs the sentinels of a ``Views`` and refreshes its parked views."""
 
     def __init__(
         self,
@@ -188,7 +197,11 @@ class ViewMultiplexer:
         run: Callable[[View], None],
         fail: Callable[[Exception], None],
     ) -> None:
-        """``run`` takes a view back; ``fail`` an error that a callback raised."""
+        """Create the multiplexer.
+
+        ``run`` restarts a view's own query loop. ``fail`` receives exceptions raised by
+        view callbacks.
+        """
         self._transport = transport
         self._soon = soon
         self._group = group
@@ -202,10 +215,10 @@ class ViewMultiplexer:
         self._wake = anyio.Event()
         self._is_started = False
         self._is_stale = False
-        """Whether other sentinels may be wanted."""
+        """Whether the set of sentinels must be recomputed."""
 
     def park(self, view: View) -> bool:
-        """Take a view that has no connection; false when it has to poll."""
+        """Take over a view that has no connection; return ``False`` if it must poll."""
         if not is_guarded(view.query):
             return False
         self._views[view.query] = view
@@ -213,47 +226,47 @@ class ViewMultiplexer:
         if not self._is_started:
             self._is_started = True
             self._group.start_soon(self._work)
-        self._look()
+        self._request_regroup()
         return True
 
     def drop(self, query: Query) -> None:
-        """Forget a view, if it is here."""
+        """Stop tracking the view of ``query``, if it is parked."""
         if self._views.pop(query, None) is not None:
             self.core.drop(query)
-            self._look()
+            self._request_regroup()
 
-    def _look(self) -> None:
+    def _request_regroup(self) -> None:
         if not self._is_stale:
             self._is_stale = True
             self._wake.set()
 
     def explain(self, query: Query, index: int) -> None:
-        """Take note that a view that is not parked changed."""
+        """Record a change seen by an unparked view, which can explain a sentinel's."""
         if query not in self._views:
             self.core.explain(query, index)
 
     async def _work(self) -> None:
         choose_at = anyio.current_time() + GROUPING_S
-        look_at = anyio.current_time() + REFUSED_S
+        recheck_at = anyio.current_time() + REFUSED_S
         while True:
             self._wake = anyio.Event()
             now = anyio.current_time()
-            if now >= look_at or (self._is_stale and now >= choose_at):
+            if now >= recheck_at or (self._is_stale and now >= choose_at):
                 self._is_stale = False
-                choose_at, look_at = now + GROUPING_S, now + REFUSED_S
-                self._choose(now)
+                choose_at, recheck_at = now + GROUPING_S, now + REFUSED_S
+                self._update_sentinels(now)
             for due in self.core.due(now):
-                self._soon(_Again(self._views[due.query], due, self._done))
-            timers = [look_at, *([choose_at] if self._is_stale else [])]
+                self._soon(_RefreshRequest(self._views[due.query], due, self._done))
+            timers = [recheck_at, *([choose_at] if self._is_stale else [])]
             if (timer := self.core.next_timer(now)) is not None:
                 timers.append(timer)
             with anyio.move_on_after(max(min(timers) - now, 0)):
                 await self._wake.wait()
-            # A timer that is due at once must not keep the loop for itself.
+            # Yield, so that a timer that is already due cannot starve the event loop.
             await anyio.lowlevel.checkpoint()
 
-    def _choose(self, now: float) -> None:
-        """Start the sentinels that are wanted, stop the others."""
+    def _update_sentinels(self, now: float) -> None:
+        """Start the sentinels that are now needed and stop the others."""
         wanted = self.core.sentinels(now)
         for query in self._running.keys() - wanted:
             self._running.pop(query).stop()
@@ -261,18 +274,22 @@ class ViewMultiplexer:
         for query in wanted - self._running.keys():
             core = ViewCore(self._rules, self._random)
             views = self.core.users(query)
-            sentinel = IndexWatch(query, core, self._moved, self._broken, views)
+            sentinel = IndexWatch(
+                query, core, self._on_sentinel_change, self._on_sentinel_error, views
+            )
             self._running[query] = sentinel
             self._group.start_soon(sentinel.run, self._transport)
 
-    def _moved(self, query: Query) -> None:
+    def _on_sentinel_change(self, query: Query) -> None:
         if query in self._running:
-            told: IndexUpdate = self._running[query].data
+            update: IndexUpdate = self._running[query].data
             now = anyio.current_time()
-            self.core.answered(query, told.index, now, told.versions)
+            self.core.answered(query, update.index, now, update.versions)
             self._wake.set()
 
-    def _broken(self, query: Query, error: ClientError, delay: float) -> None:
+    def _on_sentinel_error(
+        self, query: Query, error: ClientError, delay: float
+    ) -> None:
         del delay
         if query not in self._running:
             return
@@ -282,7 +299,7 @@ class ViewMultiplexer:
         self.core.failed(query, anyio.current_time(), is_refused=is_refused)
         if is_refused:
             self._running.pop(query).stop()
-            self._look()
+            self._request_regroup()
         self._wake.set()
 
     def _done(self, view: View, result: Response | ClientError) -> None:
@@ -297,11 +314,11 @@ class ViewMultiplexer:
             else:
                 view.take(result)
         except Exception as error:
-            # A callback's error belongs to who entered the views.
+            # Raise a callback's exception in the task that entered ``Views``.
             self._fail(error)
             return
-        has_place = self._has_room() and not self.core.is_told(query)
-        if view.core.is_unsettled or has_place:
+        can_unpark = self._has_free_lane() and not self.core.is_told(query)
+        if view.core.is_unsettled or can_unpark:
             self.drop(query)
             self._run(view)
             return
@@ -313,7 +330,7 @@ class ViewMultiplexer:
         )
         self._wake.set()
 
-    def _has_room(self) -> bool:
-        """Whether a view could have a connection again."""
+    def _has_free_lane(self) -> bool:
+        """Return whether a connection is free, so that a view can be unparked."""
         transport: Any = self._transport
         return transport.lanes < transport.max_lanes

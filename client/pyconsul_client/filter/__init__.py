@@ -1,1 +1,1 @@
-"""Consul's filter language, for any kind of record."""
+"""Consul's filter expression language, applicable to any record type."""

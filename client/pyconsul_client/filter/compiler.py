@@ -1,7 +1,7 @@
-"""Expressions to predicates: per-type rules, and all error texts.
+"""Compile filter expression trees into predicates, checking types on the way.
 
-Everything is decided when compiling (selectors, operators, coerced values),
-so that a predicate only reads and compares.
+Selectors, operators and value conversions are all resolved at compile time, so that a
+predicate only reads and compares.
 """
 
 from __future__ import annotations
@@ -51,9 +51,9 @@ _FALSE = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 
 
 def compile_tree(tree: Expression, schema: Schema) -> Predicate:
-    """Return what tells whether a record of ``schema`` is meant.
+    """Compile an expression into a predicate over the records of ``schema``.
 
-    Raises ``ExpressionError``.
+    Raises ``ExpressionError`` if a selector, operator or value is invalid.
     """
     if isinstance(tree, Match):
         return _match(tree, schema)
@@ -75,7 +75,9 @@ def _match(match: Match, schema: Schema) -> Predicate:
 
 
 def _select(match: Match, chosen: Field, depth: int) -> Predicate:
-    """Predicate on what holds ``chosen``, the selector's part ``depth - 1``."""
+    """Return a predicate on the object that has ``chosen``, selector part
+    ``depth-1``.
+    """
     get = chosen.get
     if depth == len(match.selector):
         test = _test(match, chosen.kind)
@@ -119,11 +121,11 @@ def _test(match: Match, kind: Kind) -> Predicate:
         return bool
     if operator in _REGEXES:
         try:
-            made = compile_python(value) if kind is Kind.TEXT else compile_regex(value)
+            regex = compile_python(value) if kind is Kind.TEXT else compile_regex(value)
         except (re.error, RegexError) as error:
             text = f'Failed to compile regular expression "{value}": {error}'
             raise ExpressionError(text) from None
-        search = made.search
+        search = regex.search
         if operator is Operator.MATCHES:
             return lambda found: search(found or "")
         return lambda found: not search(found or "")
@@ -143,7 +145,7 @@ def _quoted(text: str) -> str:
 
 
 def _coerce(kind: Kind, value: str, selector: str) -> tuple[Any, Any]:
-    """The zero value of ``kind``, and ``value`` as that kind."""
+    """Return the zero value of ``kind``, and ``value`` converted to that kind."""
     if kind in _STRINGS:
         return "", value
     try:
@@ -156,7 +158,7 @@ def _coerce(kind: Kind, value: str, selector: str) -> tuple[Any, Any]:
 
 
 def _integer(value: str) -> int:
-    """Go's ``ParseInt`` with base 0."""
+    """Parse an integer like Go's ``ParseInt`` with base 0."""
     if not _INTEGER.fullmatch(value):
         raise ValueError(f"strconv.ParseInt: parsing {_quoted(value)}: invalid syntax")
     digits = value.replace("_", "")

@@ -1,7 +1,7 @@
-"""What can be selected from a kind of record, as data.
+"""Schemas that describe which fields of a record a filter can select.
 
-A ``Schema`` maps selector names to a field: how to get its value, and its
-kind. ``None`` anywhere counts as the kind's zero value, as Go has it.
+A ``Schema`` maps each selector name to a field, which has a getter and a type. ``None``
+is treated as the type's zero value, as in Go.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from typing import Any
 
 
 class Kind(Enum):
-    """What operators a field takes."""
+    """The type of a field, which determines the operators that it supports."""
 
     STRING = auto()
     TEXT = auto()
-    """A string that may be asked whether it is empty; patterns are Python's."""
+    """A string that also supports ``is empty`` and uses Python regex syntax."""
     INT = auto()
     BOOL = auto()
     STRINGS = auto()
     """A list of strings."""
     OBJECT = auto()
     OBJECTS = auto()
-    """A list of objects: a comparison holds if it does for any of them."""
+    """A list of objects; a comparison is true if it is true for any element."""
     MAP = auto()
-    """String keys; ``inner`` is the kind of the values."""
+    """A map with string keys; ``Field.inner`` describes the values."""
 
 
 @dataclass(slots=True, frozen=True)
 class Field:
-    """A selectable field."""
+    """A field that a filter expression can select, with its getter and type."""
 
     get: Callable[[Any], Any]
     kind: Kind
     fields: Schema = field(default_factory=dict[str, "Field"])
-    """Of an object, or of each element."""
+    """The fields of an object, or of each element in a list of objects."""
     inner: Field | None = None
-    """Of a map: the kind of a value, its ``get`` unused."""
+    """For a map, the field that describes its values."""
 
 
 Schema = Mapping[str, Field]

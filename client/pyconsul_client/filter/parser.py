@@ -1,11 +1,11 @@
-"""Filter expressions: text to tree.
+"""Parse filter expressions into syntax trees.
 
-A hand-written descent over the published PEG grammar. As a PEG does, it takes
-the first alternative that fits, and reports the furthest place where nothing
-fitted with everything that would have: ``1:2 (1): no match found, expected:
-...`` (line, column, offset in bytes). Some rules say themselves what is wrong once
-they have begun to fit: ``1:11 (10): rule "grouping": Unmatched parentheses``. Then
-these texts are the whole error, in the order in which they came up.
+This is a recursive descent parser for the published PEG grammar, so it takes the first
+alternative that matches. On failure, it reports the furthest position reached and the
+tokens expected there: ``1:2 (1): no match found, expected: ...`` (line, column, byte
+offset). Some rules report a specific error after a partial match, such as ``1:11 (10):
+rule "grouping": Unmatched parentheses``. If there are such errors, only they are
+reported, in the order in which they occurred.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from enum import StrEnum
 
 EXPRESSION_CHARS_MAX = 64 * 1024
 DEPTH_MAX = 60
-"""Nesting of parentheses and ``not``: the descent takes six frames a level."""
+"""Maximum nesting of parentheses and ``not``; each level uses six stack frames."""
 
 _BLANK = re.compile(r"[ \t\r\n]+")
 _IDENT = re.compile(r"[a-zA-Z][a-zA-Z0-9_]*")
@@ -37,7 +37,7 @@ _VALUE_STARTS = ('"-"', '"0"', '"\\""', '"`"', "[1-9]", "[a-zA-Z]")
 
 
 class Operator(StrEnum):
-    """Matching operators, under the names that error texts show."""
+    """The match operators; each value is the name used in error messages."""
 
     EQUAL = "Equal"
     NOT_EQUAL = "Not Equal"
@@ -51,7 +51,7 @@ class Operator(StrEnum):
 
 @dataclass(slots=True, frozen=True)
 class Match:
-    """One comparison; ``value`` is the raw text, "" for emptiness."""
+    """A comparison of a selector with a raw value; ``value`` is "" for ``is empty``."""
 
     selector: tuple[str, ...]
     operator: Operator
@@ -60,21 +60,21 @@ class Match:
 
 @dataclass(slots=True, frozen=True)
 class Not:
-    """Negation."""
+    """The negation (``not``) of an expression."""
 
     inner: Expression
 
 
 @dataclass(slots=True, frozen=True)
 class AllOf:
-    """``and`` of two or more."""
+    """The conjunction (``and``) of two or more expressions."""
 
     parts: tuple[Expression, ...]
 
 
 @dataclass(slots=True, frozen=True)
 class AnyOf:
-    """``or`` of two or more."""
+    """The disjunction (``or``) of two or more expressions."""
 
     parts: tuple[Expression, ...]
 
@@ -85,7 +85,7 @@ _Joint = type[AllOf] | type[AnyOf]
 
 
 class ExpressionError(ValueError):
-    """The text is no expression, or none for these records; says what is wrong."""
+    """A filter expression has invalid syntax or does not fit the record type."""
 
 
 class _Parser:
@@ -95,22 +95,22 @@ class _Parser:
         self.depth = 0
         self.furthest: int = 0
         self.expected: set[str] = set()
-        self.faults: dict[str, None] = {}
+        self.rule_errors: dict[str, None] = {}
 
     def parse(self) -> Expression:
-        self.blank(needed=False)
-        tree = self.either()
-        if self.faults:
-            raise ExpressionError("\n".join(self.faults))
+        self.whitespace(needed=False)
+        tree = self.or_expression()
+        if self.rule_errors:
+            raise ExpressionError("\n".join(self.rule_errors))
         if tree is None:
             raise self.error()
-        self.blank(needed=False)
+        self.whitespace(needed=False)
         if self.at < len(self.text):
             self.miss("EOF")
             raise self.error()
         return tree
 
-    # -- what was expected where -------------------------------------------
+    # -- error tracking
 
     def miss(self, *expected: str) -> None:
         if self.at > self.furthest:
@@ -119,10 +119,10 @@ class _Parser:
         if self.at == self.furthest:
             self.expected.update(expected)
 
-    def fault(self, rule: str, text: str) -> None:
-        self.faults[f'{self.place(self.at)}: rule "{rule}": {text}'] = None
+    def rule_error(self, rule: str, text: str) -> None:
+        self.rule_errors[f'{self.position(self.at)}: rule "{rule}": {text}'] = None
 
-    def place(self, at: int) -> str:
+    def position(self, at: int) -> str:
         before = self.text[:at]
         line = before.count("\n") + 1
         column = at - (before.rfind("\n") + 1) + 1
@@ -134,13 +134,13 @@ class _Parser:
             names.append("EOF")
         listed = ", ".join(names[:-1]) + " or " if len(names) > 1 else ""
         return ExpressionError(
-            f"{self.place(self.furthest)}: no match found, expected: "
+            f"{self.position(self.furthest)}: no match found, expected: "
             f"{listed}{names[-1]}"
         )
 
     # -- tokens ------------------------------------------------------------
 
-    def blank(self, *, needed: bool) -> bool:
+    def whitespace(self, *, needed: bool) -> bool:
         found = _BLANK.match(self.text, self.at)
         if found:
             self.at = found.end()
@@ -155,20 +155,22 @@ class _Parser:
         return False
 
     def words(self, *texts: str) -> bool:
-        """Blank-separated words, with a blank before each; all or nothing."""
+        """Consume a sequence of keywords, each after whitespace; backtrack on
+        failure.
+        """
         start = self.at
         for text in texts:
-            if not (self.blank(needed=True) and self.word(text)):
+            if not (self.whitespace(needed=True) and self.word(text)):
                 self.at = start
                 return False
         return True
 
     # -- rules -------------------------------------------------------------
 
-    def either(self) -> Expression | None:
-        return self.joined("or", self.both, AnyOf)
+    def or_expression(self) -> Expression | None:
+        return self.joined("or", self.and_expression, AnyOf)
 
-    def both(self) -> Expression | None:
+    def and_expression(self) -> Expression | None:
         return self.joined("and", self.negated, AllOf)
 
     def joined(self, keyword: str, rule: _Rule, kind: _Joint) -> Expression | None:
@@ -179,7 +181,7 @@ class _Parser:
         while True:
             start = self.at
             following = None
-            if self.words(keyword) and self.blank(needed=True):
+            if self.words(keyword) and self.whitespace(needed=True):
                 following = rule()
             if following is None:
                 self.at = start
@@ -192,7 +194,7 @@ class _Parser:
         if self.depth > DEPTH_MAX:
             raise ExpressionError("the expression nests too deeply")
         tree = None
-        if self.word("not") and self.blank(needed=True):
+        if self.word("not") and self.whitespace(needed=True):
             inner = self.negated()
             tree = None if inner is None else Not(inner)
         if tree is None:
@@ -204,13 +206,13 @@ class _Parser:
     def group(self) -> Expression | None:
         start = self.at
         if self.word("("):
-            self.blank(needed=False)
-            tree = self.either()
+            self.whitespace(needed=False)
+            tree = self.or_expression()
             if tree is not None:
-                self.blank(needed=False)
+                self.whitespace(needed=False)
                 if self.word(")"):
                     return tree
-                self.fault("grouping", "Unmatched parentheses")
+                self.rule_error("grouping", "Unmatched parentheses")
             self.at = start
             return None
         return self.selector_first() or self.value_first()
@@ -234,10 +236,10 @@ class _Parser:
 
     def comparison(self) -> Operator | None:
         start = self.at
-        self.blank(needed=False)
+        self.whitespace(needed=False)
         for sign, operator in (("==", Operator.EQUAL), ("!=", Operator.NOT_EQUAL)):
             if self.word(sign):
-                self.blank(needed=False)
+                self.whitespace(needed=False)
                 return operator
         self.at = start
         for words, operator in (
@@ -246,7 +248,7 @@ class _Parser:
             (("matches",), Operator.MATCHES),
             (("not", "matches"), Operator.NOT_MATCHES),
         ):
-            if self.words(*words) and self.blank(needed=True):
+            if self.words(*words) and self.whitespace(needed=True):
                 return operator
             self.at = start
         return None
@@ -260,11 +262,11 @@ class _Parser:
                 (("not", "in"), Operator.NOT_IN),
             ):
                 before = self.at
-                if self.words(*words) and self.blank(needed=True):
+                if self.words(*words) and self.whitespace(needed=True):
                     selector = self.selector()
                     if selector is not None:
                         return Match(selector, operator, value)
-                    self.fault("match", "Invalid selector")
+                    self.rule_error("match", "Invalid selector")
                 self.at = before
         self.at = start
         return None
@@ -296,15 +298,15 @@ class _Parser:
             if part is not None:
                 return part
         elif self.word("["):
-            self.blank(needed=False)
+            self.whitespace(needed=False)
             text = self.string()
             if text is not None:
-                self.blank(needed=False)
+                self.whitespace(needed=False)
                 if self.word("]"):
                     return text
-                self.fault("index", "Unclosed index expression")
+                self.rule_error("index", "Unclosed index expression")
             else:
-                self.fault("index", "Invalid index")
+                self.rule_error("index", "Invalid index")
         self.at = start
         return None
 
@@ -335,7 +337,7 @@ class _Parser:
             self.miss('"."')
         if self.text[self.at : self.at + 1] in " \t\r\n)":
             return found.group()
-        self.fault("number", "Invalid number literal")
+        self.rule_error("number", "Invalid number literal")
         self.at = start
         return None
 
@@ -348,22 +350,22 @@ class _Parser:
         raw, quoted = found.groups()
         if found.group() in (raw, quoted):
             self.at = found.end()
-            self.fault("string", "Unterminated string literal")
+            self.rule_error("string", "Unterminated string literal")
             self.at = start
             return None
         text = raw[1:] if raw else _unquote(quoted[1:])
         if text is None:
-            self.fault("string", "invalid syntax")
+            self.rule_error("string", "invalid syntax")
         self.at = found.end()
         return text or ""
 
 
 class _LenientParser(_Parser):
-    def blank(self, *, needed: bool) -> bool:
-        if super().blank(needed=needed):
+    def whitespace(self, *, needed: bool) -> bool:
+        if super().whitespace(needed=needed):
             return True
-        beside = self.text[max(self.at - 1, 0) : self.at + 1]
-        return any(mark in beside for mark in '()"`')
+        adjacent = self.text[max(self.at - 1, 0) : self.at + 1]
+        return any(mark in adjacent for mark in '()"`')
 
     def value(self) -> str | None:
         found = _WORD.match(self.text, self.at)
@@ -379,17 +381,17 @@ class _LenientParser(_Parser):
         self.at = found.end()
         text = _unquote(found[1])
         if text is None:
-            # Each letter behind a backslash stands for itself, but for these three.
+            # Except for these three, an escaped character stands for itself.
             escapes = {"n": "\n", "t": "\t", "r": "\r"}
             text = re.sub(r"\\(.)", lambda one: escapes.get(one[1], one[1]), found[1])
         return text
 
 
 def _unquote(text: str) -> str | None:
-    """Undo Go's escapes; ``None`` when one is invalid, or a line ends.
+    """Decode Go escapes; return ``None`` for an invalid escape or a raw newline.
 
-    The grammar ends a text at the first quote, so that one with a quote in it is
-    written between backquotes.
+    The grammar ends a string at the first double quote, so a string that contains one
+    must be written in backquotes.
     """
     if "\n" in text:
         return None
@@ -427,11 +429,11 @@ def _unquote(text: str) -> str | None:
 
 
 def parse(text: str, *, lenient: bool = False) -> Expression:
-    """Return the tree of an expression; raises ``ExpressionError``.
+    """Parse an expression into a tree; raise ``ExpressionError`` if it is invalid.
 
-    ``lenient`` takes what settings of our tools may have and Consul refuses: any
-    word as a value (``app/web``), a quote behind a backslash, no blank beside
-    quotes and parentheses.
+    ``lenient`` accepts syntax that the tools' configuration allows but Consul rejects:
+    any unquoted word as a value (``app/web``), escaped quotes, and no whitespace next
+    to quotes and parentheses.
     """
     if len(text) > EXPRESSION_CHARS_MAX:
         raise ExpressionError("the expression is too long")

@@ -1,1 +1,1 @@
-"""Parsers and writers of the text formats of Go programs."""
+"""Parsers and formatters for the text formats that Go programs use."""

@@ -1,4 +1,4 @@
-"""Go durations: ``"1m30s"``, and the whole nanoseconds that Go counts."""
+"""Parse and format Go durations such as ``"1m30s"``, counted in nanoseconds."""
 
 from __future__ import annotations
 
@@ -24,11 +24,14 @@ _UNITS = {
 _PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?([^0-9.]*)")
 _MAX = (1 << 63) - 1
 _DIGITS_MAX = 19
-"""Of the largest number of nanoseconds."""
+"""The number of digits in the largest 64-bit nanosecond count."""
 
 
 def parse_duration(text: str) -> int:
-    """Return nanoseconds; raises ValueError with Go's text, also for a bare number."""
+    """Parse a Go duration into nanoseconds.
+
+    Raises ValueError with Go's message if it is invalid. Only ``0`` can omit the unit.
+    """
     at = 1 if text.startswith(("+", "-")) else 0
     if text[at:] == "0":
         return 0
@@ -57,12 +60,12 @@ def parse_duration(text: str) -> int:
 
 
 def parse_seconds(text: str) -> float:
-    """Return the seconds of a duration; raises as ``parse_duration``."""
+    """Parse a Go duration into seconds; raise ValueError if it is invalid."""
     return parse_duration(text) / SECOND
 
 
 def format_duration(ns: int) -> str:
-    """Return the text Go prints: ``72h0m0s``, ``1.5s``, ``200ms``, ``0s``."""
+    """Format nanoseconds as Go does: ``72h0m0s``, ``1.5s``, ``200ms`` or ``0s``."""
     if ns == 0:
         return "0s"
     sign = "-" if ns < 0 else ""

@@ -1,6 +1,6 @@
-"""Base64 read as strictly as Go reads it, with its complaint.
+"""Strict base64 decoding with the same rules and error messages as Go.
 
-Newlines are passed over. Observed: Consul 1.8.7, ``kv put -base64``.
+Newlines are ignored. The behaviour was observed with Consul 1.8.7's ``kv put -base64``.
 """
 
 from __future__ import annotations
@@ -16,26 +16,28 @@ _LINE_ENDS = b"\r\n"
 
 
 def decode(text: str | bytes, alphabet: bytes = STANDARD) -> bytes:
-    """Return the bytes meant, or raise ValueError.
+    """Decode base64; raise ValueError with the offset of the first invalid byte.
 
-    ``alphabet`` has the two characters besides letters and digits.
+    ``alphabet`` contains the two characters that follow the letters and digits.
     """
     data = text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text
     plain = data
     if b"\n" in data or b"\r" in data:
         plain = data.translate(None, _LINE_ENDS)
-    # Python takes the standard characters in every alphabet, and any padding.
-    wrong = len(plain) % 4 or plain.endswith(b"===")
+    # Python accepts "+" and "/" in every alphabet, and excess padding; Go does not.
+    invalid = len(plain) % 4 or plain.endswith(b"===")
     if alphabet != STANDARD:
-        wrong = wrong or any(char in plain for char in STANDARD)
-    if not wrong:
+        invalid = invalid or any(char in plain for char in STANDARD)
+    if not invalid:
         with suppress(binascii.Error):
             return b64decode(plain, alphabet, validate=True)
-    raise ValueError(f"illegal base64 data at input byte {_stops_at(data, alphabet)}")
+    raise ValueError(
+        f"illegal base64 data at input byte {_error_offset(data, alphabet)}"
+    )
 
 
-def _stops_at(data: bytes, alphabet: bytes) -> int:
-    """Return where Go says that data, which are no base64, stop to be some."""
+def _error_offset(data: bytes, alphabet: bytes) -> int:
+    """Return the byte offset that Go reports for this invalid base64 data."""
     letters = re.match(rb"[A-Za-z0-9%s\r\n]*" % re.escape(alphabet), data)
     assert letters
     end = letters.end()
@@ -55,5 +57,5 @@ def _stops_at(data: bytes, alphabet: bytes) -> int:
 
 
 def _next(data: bytes, at: int) -> int:
-    """Return the place of the first byte from ``at`` on that ends no line."""
+    """Return the offset of the first byte from ``at`` that is not a CR or LF."""
     return len(data) - len(data[at:].lstrip(_LINE_ENDS))

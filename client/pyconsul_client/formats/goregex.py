@@ -1,8 +1,8 @@
-"""Go's regular expressions, run by RE2: time linear in the text.
+"""Go-compatible regular expressions, matched in linear time by RE2.
 
-Patterns come from clients and templates, so an engine that backtracks is out of
-the question. google-re2 is loaded with the first pattern: where it is missing,
-only what needs a pattern fails, with a ``RegexError`` that says so.
+Patterns come from untrusted clients and templates, so a backtracking engine is unsafe.
+google-re2 is imported when the first pattern is compiled. If it is not installed, only
+the features that use patterns fail, with a ``RegexError``.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from itertools import islice
 from typing import Any
 
 PATTERN_CHARS_MAX = 4096
-"""Longer patterns are refused; nobody filters by a novel."""
+"""Maximum length of a pattern; longer patterns are rejected."""
 _MEMORY_BYTES_MAX = 8 << 20
-"""What a pattern may take, its automaton included; RE2's own default."""
+"""Memory limit of a compiled pattern, including its automaton; RE2's default."""
 
-_TEXTS_KEPT_MAX = 16_384
-"""Texts whose answer a pattern remembers: the names of a large cluster."""
-_KEPT_CHARS_MAX = 64
+_CACHE_ENTRIES_MAX = 16_384
+"""Maximum cached search results per pattern; enough for a large cluster's names."""
+_CACHED_CHARS_MAX = 64
 
 Spans = Sequence[tuple[int, int]]
-"""Begin and end of a match and of each of its groups, ``(-1, -1)`` for one without."""
+"""The start and end of a match and of each group; ``(-1, -1)`` if unmatched."""
 Replacement = Sequence[str | int]
-"""Texts, and numbers of groups."""
+"""A parsed replacement: a sequence of literal strings and group numbers."""
 
-_GO_WORDS = {
+_GO_MESSAGES = {
     "bad repetition operator": "invalid nested repetition operator",
     "invalid named capture group": "invalid named capture",
     "invalid perl operator": "invalid or unsupported Perl syntax",
@@ -38,14 +38,14 @@ _GO_WORDS = {
     "pattern too large - compile failed": "expression too large",
     "trailing \\": "trailing backslash at end of expression",
 }
-"""RE2's words for what is wrong, and Go's."""
+"""Maps RE2's error messages to Go's."""
 _ONE_BYTE = re.compile(r"\\Q.*?(?:\\E|\Z)|\\(.)", re.DOTALL)
 _GROUP = re.compile(r"\$(?:(\$)|(\w+)|\{(\w+)\})", re.ASCII)
-_NO_TEXT = re.compile("[\ud800-\udfff]")
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class RegexError(ValueError):
-    """The pattern cannot be used; the text is Go's."""
+    """A pattern cannot be compiled; the message matches Go's."""
 
 
 class NoEngineError(RegexError):
@@ -60,10 +60,9 @@ def _error(what: str, where: str) -> RegexError:
 
 
 def _engine() -> Any:
-    """Return the binding to RE2.
+    """Import and return google-re2's low-level binding.
 
-    The package's own functions look like those of ``re``, and take four times as
-    long: most of the texts here are names.
+    The package's ``re``-style API is four times slower on short strings such as names.
     """
     try:
         import re2  # pyright: ignore[reportMissingImports, reportMissingTypeStubs]  # may be missing
@@ -73,7 +72,7 @@ def _engine() -> Any:
 
 
 class Regex:
-    """A compiled pattern."""
+    """A compiled Go-syntax regular expression."""
 
     def __init__(self, pattern: str) -> None:
         if len(pattern) > PATTERN_CHARS_MAX:
@@ -89,48 +88,53 @@ class Regex:
         if not compiled.ok():
             text: str = compiled.error().decode("utf-8", "replace")
             what, _, where = text.partition(": ")
-            raise _error(_GO_WORDS.get(what, what), where)
+            raise _error(_GO_MESSAGES.get(what, what), where)
         if any(found[1] == "C" for found in _ONE_BYTE.finditer(pattern)):
             raise _error("invalid escape sequence", r"\C")
         self.names: dict[str, int] = {}
-        """The numbers of the groups that have a name."""
+        """The group number of each named group."""
         for name, number in compiled.NamedCapturingGroups():
             if not name.isascii():
                 raise _error("invalid named capture", f"(?P<{name.decode()}>")
             self.names[name.decode()] = number
         self.group_count: int = compiled.NumberOfCapturingGroups()
         self._match = compiled.Match
-        # RE2 finds \B within a character, too, which is none for Go.
+        # Unlike Go, RE2 also matches \B inside a multi-byte character.
         self._has_inside = r"\B" in pattern
-        self._found: dict[str, bool] = {}
+        self._cache: dict[str, bool] = {}
         self._anywhere = engine.RE2.Anchor.UNANCHORED
 
     def search(self, text: str) -> bool:
-        """Tell whether the pattern occurs.
+        """Return whether the pattern matches anywhere in the text.
 
-        The same names are asked for at each evaluation of a filter or template.
+        Results are cached, because filters and templates test the same names
+        repeatedly.
         """
-        found = self._found.get(text)
+        found = self._cache.get(text)
         if found is None:
             data = _encoded(text)
             if self._has_inside and len(data) > len(text):
                 found = any(self.matches(text))
             else:
                 found = self._match(self._anywhere, data, 0, len(data))[0][0] >= 0
-            if len(text) <= _KEPT_CHARS_MAX:
-                if len(self._found) >= _TEXTS_KEPT_MAX:
-                    self._found.clear()
-                self._found[text] = found
+            if len(text) <= _CACHED_CHARS_MAX:
+                if len(self._cache) >= _CACHE_ENTRIES_MAX:
+                    self._cache.clear()
+                self._cache[text] = found
         return found
 
     def groups(self, text: str) -> list[str] | None:
-        """Return the first match and its groups, ``""`` for those without one."""
+        """Return the first match and its groups (``""`` if unmatched), or ``None``."""
         for spans in self.matches(text):
             return [text[begin:end] for begin, end in spans]
         return None
 
     def matches(self, text: str, *, beside: bool = False) -> Iterator[Spans]:
-        """Yield the matches; an empty one ``beside`` the one before is none for Go."""
+        """Yield the spans of each match in the text.
+
+        Go skips an empty match directly after the previous match. Set ``beside`` to
+        include it, as Python does.
+        """
         data = _encoded(text)
         size, at, last = len(data), 0, -1
         is_ascii = size == len(text)
@@ -160,14 +164,16 @@ class Regex:
                 return
 
     def replace_all(self, text: str, replacement: str) -> str:
-        """Replace each match in a text; ``$1`` and ``${name}`` are groups."""
+        """Replace every match; ``$1`` and ``${name}`` in ``replacement`` insert
+        groups.
+        """
         return replaced(text, self.matches(text), _replacement(self, replacement))
 
 
 def replaced(
     text: str, matches: Iterator[Spans], replacement: Replacement, count: int = 0
 ) -> str:
-    """Return the text with its matches, or the first ``count``, replaced."""
+    """Replace the given matches in the text, or only the first ``count`` if not 0."""
     found: list[str] = []
     at = 0
     for spans in islice(matches, count or None):
@@ -186,13 +192,13 @@ def replaced(
 
 @lru_cache(64)
 def compile_regex(pattern: str) -> Regex:
-    """Compile Go's syntax, or return what was compiled before; raises RegexError."""
+    """Compile a Go-syntax pattern, with caching; raise RegexError if invalid."""
     return Regex(pattern)
 
 
 @lru_cache(256)
 def _replacement(regex: Regex, text: str) -> Replacement:
-    """Return the parts of a replacement; a group that is not there is empty."""
+    """Parse a replacement string; references to unknown groups become empty."""
     found: list[str | int] = []
     at = 0
     for match in _GROUP.finditer(text):
@@ -206,22 +212,24 @@ def _replacement(regex: Regex, text: str) -> Replacement:
 
 
 def _encoded(text: str) -> bytes:
-    """Return UTF-8. As in Go, a byte that is none counts as one character."""
+    """Encode text as UTF-8, replacing each invalid byte with U+FFFD as Go does."""
     try:
         return text.encode()
     except UnicodeEncodeError:
-        return _NO_TEXT.sub("\ufffd", text).encode()
+        return _SURROGATE.sub("\ufffd", text).encode()
 
 
 def _is_inside(data: bytes, at: int) -> bool:
-    """Tell whether a place is within a character: RE2 finds ``\\B`` there, too."""
+    """Return whether a byte offset is in the middle of a UTF-8 character."""
     return at < len(data) and data[at] & 0xC0 == 0x80
 
 
 def _in_chars(
     data: bytes, begin: int, chars: int, span: tuple[int, int]
 ) -> tuple[int, int]:
-    """Turn a span of bytes into one of characters, ``chars`` of them to ``begin``."""
+    """Convert a byte span to a character span; byte ``begin`` is character
+    ``chars``.
+    """
     if span[0] < 0:
         return span
     start = chars + len(data[begin : span[0]].decode())

@@ -1,7 +1,7 @@
-"""Values as Go writes them on a command line: booleans and numbers.
+"""Parse booleans, integers and pairs as Go does on a command line.
 
-The command line itself is click's, see ``commandline.py``. Imports nothing: also
-programs without a command line use this.
+``commandline.py`` parses the command line itself. This module imports nothing, so that
+programs without a command line can also use it cheaply.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _FALSE = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 
 
 def parse_bool(text: str) -> bool:
-    """Return the boolean Go's ``strconv.ParseBool`` reads, or raise ValueError."""
+    """Parse a boolean like Go's ``strconv.ParseBool``; raise ValueError if invalid."""
     if text in _TRUE:
         return True
     if text in _FALSE:
@@ -26,9 +26,10 @@ class OutOfRangeError(ValueError):
 
 
 def parse_int(text: str, *, unsigned: bool = False) -> int:
-    """Return a 64-bit number: in tens, or by ``0x``, ``0o``, ``0b`` or ``0``.
+    """Parse a 64-bit integer: decimal, or with a ``0x``, ``0o``, ``0b`` or ``0``
+    prefix.
 
-    Raises ValueError with Go's text.
+    Raises ValueError with Go's message if it is invalid.
     """
     low, high = (0, 1 << 64) if unsigned else (-(1 << 63), 1 << 63)
     digits = text.lstrip("+-")
@@ -48,12 +49,12 @@ def parse_int(text: str, *, unsigned: bool = False) -> int:
 
 
 def parse_uint(text: str) -> int:
-    """Return a 64-bit number without a sign, as :func:`parse_int` reads it."""
+    """Parse an unsigned 64-bit integer, in the syntax of :func:`parse_int`."""
     return parse_int(text, unsigned=True)
 
 
 def parse_pair(text: str) -> tuple[str, str]:
-    """Return key and value of ``key=value``; raises ValueError."""
+    """Split ``key=value`` into a pair; raise ValueError if there is no ``=``."""
     key, equals, value = text.partition("=")
     if not equals:
         raise ValueError(f'Missing "=" value in argument: {text}')
@@ -61,7 +62,7 @@ def parse_pair(text: str) -> tuple[str, str]:
 
 
 def quoted(text: str) -> str:
-    """Return a text in quotes with Go's escapes."""
+    """Return the text as a double-quoted Go string literal."""
     marks = {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\t": "\\t", "\r": "\\r"}
     found = (
         marks.get(char)

@@ -1,8 +1,9 @@
-"""A reader of HCL 1 into plain values, as the HCL v1 library decodes it.
+"""Parse HCL 1 into plain Python values, as the HCL v1 library decodes it.
 
-Every block or object is a **list with one dict**; repeating a key appends;
-labels nest. ``=`` is optional before ``{`` only. Text that begins with ``{``
-is JSON. Errors carry line and column (``At 2:1: ...``).
+Every block or object becomes a **list that contains one dict**. A repeated key appends
+to that list, and block labels become nested objects. ``=`` is optional only before
+``{``. Text that begins with ``{`` is parsed as JSON. Errors include the line and column
+(``At 2:1: ...``).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _INT_MAX = (1 << 63) - 1
 _NUMBER = re.compile(r"-?(0[xX][0-9a-fA-F]+|[0-9]+(\.[0-9]*)?([eE][+-]?[0-9]+)?)")
 _HEREDOC = re.compile(r"<<(-?)([A-Za-z0-9_]+)[ \t]*\r?\n")
 _PAIR = re.compile(r"u([dD][89abAB][0-9a-fA-F]{2})\\u([dD][c-fC-F][0-9a-fA-F]{2})")
-_SIGNS = {
+_PUNCTUATION = {
     "=": "ASSIGN",
     "{": "LBRACE",
     "}": "RBRACE",
@@ -28,7 +29,7 @@ _SIGNS = {
     "-": "SUB",
     ".": "PERIOD",
 }
-_JSON_SIGNS = {**_SIGNS, ":": "ASSIGN"}
+_JSON_PUNCTUATION = {**_PUNCTUATION, ":": "ASSIGN"}
 _ESCAPES = {
     "a": "\a",
     "b": "\b",
@@ -44,7 +45,7 @@ _CODES = {"x": 2, "u": 4, "U": 8}
 
 
 class HclError(SettingsError):
-    """The text is not HCL 1; the text says where."""
+    """The text is not valid HCL 1; the message gives the position."""
 
 
 class _Token(NamedTuple):
@@ -127,9 +128,9 @@ class _Lexer:
         if match is not None:
             kind = "FLOAT" if match[2] or match[3] else "NUMBER"
             return self._token(kind, match.end(), self._number(match[0], kind))
-        kind = (_JSON_SIGNS if self._json else _SIGNS).get(letter)
+        kind = (_JSON_PUNCTUATION if self._json else _PUNCTUATION).get(letter)
         if kind is None:
-            shown = "" if " " < letter < "\x7f" else f" {_named(letter)}"
+            shown = "" if " " < letter < "\x7f" else f" {_describe_char(letter)}"
             raise self._error(f"illegal char{shown}")
         return self._token(kind, at + 1)
 
@@ -149,7 +150,10 @@ class _Lexer:
         return value
 
     def _string(self) -> tuple[str, int]:
-        """Return the value and the end; ``${...}`` is kept, quotes and all."""
+        """Scan a quoted string; return its value and end offset.
+
+        ``${...}`` interpolations are kept verbatim, including any quotes inside them.
+        """
         text, at = self._text, self._at + 1
         parts: list[str] = []
         depth = 0
@@ -196,7 +200,7 @@ class _Lexer:
         raise self._error("illegal char escape", at)
 
     def _surrogate(self, at: int) -> tuple[str, int]:
-        """Return what two codes of JSON's stand for; as in Go, one alone is none."""
+        """Decode a JSON surrogate pair; a lone surrogate becomes U+FFFD, as in Go."""
         pair = _PAIR.match(self._text, at)
         if pair is None:
             return "\ufffd", at + 5
@@ -238,7 +242,9 @@ class _Parser:
         self._depth = 0
         self._labelled: dict[tuple[int, str], list[bool]] = {}
         self._open: list[dict[str, Any]] = []
-        """Every object made, so that no ``id`` of ``_labelled`` comes twice."""
+        """Keeps every object alive, so that the ``id`` keys of ``_labelled`` are
+        unique.
+        """
 
     def _peek(self) -> _Token:
         return self._tokens[self._at]
@@ -254,7 +260,7 @@ class _Parser:
 
     def document(self, json: bool) -> dict[str, Any]:
         if json:
-            self._take()  # the brace
+            self._take()  # The opening brace.
             found = self._items("RBRACE", "root")
             self._take()
             return found
@@ -314,7 +320,7 @@ class _Parser:
     def _same_labels(
         self, found: dict[str, Any], name: str, labelled: bool, path: str
     ) -> None:
-        """Refuse blocks of one name of which only some have labels."""
+        """Reject a mix of labelled and unlabelled blocks with the same name."""
         seen = self._labelled.setdefault((id(found), name), [])
         seen.append(labelled)
         if not self._mixed and True in seen and False in seen:
@@ -370,7 +376,7 @@ class _Parser:
                     f"{token.kind}",
                 )
             value = self._value(path)
-            # Objects in a list are elements, not lists of one.
+            # Objects inside a list are not wrapped in single-element lists.
             found.append(value[0] if token.kind == "LBRACE" else value)
             comma = self._peek().kind == "COMMA"
             if comma:
@@ -380,19 +386,19 @@ class _Parser:
         return found
 
 
-def _named(letter: str) -> str:
-    """Return a sign that people cannot see, or take for another, by name."""
+def _describe_char(letter: str) -> str:
+    """Return the code point and name of an invisible or confusable character."""
     from unicodedata import name
 
     return f"U+{ord(letter):04X} ({name(letter, 'a control character')})"
 
 
 def loads(text: str, *, mixed: bool = False) -> dict[str, Any]:
-    """Return the values of an HCL 1 text; raises ``HclError``.
+    """Parse HCL 1 or JSON text into a dict; raise ``HclError`` if it is invalid.
 
-    ``mixed``: of the blocks of one name, some may have labels and others none.
+    ``mixed`` allows labelled and unlabelled blocks with the same name.
     """
     start = text.lstrip()[:1]
-    # A list is no document; its colons would be said to be what is wrong.
+    # Lex a top-level list as JSON too, so the error is about the list, not its colons.
     tokens = _Lexer(text, start in ("{", "[")).tokens()
     return _Parser(tokens, mixed).document(start == "{")

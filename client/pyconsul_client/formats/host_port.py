@@ -1,4 +1,4 @@
-"""``HOST:PORT``, with brackets around an IPv6 address."""
+"""Split and join ``HOST:PORT`` addresses, with brackets around IPv6 hosts."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ PORT_MAX = 65535
 
 
 def split_host_port(address: str, default: int | None = None) -> tuple[str, int]:
-    """Return the host, without brackets, and the port.
+    """Split an address into the host, without brackets, and the port number.
 
-    Where a ``default`` is given, what does not end in a port is a host, a bare
-    IPv6 address too. Otherwise raises ValueError with Go's text.
+    If the address has no valid port (a bare IPv6 address has none), the port is
+    ``default``. Without a default, this raises ValueError with Go's message.
     """
     host, colon, port = address.rpartition(":")
     is_port = port.isascii() and port.isdecimal() and int(port) <= PORT_MAX
@@ -24,10 +24,10 @@ def split_host_port(address: str, default: int | None = None) -> tuple[str, int]
 
 
 def partition_host_port(address: str) -> tuple[str, str | None]:
-    """Return the host, without brackets, and the port as it is written.
+    """Split an address into the host, without brackets, and the unparsed port.
 
-    The port is ``None`` where none is given; a bare IPv6 address is a host. Raises
-    ValueError with Go's text for a bracket that is not closed.
+    The port is ``None`` if there is none, as in a bare IPv6 address. Raises ValueError
+    with Go's message for an unclosed bracket.
     """
     if not address.startswith("["):
         host, colon, port = address.partition(":")
@@ -39,5 +39,5 @@ def partition_host_port(address: str) -> tuple[str, str | None]:
 
 
 def join_host_port(host: str, port: int) -> str:
-    """Return ``host:port``; what looks like an IPv6 address gets brackets."""
+    """Return ``host:port``, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

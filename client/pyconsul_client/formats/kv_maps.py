@@ -1,6 +1,6 @@
-"""Keys and values as a plain map: maps are folders.
+"""Flatten nested JSON or YAML maps into KV pairs; each nested map is a key prefix.
 
-A number stays as it was written: 1.10 is no 1.1, and 0123 no 83.
+Numbers keep their source text, so 1.10 does not become 1.1, nor 0123 become 83.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Written:
-    """A value that is no text, and how it stands in a file."""
+    """A non-string scalar together with its source text."""
 
     __slots__ = ("text", "value")
 
@@ -26,7 +26,7 @@ class Written:
 
 
 def written(event: ScalarEvent) -> object:
-    """Return a value of YAML, for ``parse_yaml``."""
+    """Convert a YAML scalar for ``parse_yaml``, keeping a non-string's source text."""
     from .yaml_load import scalar
 
     value = scalar(event)
@@ -36,7 +36,7 @@ def written(event: ScalarEvent) -> object:
 
 
 def keys_below(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
-    """Yield the keys below a value: maps are folders, lists stay JSON."""
+    """Yield the flattened ``(key, value)`` pairs of a map; lists are stored as JSON."""
     if isinstance(value, dict):
         for name, inner in cast("dict[str, object]", value).items():
             yield from keys_below(inner, f"{key}/{name}" if key else name)
@@ -53,7 +53,7 @@ def keys_below(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
 
 
 def plain(value: object) -> object:
-    """Return a value without how it was written."""
+    """Recursively replace ``Written`` wrappers with their parsed values."""
     if isinstance(value, Written):
         return value.value
     if isinstance(value, dict):

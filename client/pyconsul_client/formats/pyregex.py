@@ -1,7 +1,7 @@
-r"""Patterns in Python's syntax, run by RE2 wherever it can say the same.
+r"""Python-syntax regular expressions, translated to RE2 where possible.
 
-Only what RE2 has not (look-around, back-references), and ``\b`` in a text that is
-not ASCII, run on Python's engine, whose time may explode with the text.
+Python's engine, which can take exponential time, is used only for features that RE2
+lacks (lookaround, backreferences) and for ``\b`` in non-ASCII text.
 """
 
 from __future__ import annotations
@@ -31,17 +31,21 @@ _OUTSIDE = {
     r"\s": f"[{_SPACE}]",
     r"\S": f"[^{_SPACE}]",
 }
-"""Python's classes have all of Unicode, Go's ASCII."""
+"""RE2 equivalents of Python's character classes, which match all of Unicode."""
 _INSIDE = {r"\d": r"\p{Nd}", r"\D": r"\P{Nd}", r"\w": r"\pL\pN_", r"\s": _SPACE}
 _MARK = 0x10_0000
-"""The first character of plane 16, for private use: it stands for a whole match."""
+"""The first private-use character of plane 16; a placeholder for the whole match."""
 
 
 class PythonRegex:
-    """A pattern whose classes, ``$`` and empty matches are Python's."""
+    """A compiled pattern with Python's semantics for classes, ``$`` and empty
+    matches.
+    """
 
     def __init__(self, pattern: str, flags: re.RegexFlag) -> None:
-        """Raise ``re.error`` or ``RegexError`` when neither engine takes it."""
+        """Compile the pattern; raise ``re.error`` or ``RegexError`` if it is
+        invalid.
+        """
         self._source = pattern, flags
         self._fast: Regex | None = None
         try:
@@ -49,7 +53,7 @@ class PythonRegex:
         except NoEngineError:
             raise
         except RegexError:
-            # Python would take a class of Go's for something else.
+            # Python would misread a POSIX class such as [:alpha:].
             if _GO_CLASS.search(pattern):
                 raise
             self._slow()
@@ -61,44 +65,44 @@ class PythonRegex:
 
     @property
     def group_count(self) -> int:
-        """How many groups there are."""
+        """The number of capturing groups in the pattern."""
         return self._slow().groups if self._fast is None else self._fast.group_count
 
     @property
     def names(self) -> dict[str, int]:
-        """The numbers of the groups that have a name."""
+        """The group number of each named group."""
         if self._fast is None:
             return dict(self._slow().groupindex)
         return self._fast.names
 
     def search(self, text: str) -> bool:
-        """Tell whether the pattern occurs."""
+        """Return whether the pattern matches anywhere in the text."""
         if self._fast is None or self._has_edge or text.endswith("\n"):
             return any(self.matches(text))
         return self._fast.search(text)
 
     def matches(self, text: str) -> Iterator[Spans]:
-        """Yield the matches."""
+        """Return an iterator over the spans of each match in the text."""
         fast = self._fast
         if fast is None or (self._has_edge and not text.isascii()):
             return (found.regs for found in self._slow().finditer(text))
         found = fast.matches(text, beside=True)
         if self._has_end and text.endswith("\n"):
-            # Python's $ is also before a last line break.
+            # Python's $ also matches before a trailing newline.
             return _merged((*found, *fast.matches(text[:-1], beside=True)))
         return found
 
     def replaced(self, text: str, replacement: str, count: int = 0) -> str:
-        r"""Return the text with its matches, or the first ``count``, replaced.
+        r"""Replace every match in the text, or only the first ``count`` if not 0.
 
-        ``\1`` and ``\g<name>`` are groups. Raises ``re.error`` or ``IndexError``
-        for a replacement that is wrong.
+        ``\1`` and ``\g<name>`` insert groups. Raises ``re.error`` or ``IndexError`` for
+        an invalid replacement.
         """
         return replaced(text, self.matches(text), _parts(self, replacement), count)
 
 
 def _translated(pattern: str, flags: re.RegexFlag) -> str:
-    """Return a pattern of Python's as Go would have it."""
+    """Translate a pattern from Python syntax to RE2 syntax."""
     is_ascii = bool(flags & re.ASCII)
 
     def token(found: re.Match[str]) -> str:
@@ -112,7 +116,9 @@ def _translated(pattern: str, flags: re.RegexFlag) -> str:
         if text[0] != "[":
             return _OUTSIDE.get(text, text)
         if r"\W" in text:
-            raise RegexError("a class without letters has no name")
+            raise RegexError(
+                "RE2 cannot express a Unicode \\W inside a character class"
+            )
         return re.sub(r"\\.", lambda part: _INSIDE.get(part[0], part[0]), text)
 
     letters = "i" * bool(flags & re.IGNORECASE) + "m" * bool(flags & re.MULTILINE)
@@ -120,7 +126,7 @@ def _translated(pattern: str, flags: re.RegexFlag) -> str:
 
 
 def _merged(matches: Iterable[Spans]) -> Iterator[Spans]:
-    """Yield those that begin first, of two the longer, without what overlaps."""
+    """Yield non-overlapping matches, preferring the leftmost and then the longest."""
     last = -1, -1
     for spans in sorted(matches, key=lambda spans: (spans[0][0], -spans[0][1])):
         if spans[0][0] >= last[1] and spans[0] != last:
@@ -132,13 +138,13 @@ def _merged(matches: Iterable[Spans]) -> Iterator[Spans]:
 def compile_python(
     pattern: str, flags: re.RegexFlag = re.RegexFlag.NOFLAG
 ) -> PythonRegex:
-    """Compile, or return what was compiled before; raises as ``PythonRegex``."""
+    """Compile a Python-syntax pattern into a ``PythonRegex``, with caching."""
     return PythonRegex(pattern, flags)
 
 
 @lru_cache(256)
 def _parts(regex: PythonRegex, replacement: str) -> Replacement:
-    """Let Python read a replacement whose groups hold a mark each."""
+    """Parse a replacement by expanding it with a placeholder for each group."""
     names = {number: name for name, number in regex.names.items()}
     marks = [chr(_MARK + number) for number in range(regex.group_count + 1)]
     groups = [

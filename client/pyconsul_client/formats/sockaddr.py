@@ -1,8 +1,8 @@
-"""Address templates: ``{{ GetPrivateInterfaces | attr "address" }}`` and the like.
+"""Evaluate address templates such as ``{{ GetPrivateInterfaces | attr "address" }}``.
 
-The common part of go-sockaddr's templates, evaluated over a list of interface
-addresses that the caller gives; ``interfaces`` has this host's. Functions come from
-one table; there is no way from a template to anything else.
+This implements the commonly used subset of go-sockaddr templates. The caller supplies
+the interface addresses; ``system/interfaces.py`` lists this host's. A template can call
+only a fixed set of functions.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from .sockaddr_attributes import attribute, is_forwardable, math, rfc_networks
 
 MAX_TEMPLATE = 4096
 FLAGS = ("up", "broadcast", "loopback", "point-to-point", "multicast", "running")
-"""Of an interface, in the order in which they are shown."""
+"""The flags that an interface can have, in display order."""
 
 
 class SockaddrError(ValueError):
-    """The template cannot be read or evaluated; the text says why."""
+    """An address template cannot be parsed or evaluated."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Interface:
     """One address of a network interface.
 
-    ``flags`` are among ``FLAGS``;
-    ``default`` says whether the default route leaves by it.
+    ``flags`` is a subset of ``FLAGS``. ``default`` is whether the default route uses
+    the interface.
     """
 
     name: str
@@ -40,7 +40,7 @@ class Interface:
 
     @property
     def ip(self) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface:
-        """The address with its network."""
+        """The address and its network prefix, as an ``ipaddress`` interface."""
         return ipaddress.ip_interface(f"{self.address}/{self.prefix}")
 
 
@@ -55,7 +55,7 @@ _WORD = re.compile(
 
 
 def evaluate(text: str, interfaces: Interfaces) -> str:
-    """Return a text with its templates filled in; raises ``SockaddrError``."""
+    """Expand the templates in a string; raise ``SockaddrError`` on failure."""
     if "{{" not in text:
         return text
     if len(text) > MAX_TEMPLATE:
@@ -78,7 +78,7 @@ def _shown(found: list[Interface]) -> str:
 
 
 class _Pipeline:
-    """Reads and evaluates one action, from left to right."""
+    """Parses and evaluates one ``{{ ... }}`` action from left to right."""
 
     def __init__(self, text: str, interfaces: Interfaces) -> None:
         self._interfaces = interfaces
@@ -166,19 +166,20 @@ class _Pipeline:
             pattern = _text(name, arguments[0])
             found = _include(list(self._interfaces()), "name", f"^(?:{pattern})$")
             if name.endswith("s"):
-                # go-sockaddr has link-local ones, too, but nobody can bind them so.
+                # go-sockaddr includes link-local addresses, but they cannot be bound as
+                # is.
                 plain = [one for one in found if not one.ip.ip.is_link_local]
                 return _addresses(plain, True)
             return _addresses(_sort(_forwardable(found), "type,size"), False)
         if name in _FILTERS:
             _expect(name, arguments, 3)
-            made = _include(
+            selected = _include(
                 _list(name, arguments[2]),
                 _text(name, arguments[0]),
                 _text(name, arguments[1]),
                 keep=name == "include",
             )
-            return made
+            return selected
         return _transform(name, arguments)
 
 
@@ -242,7 +243,7 @@ def _attribute(one: Interface, selector: str) -> str:
         raise SockaddrError(f"error calling attr: {error}") from None
 
 
-# -- where lists come from ---------------------------------------------------------
+# -- interface sources
 
 
 def _default(found: Sequence[Interface]) -> Value:
@@ -280,7 +281,7 @@ _SOURCES: dict[str, Callable[[Sequence[Interface]], Value]] = {
 _FILTERS = ("include", "exclude")
 
 
-# -- filters and orders --------------------------------------------------------------
+# -- filtering and sorting
 
 
 def _include(
@@ -339,9 +340,10 @@ def _has_type(one: Interface, kind: str) -> bool:
 
 
 def _flag_test(names: Sequence[str]) -> Callable[[Interface], bool]:
-    """Ask for all flags that an interface has, or for one that its address has.
+    """Return a test for having all given interface flags, or any given address flag.
 
-    So ``up|forwardable`` takes all that are up, and what can be forwarded besides.
+    So ``up|forwardable`` selects the interfaces that are up, plus forwardable
+    addresses.
     """
     of_interface = [name for name in names if name in FLAGS or name == "down"]
     of_address = [_ADDRESS_FLAGS[name] for name in names if name in _ADDRESS_FLAGS]
@@ -381,7 +383,7 @@ _KEYS: dict[str, Callable[[Interface], tuple[int, ...] | str]] = {
     "name": lambda one: one.name,
     "port": lambda _: (0,),
     "private": lambda one: (0 if _is_private(one) else 1,),
-    "size": lambda one: (one.prefix,),  # the largest network first
+    "size": lambda one: (one.prefix,),  # Largest network first.
     "type": lambda one: (one.ip.version,),
 }
 
@@ -398,7 +400,7 @@ def _sort(found: Sequence[Interface], order: str) -> list[Interface]:
             raise SockaddrError(f'unsupported sort type: "{word}"')
         result.sort(key=key, reverse=word.startswith("-"))
         if word.lstrip("+-") in ("address", "size"):
-            # Numbers of IPv6 are not to be compared with those of IPv4.
+            # IPv4 and IPv6 values are not comparable, so keep the families apart.
             result.sort(key=lambda one: one.ip.version)
     return result
 

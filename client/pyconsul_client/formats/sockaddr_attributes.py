@@ -1,4 +1,4 @@
-"""What address templates know of one address: attributes, sums, RFC blocks."""
+"""Per-address operations of address templates: attributes, arithmetic, RFC blocks."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ _LOCAL = (
     "2001:db8::/32",
     "fe80::/10",
 )
-"""What no router forwards, by RFC 6890."""
+"""The networks that routers do not forward, according to RFC 6890."""
 
 
 @lru_cache(maxsize=1)
@@ -98,13 +98,13 @@ def _local_networks() -> Sequence[Network]:
 
 
 def is_forwardable(ip: Ip) -> bool:
-    """Say whether packets to an address may leave its network."""
+    """Return whether routers can forward packets to this address."""
     return not any(ip.ip in block for block in _local_networks())
 
 
 @lru_cache(maxsize=64)
 def rfc_networks(number: str) -> Sequence[Network]:
-    """Return the blocks an RFC sets apart; raises ``ValueError``."""
+    """Return the address blocks that an RFC reserves; ``ValueError`` if unknown."""
     blocks = _RFC.get(number)
     if blocks is None:
         raise ValueError(f"unsupported RFC {number}")
@@ -112,7 +112,7 @@ def rfc_networks(number: str) -> Sequence[Network]:
 
 
 def attribute(ip: Ip, name: str) -> str:
-    """Return an attribute as text; raises ``ValueError`` for an unknown one."""
+    """Return the named attribute of an address; raise ``ValueError`` if unknown."""
     number = int(ip.ip)
     network = ip.network
     first, last = _usable(network)
@@ -170,11 +170,14 @@ def _usable(
 
 
 def math(ip: Ip, operation: str, amount: str) -> tuple[str, int]:
-    """Return address and prefix after ``address``, ``network`` or ``mask`` maths.
+    """Apply a ``math`` operation; return the new address and prefix length.
 
-    ``address +N`` moves the address; ``network +N`` counts from the start of its
-    network and ``-N`` from the end; ``mask`` gives its network of N bits, or of
-    that many bits more or fewer. Raises ``ValueError``.
+    - ``address +N`` adds to the address.
+    - ``network +N`` counts from the start of the network, and ``-N`` from its end.
+    - ``mask N`` returns the network with an N-bit prefix; ``+N`` and ``-N`` are
+      relative.
+
+    Raises ``ValueError`` for an invalid operation or an out-of-range result.
     """
     try:
         count = int(amount)
@@ -191,7 +194,7 @@ def math(ip: Ip, operation: str, amount: str) -> tuple[str, int]:
         case "mask":
             prefix = network.prefixlen + count if signed else count
             if not 0 <= prefix <= ip.max_prefixlen:
-                raise ValueError(f"no mask has {prefix} bits")
+                raise ValueError(f"a mask cannot have {prefix} bits")
             wide = ipaddress.ip_network(f"{ip.ip}/{prefix}", strict=False)
             return str(wide.network_address), prefix
         case _:

@@ -1,8 +1,8 @@
-"""YAML text of JSON-like data as ``yaml.v2`` lays it out, written by PyYAML.
+"""Write JSON-like data as YAML in the layout of Go's ``yaml.v2``, using PyYAML.
 
-PyYAML's libyaml, of which Go's emitter is a translation, chooses quotes and folds
-lines. Here is what Go decides before: the order of keys, and which texts would be
-read as another type.
+libyaml, from which Go's emitter is derived, chooses the quotes and folds the lines.
+This module reproduces Go's earlier decisions: the key order, and which strings must be
+quoted so that they are not read as another type.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ _BINARY = "tag:yaml.org,2002:binary"
 
 
 class Ordered(dict[str, Any]):
-    """A map whose keys keep their order."""
+    """A dict whose keys ``to_yaml`` writes in insertion order instead of sorted."""
 
 
 def to_yaml(value: Any) -> str:
-    """Return YAML without a final newline; keys sorted, texts quoted if needed.
+    """Encode a value as YAML with sorted keys and no trailing newline.
 
-    Raises ``ValueError`` for data that is nested too deeply.
+    Raises ``ValueError`` if the data is nested too deeply.
     """
-    # Template engines have this function in their tables and rarely call it.
+    # Imported late: template engines register this function but rarely call it.
     import yaml
     from yaml import events
 
@@ -99,7 +99,7 @@ def _plain(value: Any) -> str:
 
 
 def _is_other_type(text: str) -> bool:
-    """Return whether a text, written plainly, would be no string."""
+    """Return whether YAML would read this string, unquoted, as a different type."""
     if _OTHER_TYPES.fullmatch(text):
         return True
     if text[0] not in "+-.0123456789":
@@ -108,7 +108,7 @@ def _is_other_type(text: str) -> bool:
 
 
 def _compared(a: str, b: str) -> int:
-    """Compare keys: letters after all else, numbers by their value."""
+    """Compare keys in natural order: letters sort last, and numbers by value."""
     for at, (left, right) in enumerate(zip(a, b, strict=False)):
         if left == right:
             continue
@@ -118,7 +118,7 @@ def _compared(a: str, b: str) -> int:
             return -1 if left < right else 1
         first = second = 0
         if "0" in (left, right):
-            # Behind a digit that is not 0, zeros count.
+            # Zeros are significant after a nonzero digit.
             digits = re.search(r"[0-9]*\Z", a[:at])
             if digits is not None and digits[0].strip("0"):
                 first = second = 1
@@ -134,6 +134,6 @@ def _compared(a: str, b: str) -> int:
 
 
 def _digits(text: str, at: int) -> str:
-    """Return the digits of a text from a place on, few enough to be a number."""
+    """Return the run of digits at offset ``at``, limited to 1000 digits."""
     found = re.compile(r"[0-9]{0,1000}").match(text, at)
     return found[0] if found else ""

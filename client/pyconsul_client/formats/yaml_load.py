@@ -1,8 +1,8 @@
-"""YAML as Go's ``yaml.v2`` reads it, taken apart by PyYAML.
+"""Read YAML as Go's ``yaml.v2`` does, using PyYAML's event parser.
 
-PyYAML gives the events; what a scalar means is decided here, as Go and Python
-disagree on numbers, and no tag makes more than plain data. What an alias stands
-for counts each time: a few lines of them can mean a billion values.
+Scalars are resolved here, because Go and Python disagree about numbers. Tags only ever
+produce plain data. Each use of an alias counts toward the size limit, because a few
+lines of aliases can expand to a billion values.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ _TYPES: dict[str, Any] = {
 
 
 class YamlError(ValueError):
-    """A text that is no such YAML; the words are Go's, with the line."""
+    """The text is not valid YAML; the message matches Go's and gives the line."""
 
 
 def parse_yaml(text: str, read: Callable[[ScalarEvent], Any] | None = None) -> Any:
-    """Return the value of a YAML text's first document, ``{}`` for an empty one.
+    """Parse the first document of a YAML text; an empty document gives ``{}``.
 
-    ``read`` makes the value of what is no list or map, instead of :func:`scalar`.
-    Raises YamlError.
+    ``read`` converts each scalar, in place of :func:`scalar`. Raises YamlError if the
+    text is invalid.
     """
     try:
         value = _Reader(text, read or scalar).document()
@@ -73,15 +73,15 @@ def _error(mark: Any, what: str | None) -> YamlError:
 
 
 class _Reader:
-    """Makes values of the events of one document."""
+    """Builds Python values from the parser events of one YAML document."""
 
     def __init__(self, text: str, read: Callable[[ScalarEvent], Any]) -> None:
         self._scalar = read
-        # Without libyaml, PyYAML's own parser does the same, more slowly.
+        # Without libyaml, fall back to PyYAML's slower pure-Python parser.
         loader = getattr(yaml, "CLoader", yaml.SafeLoader)
         self._events: Iterator[Any] = cast("Any", yaml).parse(text, loader)
         self._anchors: dict[str, tuple[Any, int, int]] = {}
-        """Each with its value, the number of nodes in it, and its levels."""
+        """Each anchor's value, node count and nesting depth."""
         self._nodes = 0
         self._deepest = 0
 
@@ -133,7 +133,7 @@ class _Reader:
         merged: list[Any] = []
         while not isinstance(event := next(self._events), MappingEndEvent):
             if not isinstance(event, ScalarEvent):
-                raise _error(event.start_mark, "invalid map key: not a text")
+                raise _error(event.start_mark, "invalid map key: not a scalar")
             key: str = event.value
             value = self._node(next(self._events), depth)
             if key == "<<" and event.implicit[0]:
@@ -151,7 +151,7 @@ class _Reader:
 
 
 def scalar(event: Any) -> Any:
-    """Return what a single value stands for."""
+    """Convert a YAML scalar event to a Python value, honouring its tag."""
     text: str = event.value
     if event.implicit[0]:
         return _plain(text)
@@ -171,7 +171,7 @@ def scalar(event: Any) -> Any:
 
 
 def _plain(text: str) -> Any:
-    """Return what a text without quotes stands for."""
+    """Resolve an unquoted scalar to null, a boolean, a number or a string."""
     if text in _WORDS:
         return _WORDS[text]
     if not (text[0].isdigit() or text[0] in "+-."):

@@ -1,1 +1,1 @@
-"""HTTP/1.1 connections behind ``transport.py``."""
+"""The HTTP/1.1 connections that ``transport.py`` uses."""

@@ -1,4 +1,4 @@
-"""A kept connection over any anyio stream: for trio, and streams of one's own."""
+"""A keep-alive HTTP connection over an anyio stream, for trio and custom streams."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class _StreamExchange:
-    """What ``fast.Exchange`` does, over a stream."""
+    """The anyio equivalent of ``asyncio_connection.Exchange``."""
 
     __slots__ = ("_stream", "is_open")
 
@@ -29,19 +29,19 @@ class _StreamExchange:
         self._stream = stream
         self.is_open = True
 
-    async def ask(self, question: bytes, reader: ResponseParser) -> None:
+    async def ask(self, request: bytes, reader: ResponseParser) -> None:
         try:
-            await self._exchange(question, reader)
+            await self._exchange(request, reader)
         finally:
             reader.close()
         if not reader.is_reusable:
             await self.aclose()
 
-    async def _exchange(self, question: bytes, reader: ResponseParser) -> None:
+    async def _exchange(self, request: bytes, reader: ResponseParser) -> None:
         try:
-            await self._stream.send(question)
+            await self._stream.send(request)
         except (anyio.BrokenResourceError, anyio.ClosedResourceError):
-            # A server that turns us away answers before it reads.
+            # A server that rejects the connection can respond before it reads.
             pass
         while not reader.is_whole:
             try:
@@ -57,7 +57,7 @@ class _StreamExchange:
 
 
 class Connection(KeepAliveConnection):
-    """Asks one question at a time; ``connect`` gives a stream when one is needed."""
+    """A keep-alive connection that opens its stream with ``connect`` when needed."""
 
     __slots__ = ("_connect",)
 
@@ -84,7 +84,7 @@ class Connection(KeepAliveConnection):
 def stream_connector(
     options: Options, tls: Callable[[], ssl.SSLContext]
 ) -> Callable[[], Awaitable[ByteStream]]:
-    """Return what ``fast.connector`` does, for anyio's streams."""
+    """Return a function that opens an anyio stream to the agent."""
 
     async def connect() -> ByteStream:
         if options.socket_path:
@@ -96,7 +96,8 @@ def stream_connector(
             options.port,
             ssl_context=tls(),
             tls_hostname=options.server_name or options.host,
-            # HTTP frames its messages: no need to wait for a close_notify.
+            # HTTP frames its own messages, so there is no need to wait for
+            # close_notify.
             tls_standard_compatible=False,
         )
 

@@ -1,9 +1,9 @@
-"""HTTP/1.1 on asyncio and httptools, where many requests have to be cheap.
+"""A low-overhead HTTP/1.1 client on asyncio and httptools.
 
-``ResponseParser`` turns the bytes of an answer into its parts, without I/O;
-``Exchange`` is the socket's side, and all that a check needs. ``FastConnection``
-keeps a connection and asks one question at a time: views, replication. Ordinary
-calls go by httpx, those of short commands by ``oneshot``.
+``ResponseParser`` is the sans-IO response parser. ``Exchange`` is the socket protocol,
+which is all that a health check needs. ``FastConnection`` adds keep-alive and sends one
+request at a time, for views and replication. Ordinary API calls use httpx, and
+short-lived commands use ``oneshot``.
 """
 
 from __future__ import annotations
@@ -42,26 +42,26 @@ _TARGET = re.compile(r"/[!-~]*")
 _FRAMING = frozenset(("content-length", "transfer-encoding"))
 _MAX_NAMES = 64
 _names: dict[bytes, str] = {}
-"""Names of headers as they came, in lower case: an agent's are always the same."""
+"""Cache of lowercased header names; an agent always sends the same few."""
 
 T = TypeVar("T")
 
 Connect = Callable[[Callable[[], asyncio.BaseProtocol]], Awaitable[object]]
-"""Connects a protocol made by the factory."""
+"""A function that opens a connection for the protocol that a factory creates."""
 
 
 class ResponseParser:
-    """One answer as it comes: bytes in by ``feed``, an end of them by ``end``.
+    """Incremental parser for one HTTP response: call ``feed``, and ``end`` at EOF.
 
-    With ``tail`` only that many bytes of the body's end are kept, and the answer
-    counts from its head on: a body over ``max_body`` or cut short ends it. Else
-    both are errors.
+    By default, a truncated body or a body over ``max_body`` is an error. With ``tail``,
+    only the last ``tail`` bytes of the body are kept, and either condition simply
+    completes the response.
     """
 
     __slots__ = (
+        "_buffered_size",
         "_head_size",
         "_is_framed",
-        "_kept_size",
         "_max_body",
         "_max_head",
         "_parser",
@@ -85,35 +85,38 @@ class ResponseParser:
         max_head: int = MAX_HEAD,
         takes_body: bool = True,
     ) -> None:
-        """``takes_body`` is false for the answer to ``HEAD``."""
+        """Create a parser; pass ``takes_body=False`` for a response to ``HEAD``."""
         self._parser: Any = httptools.HttpResponseParser(self)
         self._tail = tail
         self._max_body = max_body
         self._max_head = max_head
         self._takes_body = takes_body
         self._parts: list[bytes] = []
-        self._received = self._head_size = self._kept_size = 0
+        self._received = self._head_size = self._buffered_size = 0
         self._is_framed = False
         self.status = 0
-        """0 until the head is complete."""
+        """The status code, or 0 until the headers are complete."""
         self.reason = ""
         self.headers: dict[str, str] = {}
-        """Names are in lower case."""
+        """The response headers, with lowercase names."""
         self.size = 0
-        """Bytes of the body so far, kept or not."""
+        """The number of body bytes received so far, including discarded bytes."""
         self.is_whole = False
         self.is_reusable = False
-        """Whether the connection can carry another question."""
+        """Whether the connection can be used for another request."""
 
     @property
     def body(self) -> bytes:
-        """The body, or as much of its end as was asked for."""
+        """The response body, or its last ``tail`` bytes if ``tail`` is set."""
         parts = self._parts
         body = parts[0] if len(parts) == 1 else b"".join(parts)
         return body[-self._tail :] if self._tail else body
 
     def feed(self, data: bytes | memoryview) -> bool:
-        """Take bytes; return whether the answer is whole. Raises ProtocolError."""
+        """Parse more bytes; return whether the response is complete.
+
+        Raises ProtocolError if the response is malformed or too large.
+        """
         self._received += len(data)
         try:
             self._parser.feed_data(data)
@@ -122,7 +125,7 @@ class ResponseParser:
         except httptools.HttpParserError as error:
             if not self.is_whole:
                 raise ProtocolError(f"malformed HTTP response: {error}") from error
-            # Nobody asked for more: it could pass for the next answer.
+            # Unsolicited extra bytes could be mistaken for the next response.
             self.is_reusable = False
         if self._head_size > self._max_head or (
             not self.status and self._received > self._max_head
@@ -132,12 +135,14 @@ class ResponseParser:
             )
         if self.size > self._max_body:
             if not self._tail:
-                raise ProtocolError(f"an answer over {self._max_body} bytes")
+                raise ProtocolError(
+                    f"the response is larger than {self._max_body} bytes"
+                )
             self.is_whole, self.is_reusable = True, False
         return self.is_whole
 
     def end(self, error: OSError | None) -> None:
-        """Take note that no more bytes come; raises TransportError unless whole."""
+        """Handle EOF; raise TransportError unless EOF completes the response."""
         if not self._received:
             raise UnansweredError(f"read: {reason_of(error)}" if error else "EOF")
         if self.status and (self._tail or self._is_ended_by(error)):
@@ -148,30 +153,32 @@ class ResponseParser:
             raise ProtocolError("unexpected EOF")
 
     def close(self) -> None:
-        """Read no more: with its parser it is a cycle, which would live on."""
+        """Release the httptools parser, which forms a reference cycle with this
+        object.
+        """
         self._parser = None
 
     def _is_ended_by(self, error: OSError | None) -> bool:
-        """Whether the end of the connection may be the end of the answer."""
+        """Return whether this close of the connection validly ends the response."""
         if error is None:
             return not self._is_framed
-        # The limiter does not read the question: its bare 429 ends in a reset.
+        # The connection limiter sends a bare 429 without reading, which causes a reset.
         return self.status == 429 and not self._parts
 
     # --- httptools' callbacks
 
     def on_message_begin(self) -> None:
-        """End the parsing when an answer follows that nobody asked for."""
+        """Stop parsing if a second, unsolicited response begins."""
         if self.is_whole:
-            raise ValueError("a second answer")
+            raise ValueError("unexpected second response")
 
     def on_status(self, reason: bytes) -> None:
-        """Take a piece of the reason."""
+        """Append a fragment of the status line's reason phrase."""
         self._head_size += len(reason)
         self.reason += reason.decode("latin-1")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Take a header."""
+        """Store a header; the first value of a repeated header wins."""
         self._head_size += len(name) + len(value)
         key = _names.get(name)
         if key is None:
@@ -183,7 +190,7 @@ class ResponseParser:
         self.headers.setdefault(key, value.decode("latin-1"))
 
     def on_headers_complete(self) -> None:
-        """Take the status; an interim answer is forgotten."""
+        """Store the status code, or discard an interim (1xx) response."""
         status = self._parser.get_status_code()
         if status < 200 and status != 101:
             self.headers, self.reason, self._is_framed = {}, "", False
@@ -192,27 +199,27 @@ class ResponseParser:
         self.is_whole = not self._takes_body
 
     def on_body(self, body: bytes) -> None:
-        """Take a part of the body."""
+        """Store a chunk of the body, dropping old chunks if only the tail is kept."""
         self.size += len(body)
         parts = self._parts
         parts.append(body)
         if self._tail:
-            self._kept_size += len(body)
-            while self._kept_size - len(parts[0]) >= self._tail:
-                self._kept_size -= len(parts.pop(0))
+            self._buffered_size += len(body)
+            while self._buffered_size - len(parts[0]) >= self._tail:
+                self._buffered_size -= len(parts.pop(0))
 
     def on_message_complete(self) -> None:
-        """The answer is whole, unless it was an interim one."""
+        """Mark the response as complete, unless it was an interim (1xx) response."""
         if self.status:
             self.is_whole = True
             self.is_reusable = self._parser.should_keep_alive()
 
 
 class _Buffer(threading.local):
-    """Where a thread's connections receive, one after the other.
+    """A receive buffer that all connections of a thread share.
 
-    asyncio's own way is 256 KiB anew for each read, which can take longer than
-    all the rest of a small answer.
+    By default, asyncio allocates 256 KiB for each read, which can take longer than
+    processing a small response.
     """
 
     def __init__(self) -> None:
@@ -223,24 +230,27 @@ _buffer = _Buffer()
 
 
 class Exchange(asyncio.BufferedProtocol):
-    """One connection; ``ask`` fills a reader with the answer to a request."""
+    """An asyncio protocol for one connection; ``ask`` performs one request on it."""
 
     __slots__ = ("_done", "_early", "_reader", "_transport")
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._early: bytes | None = b""
-        """What came before the first question: who turns us away does not read."""
+        """Bytes received before the first request, such as an immediate rejection."""
         self._reader: ResponseParser | None = None
         self._done: asyncio.Future[None] | None = None
 
     @property
     def is_open(self) -> bool:
-        """Whether another question may be asked."""
+        """Whether the connection can be used for another request."""
         return self._transport is not None and not self._transport.is_closing()
 
-    async def ask(self, question: bytes, reader: ResponseParser) -> None:
-        """Send a request and read its answer; raises TransportError."""
+    async def ask(self, request: bytes, reader: ResponseParser) -> None:
+        """Send a request and parse its response into ``reader``.
+
+        Raises TransportError if the connection fails or the response is invalid.
+        """
         early, self._early = self._early, None
         try:
             if early and reader.feed(early):
@@ -250,7 +260,7 @@ class Exchange(asyncio.BufferedProtocol):
             else:
                 self._reader = reader
                 self._done = asyncio.get_running_loop().create_future()
-                self._transport.write(question)
+                self._transport.write(request)
                 await self._done
         finally:
             self._reader = self._done = None
@@ -259,34 +269,36 @@ class Exchange(asyncio.BufferedProtocol):
                 self.close()
 
     def close(self) -> None:
-        """Close without ceremony."""
+        """Abort the connection without flushing or a TLS shutdown."""
         if self._transport is not None:
             self._transport.abort()
 
     async def aclose(self) -> None:
-        """Close; never waits."""
+        """Abort the connection; this never blocks."""
         self.close()
 
     # --- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport."""
-        # Not an assertion: uvloop's transports are no subclass.
+        """Store the transport of the new connection."""
+        # A cast, not an assertion: uvloop's transports are not subclasses.
         self._transport = cast("asyncio.Transport", transport)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where to put what comes; ``buffer_updated`` follows at once."""
+        """Return the shared receive buffer; ``buffer_updated`` consumes it
+        immediately.
+        """
         return _buffer.view
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Read a piece of the answer."""
+        """Pass the received bytes to the parser of the pending response."""
         data = _buffer.view[:nbytes]
         reader, done = self._reader, self._done
         if reader is None or done is None or done.done():
             if self._early is not None and len(self._early) < MAX_HEAD:
                 self._early += data
             else:
-                # Nobody asked: it could pass for the next answer.
+                # Unsolicited bytes could be mistaken for the next response.
                 self.close()
             return
         try:
@@ -296,7 +308,7 @@ class Exchange(asyncio.BufferedProtocol):
             done.set_exception(error)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the answer, or all hope for it."""
+        """Complete or fail the pending response when the connection closes."""
         self._transport = None
         reader, done = self._reader, self._done
         if reader is None or done is None or done.done():
@@ -309,94 +321,99 @@ class Exchange(asyncio.BufferedProtocol):
 
 
 class Asking(Protocol):
-    """An open connection as kept connections use it: an ``Exchange``, or like one."""
+    """The interface of an open connection that ``KeepAliveConnection`` requires."""
 
     @property
     def is_open(self) -> bool:
-        """Whether another question may be asked."""
+        """Whether the connection can be used for another request."""
         ...
 
-    async def ask(self, question: bytes, reader: ResponseParser) -> None:
-        """Send a request and read its answer; raises TransportError."""
+    async def ask(self, request: bytes, reader: ResponseParser) -> None:
+        """Send a request and parse its response into ``reader``.
+
+        Raises TransportError if the connection fails or the response is invalid.
+        """
         ...
 
     async def aclose(self) -> None:
-        """Close without ceremony; safe under cancellation."""
+        """Abort the connection; this is safe to call during cancellation."""
         ...
 
 
 class KeepAliveConnection(ABC):
-    """Asks one question at a time; connects when first used.
+    """An HTTP connection that opens on first use and sends one request at a time.
 
-    A request that fails on a used connection before the first byte of an answer
-    is sent once more on a new one: the server may have closed it meanwhile.
+    If a reused connection fails before the first response byte, the request is retried
+    once on a new connection, because the server might have closed the idle one.
     """
 
     __slots__ = ("_exchange", "_headers", "max_body")
 
     def __init__(self, headers: Callable[[], bytes], max_body: int) -> None:
-        """``headers`` gives the lines that each request has."""
+        """Create the connection; ``headers`` returns each request's header lines."""
         self._headers = headers
         self._exchange: Asking | None = None
         self.max_body = max_body
 
     @abstractmethod
     async def _open(self) -> Asking:
-        """Connect; raises OSError."""
+        """Open a new connection; raise OSError on failure."""
 
     @abstractmethod
     async def _within(self, seconds: float, step: Coroutine[Any, Any, T]) -> T:
-        """Return what a step gives; raises TimeoutError after some seconds."""
+        """Await ``step`` and return its result; raise TimeoutError after
+        ``seconds``.
+        """
 
     @property
     def is_open(self) -> bool:
-        """Whether a connection is held."""
+        """Whether the underlying connection is currently open."""
         return self._exchange is not None and self._exchange.is_open
 
     async def get(self, target: str, within: float) -> Response:
-        """Return the answer to ``GET target``; see ``ask``."""
+        """Send ``GET target`` and return the response, with the errors of ``ask``."""
         return await self.ask("GET", target, within)
 
     async def ask(
         self, method: str, target: str, within: float, body: bytes | None = None
     ) -> Response:
-        """Return the answer to a request; ``within`` is in seconds, for all of it.
+        """Send a request and return the response; ``within`` is the timeout in seconds.
 
-        Raises TransportError; ConnectionRefusedByLimitError when a new
-        connection was turned away. After any error, cancellation included, the
-        connection is closed and the next call opens another.
+        Raises TransportError on failure, or ConnectionRefusedByLimitError if the agent
+        rejects a new connection. Any error, including cancellation, closes the
+        connection, and the next call opens a new one.
         """
         if _TARGET.fullmatch(target) is None:
             raise ProtocolError("malformed HTTP: illegal target characters")
-        question = f"{method} {target} HTTP/1.1\r\n".encode("ascii") + self._headers()
+        request = f"{method} {target} HTTP/1.1\r\n".encode("ascii") + self._headers()
         if body is None:
-            question += b"\r\n"
+            request += b"\r\n"
         else:
-            question += b"Content-Length: %d\r\n\r\n" % len(body) + body
+            request += b"Content-Length: %d\r\n\r\n" % len(body) + body
         try:
-            return await self._within(within, self._answer(question))
+            return await self._within(within, self._round_trip(request))
         except TimeoutError as error:
-            raise TransportError(f"no answer within {within:g} s") from error
+            raise TransportError(f"no response within {within:g} s") from error
 
-    async def _answer(self, question: bytes) -> Response:
+    async def _round_trip(self, request: bytes) -> Response:
         fresh = not self.is_open
         try:
             reader = ResponseParser(max_body=self.max_body)
             try:
-                await (await self._opened()).ask(question, reader)
+                await (await self._opened()).ask(request, reader)
             except UnansweredError:
                 if fresh:
                     raise
                 await self.aclose()
                 fresh = True
                 reader = ResponseParser(max_body=self.max_body)
-                await (await self._opened()).ask(question, reader)
+                await (await self._opened()).ask(request, reader)
             response = Response(reader.status, reader.headers, reader.body)
             if fresh and of_the_limiter(response):
                 raise ConnectionRefusedByLimitError("too many concurrent connections")
         except UnansweredError as error:
             await self.aclose()
-            text = f"the connection was closed without an answer: {error}"
+            text = f"the connection was closed without a response: {error}"
             raise UnansweredError(text) from error
         except BaseException:
             await self.aclose()
@@ -411,7 +428,7 @@ class KeepAliveConnection(ABC):
         except TimeoutError as error:
             raise TransportError("connecting timed out") from error
         except OSError as error:
-            # The numbers of TLS errors are OpenSSL's, and their texts for people.
+            # A TLS error's errno is OpenSSL's, not the system's, so use its message.
             tls = getattr(error, "verify_message", "") or getattr(error, "reason", "")
             text = f"TLS: {tls}" if tls else reason_of(error)
             raise TransportError(f"cannot connect: {text}") from error
@@ -419,14 +436,14 @@ class KeepAliveConnection(ABC):
         return exchange
 
     async def aclose(self) -> None:
-        """Close without ceremony; safe under cancellation."""
+        """Abort the connection; this is safe to call during cancellation."""
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             await exchange.aclose()
 
 
 class FastConnection(KeepAliveConnection):
-    """A kept connection on asyncio."""
+    """The asyncio implementation of ``KeepAliveConnection``."""
 
     __slots__ = ("_connect",)
 
@@ -445,7 +462,7 @@ class FastConnection(KeepAliveConnection):
         return exchange
 
     def close(self) -> None:
-        """Close at once, where nothing can be awaited."""
+        """Abort the connection synchronously, for callers that cannot await."""
         exchange, self._exchange = self._exchange, None
         if isinstance(exchange, Exchange):
             exchange.close()
@@ -456,7 +473,7 @@ class FastConnection(KeepAliveConnection):
 
 
 def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:
-    """Return what connects to the agent; ``tls`` gives a connection's context."""
+    """Return a function that connects to the agent; ``tls`` supplies the context."""
 
     async def connect(factory: Callable[[], asyncio.BaseProtocol]) -> object:
         loop = asyncio.get_running_loop()
@@ -473,7 +490,10 @@ def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:
 
 
 def header_lines(options: Options, agent: str) -> Callable[[], bytes]:
-    """Return what gives the headers of a request; ``agent`` names who asks."""
+    """Return a function that gives the encoded request headers, with the current token.
+
+    ``agent`` is the ``User-Agent`` value.
+    """
     known: tuple[str, bytes] | None = None
 
     def lines() -> bytes:

@@ -1,8 +1,8 @@
-"""First questions of many views, asked by a few workers; asyncio only.
+"""A small asyncio worker pool for the non-blocking requests of many views.
 
-A task and a timer for each of a thousand first questions would cost more than
-the questions. Here they wait in a queue; what an answer means is told to the
-one who asked in the worker's own turn.
+For a thousand initial requests, one task and timer each would cost more than the
+requests themselves. Instead, the requests are queued, and the workers call each
+request's callbacks directly.
 """
 
 from __future__ import annotations
@@ -17,52 +17,52 @@ from ..errors import ClientError
 from .responses import Response
 
 WORKERS = 7
-"""One fewer than the shared connections, so that no other fetch has to wait."""
+"""One fewer than the shared connections, so that other requests need not wait."""
 
 
 class FetchRequest(Protocol):
-    """A ``GET`` that is answered at once, and who wants to know."""
+    """A non-blocking ``GET`` request with callbacks for its outcome."""
 
     @property
     def target(self) -> str:
-        """The request target."""
+        """The URL path and query string to request."""
         ...
 
     @property
     def within(self) -> float:
-        """Seconds the answer may take."""
+        """The request timeout in seconds."""
         ...
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the answer still matters."""
+        """Whether the response is still needed; if not, the request is skipped."""
         ...
 
     def answered(self, response: Response) -> None:
-        """Take the answer; may not raise."""
+        """Handle the response. This must not raise."""
         ...
 
     def failed(self, error: ClientError) -> None:
-        """Take note that there is none; may not raise."""
+        """Handle a failed request. This must not raise."""
         ...
 
 
 Fetch = Callable[[str, float], Awaitable[Response]]
-"""Asks over a connection of the worker's own: target, seconds."""
+"""Sends a ``GET`` on a worker's connection, given the target and a timeout."""
 
 
 class FetchPool:
-    """The queue and its workers, who live while there is something to ask."""
+    """A queue of requests, served by workers that exit when the queue is empty."""
 
     def __init__(self, connected: Callable[[], AbstractAsyncContextManager[Fetch]]):
-        """``connected`` lends a shared connection."""
+        """Create the pool; ``connected`` borrows a shared connection for a worker."""
         self._connected = connected
         self._queue: deque[FetchRequest] = deque()
         self._workers: set[asyncio.Task[None]] = set()
 
-    def add(self, question: FetchRequest) -> None:
-        """Ask soon; the answer comes in a later turn of the loop."""
-        self._queue.append(question)
+    def add(self, request: FetchRequest) -> None:
+        """Queue a request; its callback runs in a later event loop iteration."""
+        self._queue.append(request)
         if len(self._workers) < WORKERS:
             worker = asyncio.get_running_loop().create_task(self._work())
             self._workers.add(worker)
@@ -71,21 +71,21 @@ class FetchPool:
     async def _work(self) -> None:
         async with self._connected() as fetch:
             while self._queue:
-                question = self._queue.popleft()
-                if not question.is_wanted:
+                request = self._queue.popleft()
+                if not request.is_wanted:
                     continue
                 try:
-                    response = await fetch(question.target, question.within)
+                    response = await fetch(request.target, request.within)
                 except ClientError as error:
-                    question.failed(error)
+                    request.failed(error)
                 else:
-                    question.answered(response)
+                    request.answered(response)
 
     async def aclose(self) -> None:
-        """Stop; what was not asked yet is forgotten."""
+        """Cancel the workers and discard the queued requests."""
         self._queue.clear()
         workers = list(self._workers)
         for worker in workers:
             worker.cancel()
-        if workers:  # There are none on trio, nor can asyncio be asked there.
+        if workers:  # On trio there are no workers, and asyncio must not be called.
             await asyncio.gather(*workers, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Responses, and what their status and headers mean. Pure."""
+"""Sans-IO helpers that interpret the status and headers of HTTP responses."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from ..errors import ApiError, ProtocolError
 from ..limits import Limit
 
 MAX_BODY = Limit(256 * 1024 * 1024, "client_body_bytes")
-"""An answer that the client library reads; a `ProtocolError`."""
+"""Bytes of a response body that the client library reads; a larger body raises
+`ProtocolError`.
+"""
 MAX_HEAD = 64 * 1024
-"""Bytes an answer's head may have."""
+"""Maximum size in bytes of a response's status line and headers."""
 CONNECT_TIMEOUT = 30.0
-"""Seconds for TCP and TLS together."""
+"""Timeout in seconds for the TCP connection and the TLS handshake together."""
 MAX_REDIRECTS = 5
 REDIRECTS = frozenset((301, 302, 307, 308))
 MAX_ERROR_TEXT = 4096
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):
-    """An answer; header names are in lower case."""
+    """An HTTP response, with lowercase header names."""
 
     status: int
     headers: Mapping[str, str]
@@ -30,23 +32,23 @@ class Response(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def index(self) -> int:
-        """``X-Consul-Index``, 0 when absent or malformed."""
+        """The ``X-Consul-Index`` header, or 0 if it is absent or malformed."""
         return _number(self.headers.get("x-consul-index", ""))
 
 
 class Freshness(msgspec.Struct, frozen=True, gc=False):
-    """The headers of an answer that say how far to trust it."""
+    """The response headers that show how up to date the data is."""
 
     index: int = 0
     last_contact: float = 0.0
-    """Seconds since the answering server heard from the leader."""
+    """Seconds since the responding server's last contact with the leader."""
     known_leader: bool = True
     content_hash: str = ""
-    """What to wait for a change of, where there is no index."""
+    """The hash to block on, for endpoints that use hash-based blocking."""
 
 
 def freshness_of(headers: Mapping[str, str]) -> Freshness:
-    """Return the freshness headers; absent ones count as fresh."""
+    """Parse the freshness headers; a response without them is treated as fresh."""
     return Freshness(
         _number(headers.get("x-consul-index", "")),
         _number(headers.get("x-consul-lastcontact", "")) / 1000,
@@ -56,7 +58,7 @@ def freshness_of(headers: Mapping[str, str]) -> Freshness:
 
 
 def error_of(response: Response) -> ApiError:
-    """Return the error that an unwelcome status is."""
+    """Convert an error response into an ApiError."""
     text = response.body[:MAX_ERROR_TEXT].decode(errors="replace").strip()
     after = response.headers.get("retry-after", "")
     seconds = float(after) if after.isascii() and after.isdecimal() else None
@@ -64,31 +66,33 @@ def error_of(response: Response) -> ApiError:
 
 
 def of_the_limiter(response: Response) -> bool:
-    """Whether it is a 429 that counts connections, not requests: bare, or saying so."""
+    """Return whether a response is a 429 from the connection limit, not a rate
+    limit.
+    """
     if response.status != 429:
         return False
     return not response.body or b"concurrent conn" in response.body
 
 
 def redirected(response: Response, base: str, target: str) -> str | None:
-    """Return the target a redirect names, ``None`` for any other answer.
+    """Return the request target of a redirect, or ``None`` for other responses.
 
-    Raises ProtocolError when it leads to another origin: a token must not follow.
+    Raises ProtocolError for a redirect to another origin, which could leak the token.
     """
     if response.status not in REDIRECTS:
         return None
     location = response.headers.get("location", "")
     if not location:
         return None
-    there = urlsplit(urljoin(base + target, location))
-    here = urlsplit(base)
-    if (there.scheme, there.netloc) != (here.scheme, here.netloc):
-        raise ProtocolError(f"redirected to another origin: {there.netloc}")
-    path = there.path or "/"
-    path = path.removeprefix(here.path) if here.path else path
-    return f"{path}?{there.query}" if there.query else path
+    destination = urlsplit(urljoin(base + target, location))
+    origin = urlsplit(base)
+    if (destination.scheme, destination.netloc) != (origin.scheme, origin.netloc):
+        raise ProtocolError(f"redirected to another origin: {destination.netloc}")
+    path = destination.path or "/"
+    path = path.removeprefix(origin.path) if origin.path else path
+    return f"{path}?{destination.query}" if destination.query else path
 
 
 def _number(text: str) -> int:
-    # 20 digits hold any unsigned 64-bit number.
+    # Any unsigned 64-bit number has at most 20 digits.
     return int(text) if text.isascii() and text.isdecimal() and len(text) <= 20 else 0

@@ -1,6 +1,6 @@
-"""The mesh for programs: who one is, who may connect, where services are.
+"""Native service mesh support: identity, authorization and upstream discovery.
 
-``names`` and ``intentions`` say what counts, ``routes`` where connections go; all
-three without input or output. ``identity`` keeps certificates fresh, and ``connect``
-is what programs use.
+``names`` (SPIFFE IDs), ``intentions`` (authorization) and ``routes`` (discovery chains)
+are sans-IO. ``identity`` keeps the certificates up to date, and ``connect`` is the API
+that applications use.
 """

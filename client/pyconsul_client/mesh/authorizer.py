@@ -1,7 +1,7 @@
-"""Who may connect to a service, from a copy of its intentions that stays fresh.
+"""Authorize connections to a service from a local, watched copy of its intentions.
 
-So a connection costs no question to the agent, and the answer is there while the
-agent is not.
+A connection therefore needs no request to the agent, and authorization keeps working
+while the agent is unreachable.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
     from .shared_queries import SharedQueries
 
 _RETRY_S = 1.0
-_NOBODY = "no-service-has-this-name"
+_UNUSED_SERVICE = "no-service-has-this-name"
 _MATCHED = "Matched "
 _BY_ACLS = "Default behavior configured by ACLs"
 
 
 class Intention(Record, frozen=True, kw_only=True):
-    """Whether ``source_name`` may connect to ``destination_name``."""
+    """A rule on whether ``source_name`` can connect to ``destination_name``."""
 
     source_ns: str = msgspec.field(name="SourceNS", default="")
     source_name: str = ""
@@ -47,48 +47,52 @@ class Intention(Record, frozen=True, kw_only=True):
     precedence: int = 0
 
 
-class _Answer(Record, frozen=True, kw_only=True):
+class _AuthorizeResponse(Record, frozen=True, kw_only=True):
     authorized: bool = False
     reason: str = ""
 
 
-_ANSWER = msgspec.json.Decoder(_Answer)
+_RESPONSE = msgspec.json.Decoder(_AuthorizeResponse)
 
 
 class IntentionAuthorizer:
-    """Decides about connections to a service; ``on_change`` tells of other rules."""
+    """Authorizes connections to one service.
+
+    The ``on_change`` callbacks run whenever the intentions or the default policy
+    change.
+    """
 
     def __init__(self, client: Client, followed: SharedQueries, service: str) -> None:
         self.service = service
         self.on_change: list[Callable[[], None]] = []
         self.changes = 0
-        """How often the rules have changed."""
+        """The number of times that the rules have changed."""
         self._client = client
-        self._followed = followed
+        self._queries = followed
         self._query = Query(
             "/v1/connect/intentions/match",
             (("by", "destination"), ("name", service)),
         )
         self._intentions: list[Intention] = []
         self._default = Default(allows=False, has_acls=True)
-        self._asking: asyncio.Task[None] | None = None
+        self._default_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Get the rules; raises ``ClientError``."""
-        await self._followed.first(self._query)
-        self._followed.follow(self._query, self._changed)
-        # Another answer meanwhile begins another question in place of this one.
-        while self._asking is not None and not self._asking.done():
-            await asyncio.wait([self._asking])
+        """Load the intentions and start watching them; raises ``ClientError``."""
+        await self._queries.first(self._query)
+        self._queries.follow(self._query, self._changed)
+        # An update during the wait replaces the task, so wait in a loop.
+        while self._default_task is not None and not self._default_task.done():
+            await asyncio.wait([self._default_task])
 
     def stop(self) -> None:
-        """Follow nothing any more."""
-        self._followed.leave(self._query, self._changed)
-        if self._asking is not None:
-            self._asking.cancel()
+        """Stop watching the intentions."""
+        self._queries.leave(self._query, self._changed)
+        if self._default_task is not None:
+            self._default_task.cancel()
 
     def decide(self, uri: str) -> Decision[Intention]:
-        """Decide about the owner of a certificate, whose chain has been checked."""
+        """Authorize a client by the SPIFFE URI of its already verified certificate."""
         try:
             name = caller(uri)
         except NotAServiceError as error:
@@ -96,28 +100,30 @@ class IntentionAuthorizer:
         return decide(self._intentions, name.service, self._default)
 
     def _changed(self) -> None:
-        answer = msgspec.convert(
-            self._followed.data(self._query) or {}, dict[str, list[Intention] | None]
+        result = msgspec.convert(
+            self._queries.data(self._query) or {}, dict[str, list[Intention] | None]
         )
-        self._intentions = answer.get(self.service) or []
-        if self._asking is not None:
-            self._asking.cancel()
-            self._asking = None
+        self._intentions = result.get(self.service) or []
+        if self._default_task is not None:
+            self._default_task.cancel()
+            self._default_task = None
         if not any(one.source_name == WILDCARD for one in self._intentions):
-            self._asking = asyncio.create_task(self._ask_default())
-        self._tell()
+            self._default_task = asyncio.create_task(self._fetch_default())
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self.changes += 1
         for changed in list(self.on_change):
             changed()
 
-    async def _ask_default(self) -> None:
-        """Learn what holds for services that no intention names.
+    async def _fetch_default(self) -> None:
+        """Fetch the default policy, which applies when no intention matches.
 
-        Only the agent knows; it is asked about one that there is not.
+        Only the agent knows it, so this authorizes a service name that does not exist.
         """
-        name = ServiceName(trust_domain="any", datacenter="any", service=_NOBODY)
+        name = ServiceName(
+            trust_domain="any", datacenter="any", service=_UNUSED_SERVICE
+        )
         body = msgspec.json.encode({"Target": self.service, "ClientCertURI": name.uri})
         while True:
             try:
@@ -125,14 +131,14 @@ class IntentionAuthorizer:
                     "POST", "/v1/agent/connect/authorize", body=body
                 )
                 if response.status == 200:
-                    answer = _ANSWER.decode(response.body)
-                    # The agent's own copy may still have an intention that is gone.
-                    if not answer.reason.startswith(_MATCHED):
+                    result = _RESPONSE.decode(response.body)
+                    # The agent's cache might still contain a deleted intention.
+                    if not result.reason.startswith(_MATCHED):
                         break
             except (ClientError, msgspec.MsgspecError):
-                pass  # what was known last holds
+                pass  # Keep the last known default.
             await asyncio.sleep(_RETRY_S)
-        default = Default(answer.authorized, has_acls=answer.reason == _BY_ACLS)
+        default = Default(result.authorized, has_acls=result.reason == _BY_ACLS)
         if default != self._default:
             self._default = default
-            self._tell()
+            self._notify()

@@ -1,4 +1,4 @@
-"""``client.connect``: connections of the mesh for programs without a proxy."""
+"""``client.connect``: service mesh connections for applications without a proxy."""
 
 from __future__ import annotations
 
@@ -23,31 +23,33 @@ if TYPE_CHECKING:
 
 
 class Connect:
-    """Connections of the service that the ``Client`` was told to be; on asyncio.
+    """Makes and accepts mesh connections as the ``Client``'s ``service``.
 
-    The certificate is fetched when it is first needed, and then kept fresh.
+    It requires asyncio. The leaf certificate is fetched on first use and then renewed
+    automatically.
     """
 
     def __init__(self, client: Client, service: str) -> None:
         self.service = service
         self._client = client
-        self._followed = SharedQueries(client)
+        self._queries = SharedQueries(client)
         self._identity: Identity | None = None
-        self._guard: IntentionAuthorizer | None = None
+        self._authorizer: IntentionAuthorizer | None = None
         self._upstreams: dict[tuple[str, str], Upstream] = {}
         self._starting = asyncio.Lock()
 
     async def aclose(self) -> None:
-        """Follow nothing any more; connections stay open."""
-        self._identity = self._guard = None
+        """Stop all background watches. Open connections are not closed."""
+        self._identity = self._authorizer = None
         self._upstreams.clear()
-        await self._followed.stop()
+        await self._queries.stop()
 
     @contextlib.asynccontextmanager
     async def dial(self, service: str, datacenter: str = "") -> AsyncGenerator[Stream]:
-        """Connect to a healthy instance of a service, for ``async with``.
+        """Connect to a healthy instance of a service; use it with ``async with``.
 
-        Raises ``ClientError``: nobody is there, or somebody else.
+        Raises ``ClientError`` if no instance is reachable, or if the peer's certificate
+        belongs to a different service.
         """
         stream, release = await self.open(service, datacenter)
         try:
@@ -61,7 +63,11 @@ class Connect:
     async def open(
         self, service: str, datacenter: str = ""
     ) -> tuple[Stream, Callable[[], None]]:
-        """Connect as ``dial`` does; call what stands beside the stream at its end."""
+        """Connect like ``dial``, but return the stream and a release function.
+
+        When you are done, close the stream and call the function, so that load
+        balancing stops counting the connection.
+        """
         identity = await self.identity()
         upstream = await self._upstream(identity, service, datacenter)
         problem: Exception | None = None
@@ -93,43 +99,48 @@ class Connect:
         raise TransportError(f"failed to dial {service}: {reason}") from problem
 
     def transport(self) -> MeshTransport:
-        """Return what httpx needs to speak to services by their names.
+        """Return an httpx transport that treats URL hosts as mesh service names.
 
-        ``httpx.AsyncClient(transport=client.connect.transport())``
+        Use it as ``httpx.AsyncClient(transport=client.connect.transport())``.
         """
         from .httpx_transport import MeshTransport
 
         return MeshTransport(self.open)
 
     async def identity(self) -> Identity:
-        """Return the certificates of the service; raises ``ClientError``."""
+        """Return the service's mesh certificates, fetching them on first use.
+
+        Raises ``ClientError`` if they cannot be fetched.
+        """
         async with self._starting:
             if self._identity is None:
                 if not self.service:
                     raise OptionsError(
-                        'say who connects: Client(service="web") is that service'
+                        "the client has no mesh identity: create it with "
+                        'Client(service="web")'
                     )
-                await self._followed.start()
-                identity = Identity(self._followed, self.service)
+                await self._queries.start()
+                identity = Identity(self._queries, self.service)
                 await identity.start()
                 self._identity = identity
             return self._identity
 
     async def server_context(self) -> ssl.SSLContext:
-        """Return what a server takes connections with, for ever: it stays fresh.
+        """Return a TLS context for a server, which follows certificate rotation.
 
-        Only who has a certificate of the mesh, and is allowed by the intentions,
-        gets through the handshake. Raises ``ClientError``.
+        The handshake succeeds only for clients that present a mesh certificate and that
+        the intentions allow. Raises ``ClientError`` if the certificate or the
+        intentions cannot be fetched.
         """
         from .server_context import FreshContext
 
         identity = await self.identity()
         async with self._starting:
-            if self._guard is None:
-                guard = IntentionAuthorizer(self._client, self._followed, self.service)
+            if self._authorizer is None:
+                guard = IntentionAuthorizer(self._client, self._queries, self.service)
                 await guard.start()
-                self._guard = guard
-        return FreshContext.of(identity, self._guard)
+                self._authorizer = guard
+        return FreshContext.of(identity, self._authorizer)
 
     async def _upstream(
         self, identity: Identity, service: str, datacenter: str
@@ -139,7 +150,7 @@ class Connect:
         if found is None:
             name = read_name(identity.uri)
             assert isinstance(name, ServiceName)
-            found = Upstream(self._followed, service, name.datacenter, datacenter)
+            found = Upstream(self._queries, service, name.datacenter, datacenter)
             await found.start()
             found = self._upstreams.setdefault(key, found)
         return found

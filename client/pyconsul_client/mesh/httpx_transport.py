@@ -1,4 +1,4 @@
-"""HTTP to services of the mesh by httpx: the host of a URL is a service's name."""
+"""An httpx transport for the service mesh, where a URL's host is a service name."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _READ = 1 << 16
 
 
 class MeshTransport(httpx.AsyncBaseTransport):
-    """Give it to ``httpx.AsyncClient``; connections are kept and used again."""
+    """A transport for ``httpx.AsyncClient`` that pools connections to mesh services."""
 
     def __init__(self, dial: Callable[[str], Awaitable[Opened]]) -> None:
         self._pool = httpcore.AsyncConnectionPool(network_backend=_Backend(dial))
@@ -32,10 +32,12 @@ class MeshTransport(httpx.AsyncBaseTransport):
         extensions: dict[str, Any] = {**request.extensions}
         if url.scheme != "http":
             raise httpx.UnsupportedProtocol(
-                f"http://{url.host}/ is enough: the mesh encrypts", request=request
+                f"use http://{url.host}/, because the mesh already encrypts the "
+                "connection",
+                request=request,
             )
         try:
-            answer = await self._pool.handle_async_request(
+            response = await self._pool.handle_async_request(
                 httpcore.Request(
                     request.method,
                     httpcore.URL(
@@ -56,10 +58,10 @@ class MeshTransport(httpx.AsyncBaseTransport):
         except (httpcore.NetworkError, httpcore.ProtocolError) as error:
             raise httpx.TransportError(str(error), request=request) from error
         return httpx.Response(
-            answer.status,
-            headers=answer.headers,
-            stream=_Body(answer),
-            extensions=cast("Any", answer).extensions,
+            response.status,
+            headers=response.headers,
+            stream=_Body(response),
+            extensions=cast("Any", response).extensions,
         )
 
     async def aclose(self) -> None:
@@ -68,15 +70,15 @@ class MeshTransport(httpx.AsyncBaseTransport):
 
 
 class _Body(httpx.AsyncByteStream):
-    def __init__(self, answer: httpcore.Response) -> None:
-        self._answer = answer
+    def __init__(self, response: httpcore.Response) -> None:
+        self._response = response
 
     async def __aiter__(self) -> AsyncGenerator[bytes]:
-        async for part in self._answer.aiter_stream():
+        async for part in self._response.aiter_stream():
             yield part
 
     async def aclose(self) -> None:
-        await self._answer.aclose()
+        await self._response.aclose()
 
 
 class _Backend(httpcore.AsyncNetworkBackend):
@@ -134,6 +136,6 @@ class _Network(httpcore.AsyncNetworkStream):
             self._stream.writer.close()
 
     def get_extra_info(self, info: str) -> Any:
-        if info == "is_readable":  # the other side has ended it
+        if info == "is_readable":  # True if the peer has closed the connection.
             return self._stream.reader.at_eof()
         return self._stream.writer.get_extra_info(info)

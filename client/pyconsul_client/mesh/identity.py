@@ -1,4 +1,4 @@
-"""The certificate of a service and whom it trusts, as contexts that stay fresh."""
+"""A service's leaf certificate and CA roots, as automatically updated TLS contexts."""
 
 from __future__ import annotations
 
@@ -18,55 +18,60 @@ ROOTS = Query("/v1/agent/connect/ca/roots")
 
 
 class PeerError(ClientError):
-    """Somebody showed a certificate of another service than was wanted."""
+    """The peer presented a certificate for a different service than expected."""
 
 
 class Identity:
-    """Follows the certificate of a service; new connections use the newest.
+    """Watches a service's leaf certificate and the CA roots, and builds TLS contexts.
 
-    Connections that are open stay so, whatever is renewed.
+    New connections use the latest certificates. Renewal does not affect open
+    connections.
     """
 
     def __init__(self, followed: SharedQueries, service: str) -> None:
         self.service = service
         self.uri = ""
-        """The service's own name in certificates."""
+        """The service's SPIFFE URI, as it appears in its certificate."""
         self.trust_domain = ""
         self.renewals = -1
-        """How often there were other certificates than at first."""
+        """The number of times that the certificate or the roots have been replaced."""
         self.on_change: list[Callable[[], None]] = []
-        self._followed = followed
+        self._queries = followed
         self._leaf = Query(f"/v1/agent/connect/ca/leaf/{service}")
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
 
     async def start(self) -> None:
-        """Get the first certificate; raises ``ClientError``."""
-        await self._followed.first(self._leaf)
-        await self._followed.first(ROOTS)
-        self._followed.follow(self._leaf, self._changed)
-        self._followed.follow(ROOTS, self._changed)
+        """Fetch the certificates and start watching them; raises ``ClientError``."""
+        await self._queries.first(self._leaf)
+        await self._queries.first(ROOTS)
+        self._queries.follow(self._leaf, self._changed)
+        self._queries.follow(ROOTS, self._changed)
 
     def stop(self) -> None:
-        """Follow nothing any more."""
-        self._followed.leave(self._leaf, self._changed)
-        self._followed.leave(ROOTS, self._changed)
+        """Stop watching the certificates."""
+        self._queries.leave(self._leaf, self._changed)
+        self._queries.leave(ROOTS, self._changed)
 
     @property
     def client(self) -> ssl.SSLContext:
-        """What connects; the peer's name is for ``check_peer`` to compare."""
-        assert self._client is not None, "used before its start"
+        """The TLS context for outgoing connections; verify peers with
+        ``check_peer``.
+        """
+        assert self._client is not None, "used before start()"
         return self._client
 
     @property
     def server(self) -> ssl.SSLContext:
-        """What takes connections, of who has a certificate of the mesh alone."""
-        assert self._server is not None, "used before its start"
+        """The TLS context for incoming connections, which requires a mesh
+        certificate.
+        """
+        assert self._server is not None, "used before start()"
         return self._server
 
     def _changed(self) -> None:
-        leaf = cast("dict[str, Any] | None", self._followed.data(self._leaf))
-        roots = cast("dict[str, Any] | None", self._followed.data(ROOTS))
+        leaf = cast("dict[str, Any] | None", self._queries.data(self._leaf))
+        roots = cast("dict[str, Any] | None", self._queries.data(ROOTS))
         if not leaf or not roots or not roots.get("Roots"):
             return
         trusted = "\n".join(root["RootCert"] for root in roots["Roots"])
@@ -86,30 +91,30 @@ class Identity:
 
 
 def settle(context: ssl.SSLContext) -> None:
-    """Set what all contexts of the mesh have in common."""
+    """Apply the TLS settings that all mesh contexts share."""
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # A root of the mesh may be below another: Vault's, say, below a company's.
+    # A mesh root can be an intermediate, such as a Vault CA under a company root.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    # The curve of the certificates, which everybody knows. What OpenSSL prefers by
-    # itself can be one that takes three times as long.
+    # Every peer supports the certificates' curve. OpenSSL's default choice can be three
+    # times slower.
     context.set_ecdh_curve("prime256v1")
-    # Who comes back is checked again: no tickets.
+    # Disable session tickets, so that every connection is verified again.
     context.options |= ssl.OP_NO_TICKET
     if context.protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0
 
 
 def peer_uri(peer: ssl.SSLObject | ssl.SSLSocket) -> str:
-    """Return the name in the certificate of who is there, ``""`` without one."""
+    """Return the peer certificate's URI SAN, or ``""`` unless it has exactly one."""
     names = (peer.getpeercert() or {}).get("subjectAltName", ())
     uris = [value for kind, value in cast("Any", names) if kind == "URI"]
     return uris[0] if len(uris) == 1 else ""
 
 
 def check_peer(uri: str, service: str, datacenter: str) -> None:
-    """Raise ``PeerError`` unless a certificate is that of the wanted service.
+    """Raise ``PeerError`` unless a SPIFFE URI identifies the expected service.
 
-    The trust domain is not compared: the roots have vouched for it.
+    The trust domain is not compared, because the chain was verified against the roots.
     """
     try:
         name = read_name(uri)

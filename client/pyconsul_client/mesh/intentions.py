@@ -1,4 +1,4 @@
-"""Which intention decides about a connection, for servers and proxies alike."""
+"""Sans-IO intention matching, shared by the servers and the proxies."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ NAMESPACE = "default"
 
 
 class Rule(Protocol):
-    """An intention, as far as it matters here."""
+    """The fields of an intention that authorization needs."""
 
     @property
     def source_ns(self) -> str:
-        """The namespace of who connects."""
+        """The namespace of the source service."""
         ...
 
     @property
     def source_name(self) -> str:
-        """Who connects; ``*`` for all."""
+        """The name of the source service, or ``*`` for any."""
         ...
 
     @property
     def destination_ns(self) -> str:
-        """The namespace of the service."""
+        """The namespace of the destination service."""
         ...
 
     @property
     def destination_name(self) -> str:
-        """The service; ``*`` for all."""
+        """The name of the destination service, or ``*`` for any."""
         ...
 
     @property
     def action(self) -> str:
-        """``allow`` or ``deny``."""
+        """The intention's action: ``allow`` or ``deny``."""
         ...
 
     @property
     def permissions(self) -> Sequence[object] | None:
-        """What is said of single requests instead."""
+        """The per-request (L7) permissions, which replace the action if present."""
         ...
 
     @property
     def precedence(self) -> int:
-        """How precise it is."""
+        """The intention's precedence; more specific intentions have higher values."""
         ...
 
 
@@ -57,7 +57,7 @@ R = TypeVar("R", bound=Rule)
 
 @dataclass(frozen=True, slots=True)
 class Default:
-    """What holds where no intention fits: the default policy of ACLs."""
+    """The ACL default policy, which applies when no intention matches."""
 
     allows: bool = True
     has_acls: bool = False
@@ -65,20 +65,20 @@ class Default:
 
 @dataclass(frozen=True, slots=True)
 class Decision(Generic[R]):
-    """Whether a connection is allowed, and why, in words for people."""
+    """Whether a connection is allowed, with a human-readable reason."""
 
     allowed: bool
     reason: str
     intention: R | None = None
-    """The one that decided; ``None``: the default did."""
+    """The intention that matched, or ``None`` if the default policy applied."""
 
 
 class NotAServiceError(ValueError):
-    """The certificate is none of a service; the text is Consul's."""
+    """A certificate does not identify a service; the message matches Consul's."""
 
 
 def decide(intentions: Iterable[R], source: str, default: Default) -> Decision[R]:
-    """Decide about a service by its name; the intentions in their order."""
+    """Authorize a source service; ``intentions`` must be in precedence order."""
     for one in intentions:
         if one.source_name in (source, WILDCARD):
             return Decision(allows(one), _reason(one), one)
@@ -88,12 +88,12 @@ def decide(intentions: Iterable[R], source: str, default: Default) -> Decision[R
 
 
 def caller(uri: str) -> ServiceName:
-    """Return whom a client's certificate names; raises ``NotAServiceError``."""
+    """Parse a client's SPIFFE URI; raise ``NotAServiceError`` unless a service's."""
     domain = uri.removeprefix("spiffe://")
-    # A trust domain alone is what authorities have.
-    is_authority = domain != uri and domain != "" and "/" not in domain
+    # A URI with only a trust domain identifies a CA.
+    is_ca = domain != uri and domain != "" and "/" not in domain
     try:
-        name = None if is_authority else read_name(uri)
+        name = None if is_ca else read_name(uri)
     except SpiffeError:
         raise NotAServiceError("ClientCertURI not a valid Connect identifier") from None
     if not isinstance(name, ServiceName):
@@ -102,17 +102,17 @@ def caller(uri: str) -> ServiceName:
 
 
 def allows(one: Rule) -> bool:
-    """Tell whether an intention allows connections as such."""
+    """Return whether an intention allows whole connections (L4, not L7)."""
     return one.action == ALLOW and not one.permissions
 
 
 def _reason(one: Rule) -> str:
-    layer, said = "L4", f"Action: {one.action.upper()}"
+    layer, detail = "L4", f"Action: {one.action.upper()}"
     if one.permissions:
-        layer, said = "L7", f"Permissions: {len(one.permissions)}"
+        layer, detail = "L7", f"Permissions: {len(one.permissions)}"
     source = f"{one.source_ns or NAMESPACE}/{one.source_name}"
     destination = f"{one.destination_ns or NAMESPACE}/{one.destination_name}"
     return (
         f"Matched {layer} intention: {source} => {destination}"
-        f" (Precedence: {one.precedence}, {said})"
+        f" (Precedence: {one.precedence}, {detail})"
     )

@@ -1,7 +1,7 @@
-"""Who a certificate is for: SPIFFE URIs, and the names made of them.
+"""SPIFFE URIs and certificate common names of services and agents.
 
-A trust domain is all that one root vouches for: ``CLUSTER_ID.consul``, whatever the
-domain of DNS is.
+The trust domain covers all certificates under one root. It is always
+``CLUSTER_ID.consul``, regardless of the configured DNS domain.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from urllib.parse import quote, unquote
 _SCHEME = "spiffe://"
 _SERVICE = re.compile(r"/ns/([^/?#]+)/dc/([^/?#]+)/svc/([^/?#]+)")
 _AGENT = re.compile(r"/agent/client/dc/([^/?#]+)/id/([^/?#]+)")
-# What Go leaves as it is in a path, beside letters and digits.
+# The characters, other than letters and digits, that Go leaves unescaped in a path.
 _PLAIN = "-_.~$&+,/:;=@"
 _OTHER = re.compile("[^a-z0-9]")
 _SHORT = 8
-"""Digits of the cluster's id in common names, which hold 64 characters only."""
+"""Characters of the cluster ID used in common names, which are limited to 64."""
 
 
 class SpiffeError(ValueError):
-    """The text is no name that the authority signs for."""
+    """A URI is not a valid SPIFFE ID of a service or an agent."""
 
 
 def trust_domain(cluster_id: str) -> str:
@@ -30,13 +30,13 @@ def trust_domain(cluster_id: str) -> str:
 
 
 def cluster_of(domain: str) -> str:
-    """Return the id of the cluster that has a trust domain."""
+    """Return the cluster ID that a trust domain is based on."""
     return domain.removesuffix(".consul")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceName:
-    """A service of a datacenter; all its instances have the same name."""
+    """The SPIFFE identity of a service, shared by its instances in a datacenter."""
 
     trust_domain: str
     datacenter: str
@@ -45,7 +45,7 @@ class ServiceName:
 
     @property
     def uri(self) -> str:
-        """Return the SPIFFE URI."""
+        """The service's SPIFFE URI."""
         return (
             f"{_SCHEME}{self.trust_domain}/ns/{_escaped(self.namespace)}"
             f"/dc/{_escaped(self.datacenter)}/svc/{_escaped(self.service)}"
@@ -53,7 +53,7 @@ class ServiceName:
 
     @property
     def common_name(self) -> str:
-        """Return the subject of its certificates."""
+        """The common name in the service's certificates."""
         service = _OTHER.sub("", self.service.lower())
         namespace = _OTHER.sub("", self.namespace.lower())
         return f"{service}.svc.{namespace}.{self.trust_domain[:_SHORT]}.consul"
@@ -61,7 +61,7 @@ class ServiceName:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentName:
-    """An agent of a datacenter, by its node's name or id."""
+    """The SPIFFE identity of an agent; ``node`` is its node name or ID."""
 
     trust_domain: str
     datacenter: str
@@ -69,7 +69,7 @@ class AgentName:
 
     @property
     def uri(self) -> str:
-        """Return the SPIFFE URI."""
+        """The agent's SPIFFE URI."""
         return (
             f"{_SCHEME}{self.trust_domain}/agent/client"
             f"/dc/{_escaped(self.datacenter)}/id/{_escaped(self.node)}"
@@ -77,7 +77,7 @@ class AgentName:
 
     @property
     def common_name(self) -> str:
-        """Return the subject of its certificates."""
+        """The common name in the agent's certificates."""
         return f"{self.node}.agnt.{self.trust_domain[:_SHORT]}.consul"
 
 
@@ -85,7 +85,7 @@ Name = ServiceName | AgentName
 
 
 def read_name(uri: str) -> Name:
-    """Return whom a SPIFFE URI names; raises ``SpiffeError``."""
+    """Parse a service or agent SPIFFE URI; raise ``SpiffeError`` if it is invalid."""
     domain, slash, path = uri.removeprefix(_SCHEME).partition("/")
     if uri.startswith(_SCHEME) and domain:
         if parts := _parts(_SERVICE, slash + path):
@@ -103,10 +103,12 @@ def read_name(uri: str) -> Name:
 
 
 def _parts(form: re.Pattern[str], path: str) -> list[str]:
-    """Return what stands in a path of a form; nothing if it is of another."""
+    """Return the unescaped groups of a path, or ``[]`` if it does not match
+    ``form``.
+    """
     found = form.fullmatch(path)
     parts = [unquote(part) for part in found.groups()] if found else []
-    # An escaped slash would make it another path, and so another name.
+    # Reject an escaped slash, which would turn the path into a different identity.
     return [] if any("/" in part for part in parts) else parts
 
 

@@ -1,7 +1,7 @@
-"""Where connections to a service go: a discovery chain, as far as TCP goes.
+"""Resolve a discovery chain to the targets of a TCP connection.
 
-Routers look at requests, so their last route counts, which takes what no other one
-does. Splitters split connections.
+Routers match on HTTP requests, so a connection always takes the last, default route.
+Splitters are applied per connection.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..queries import Kind, Query
 from ..records import Record
 
 GATEWAYS = "mesh-gateway"
-"""Their kind, and the usual name of the service that leads into other datacenters."""
+"""The service kind of mesh gateways, which is also their usual service name."""
 
 
 class _Next(Record, frozen=True, kw_only=True):
@@ -50,7 +50,7 @@ class _Gateway(Record, frozen=True, kw_only=True):
     mode: str = ""
 
 
-class _Found(Record, frozen=True, kw_only=True):
+class _ChainTarget(Record, frozen=True, kw_only=True):
     service: str
     datacenter: str
     external: bool = False
@@ -60,16 +60,16 @@ class _Found(Record, frozen=True, kw_only=True):
 
 
 class Chain(Record, frozen=True, kw_only=True):
-    """What ``/v1/discovery-chain/SERVICE`` answers, as far as it matters here."""
+    """The fields of a ``/v1/discovery-chain/SERVICE`` response that routing needs."""
 
     start_node: str
     nodes: dict[str, _Node]
-    targets: dict[str, _Found]
+    targets: dict[str, _ChainTarget]
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Instances of a service, and how they are reached."""
+    """A discovery chain target: a set of service instances and how to reach them."""
 
     service: str
     datacenter: str
@@ -77,13 +77,16 @@ class Target:
     filter: str = ""
     only_passing: bool = False
     gateways: str = ""
-    """``local`` or ``remote``: those of which datacenter stand between."""
+    """The mesh gateway mode, ``local`` or ``remote``; empty for direct connections."""
     connect_s: float = 5.0
 
     def query(self, here: str, gateway: str = GATEWAYS) -> Query:
-        """Return the question for its instances, or for the gateways to it."""
+        """Return the query for the target's instances, or for its mesh gateways.
+
+        ``here`` is the local datacenter, and ``gateway`` is the gateways' service name.
+        """
         if self.gateways:
-            params = [("dc", self._led_from(here)), ("passing", "1")]
+            params = [("dc", self._gateway_datacenter(here)), ("passing", "1")]
             path = f"/v1/health/service/{gateway}"
         else:
             params = [("dc", self.datacenter)]
@@ -93,42 +96,46 @@ class Target:
         return Query(path, tuple(params), Kind.SERVICE)
 
     def search(self, here: str) -> Query:
-        """Return the question for the names of gateways, which may be any.
+        """Return the query that finds mesh gateways with any service name.
 
-        The agent looks at its whole catalog for it, so it is not for every day.
+        It scans the whole catalog, so use it only as a fallback.
         """
         params = (
-            ("dc", self._led_from(here)),
+            ("dc", self._gateway_datacenter(here)),
             ("filter", f'Service.Kind == "{GATEWAYS}"'),
         )
         return Query("/v1/internal/ui/services", params, blocking=False)
 
-    def _led_from(self, here: str) -> str:
+    def _gateway_datacenter(self, here: str) -> str:
         return here if self.gateways == "local" else self.datacenter
 
 
 def targets(
     chain: Chain, here: str, draw: Callable[[], float], gateways: str = ""
 ) -> list[Target]:
-    """Return where a connection goes: the first that has healthy instances.
+    """Return a connection's primary target, followed by its failover targets.
 
-    ``draw`` gives a number from 0 to 1: which way of a splitter the connection takes.
-    ``gateways`` is the mode to use instead of the chain's.
+    ``draw`` returns a random number from 0 to 1 that selects a splitter's branch.
+    ``gateways`` overrides the chain's mesh gateway mode.
     """
     node = chain.nodes[chain.start_node]
     while node.resolver is None:
         if node.splits:
             node = chain.nodes[_split(node.splits, draw())]
         else:
-            assert node.routes, "a node without a way on"
+            assert node.routes, "a chain node has no next node"
             node = chain.nodes[node.routes[-1].next_node]
-    return _ends(chain, node.resolver, here, gateways)
+    return _resolver_targets(chain, node.resolver, here, gateways)
 
 
 def every_target(chain: Chain, here: str, gateways: str = "") -> set[Target]:
-    """Return all that ``targets`` may return some time."""
+    """Return every target that ``targets`` can return for this chain."""
     resolvers = [node.resolver for node in chain.nodes.values() if node.resolver]
-    return {end for one in resolvers for end in _ends(chain, one, here, gateways)}
+    return {
+        end
+        for one in resolvers
+        for end in _resolver_targets(chain, one, here, gateways)
+    }
 
 
 def _split(splits: list[_Next], drawn: float) -> str:
@@ -140,14 +147,16 @@ def _split(splits: list[_Next], drawn: float) -> str:
     return splits[-1].next_node
 
 
-def _ends(chain: Chain, resolver: _Resolver, here: str, gateways: str) -> list[Target]:
+def _resolver_targets(
+    chain: Chain, resolver: _Resolver, here: str, gateways: str
+) -> list[Target]:
     others = resolver.failover.targets if resolver.failover else None
     connect_s = parse_seconds(resolver.connect_timeout)
     found = [chain.targets[name] for name in (resolver.target, *(others or ()))]
     return [_target(one, here, connect_s, gateways) for one in found]
 
 
-def _target(found: _Found, here: str, connect_s: float, gateways: str) -> Target:
+def _target(found: _ChainTarget, here: str, connect_s: float, gateways: str) -> Target:
     mode = gateways or found.mesh_gateway.mode
     is_direct = found.datacenter == here or found.external or mode == "none"
     return Target(

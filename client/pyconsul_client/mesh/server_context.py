@@ -1,8 +1,8 @@
-"""An ``ssl.SSLContext`` for servers that shows and trusts what is valid now.
+"""A server ``ssl.SSLContext`` that always uses the current mesh certificates.
 
-Servers take a context once, when they start. This one hands each new connection on
-to the newest context. The intentions decide at the end of the handshake, and after each
-change of theirs again.
+Servers accept a context only once, at startup. This context switches each new
+connection to the latest certificates. Intentions are checked at the end of the
+handshake, and again after they change.
 """
 
 from __future__ import annotations
@@ -22,68 +22,68 @@ _NEVER = -1
 
 
 class FreshContext(ssl.SSLContext):
-    """Made by ``of``."""
+    """A server TLS context that follows certificate rotation; create it with ``of``."""
 
     identity: Identity
     guard: IntentionAuthorizer
 
     @classmethod
     def of(cls, identity: Identity, guard: IntentionAuthorizer) -> FreshContext:
-        """Return a context for a service that has an identity and a guard."""
-        made = cls(ssl.PROTOCOL_TLS_SERVER)
-        made.identity, made.guard = identity, guard
-        settle(made)
-        made.verify_mode = ssl.CERT_REQUIRED
-        made.sni_callback = _take_newest
-        made.sslobject_class = _GuardedObject
-        made.sslsocket_class = _GuardedSocket
-        return made
+        """Create a context from a service's certificates and intention authorizer."""
+        result = cls(ssl.PROTOCOL_TLS_SERVER)
+        result.identity, result.guard = identity, guard
+        settle(result)
+        result.verify_mode = ssl.CERT_REQUIRED
+        result.sni_callback = _use_current_context
+        result.sslobject_class = _GuardedObject
+        result.sslsocket_class = _GuardedSocket
+        return result
 
 
-def _take_newest(
+def _use_current_context(
     peer: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: ssl.SSLContext
 ) -> None:
     assert isinstance(context, FreshContext)
     peer.context = context.identity.server
 
 
-class _Judge:
-    """Decides about one connection: at its handshake, and again after other rules.
+class _ConnectionAuthorizer:
+    """Authorizes one connection at its handshake and after each intention change.
 
-    What a context makes knows nothing of its socket, so an open connection ends with
-    the next bytes, whoever sends them.
+    The context has no access to the socket, so a connection that is no longer allowed
+    fails on its next read or write.
     """
 
-    __slots__ = ("_guard", "_is_denied", "_judged", "_uri")
+    __slots__ = ("_checked_version", "_guard", "_is_denied", "_uri")
 
     def __init__(self, context: ssl.SSLContext) -> None:
-        # Asked for before the handshake, in which another context takes over.
+        # Read this before the handshake, which switches to another context.
         assert isinstance(context, FreshContext)
         self._guard = context.guard
-        self._judged = _NEVER
+        self._checked_version = _NEVER
         self._is_denied = False
         self._uri = ""
 
     @property
     def is_new(self) -> bool:
-        """Whether nobody has been let in yet."""
-        return self._judged == _NEVER
+        """Whether the connection has not been authorized yet."""
+        return self._checked_version == _NEVER
 
     def admit(self, peer: ssl.SSLSocket | ssl.SSLObject) -> None:
-        """Raise ``ssl.SSLCertVerificationError`` if who connects is not allowed."""
+        """Raise ``ssl.SSLCertVerificationError`` unless the new peer is allowed."""
         self._uri = peer_uri(peer)
         self._decide("connection denied")
 
     def check(self) -> None:
-        """Raise it if who has connected is not allowed any more."""
-        if self._judged != self._guard.changes:
+        """Authorize the peer again if the intentions have changed; raise if denied."""
+        if self._checked_version != self._guard.changes:
             self._decide("open connection ended")
 
     def _decide(self, event: str) -> None:
         guard, uri = self._guard, self._uri
         decision = guard.decide(uri)
         if decision.allowed:
-            self._judged = guard.changes
+            self._checked_version = guard.changes
             return
         if not self._is_denied:
             self._is_denied = True
@@ -98,58 +98,62 @@ class _Judge:
 
 
 class _GuardedObject(ssl.SSLObject):
-    _judge: _Judge | None = None
+    _authorizer: _ConnectionAuthorizer | None = None
 
     def do_handshake(self) -> None:
-        """Finish the handshake, and judge who is there."""
-        judge = self._judge = self._judge or _Judge(self.context)
+        """Complete the handshake, then authorize the peer."""
+        judge = self._authorizer = self._authorizer or _ConnectionAuthorizer(
+            self.context
+        )
         super().do_handshake()
         judge.admit(self)
 
     def read(self, len: int = 1024, buffer: Any = None) -> Any:
-        """Return what has come, from who is still allowed."""
+        """Read data after checking that the peer is still allowed."""
         self._check()
         return super().read(len, buffer)
 
     def write(self, data: Any) -> int:
-        """Send to who is still allowed."""
+        """Write data after checking that the peer is still allowed."""
         self._check()
         return super().write(data)
 
     def _check(self) -> None:
-        if self._judge is None or self._judge.is_new:
-            self.do_handshake()  # OpenSSL would finish it by itself, and ask nobody
+        if self._authorizer is None or self._authorizer.is_new:
+            self.do_handshake()  # An implicit handshake would skip authorization.
         else:
-            self._judge.check()
+            self._authorizer.check()
 
 
 class _GuardedSocket(ssl.SSLSocket):
-    _judge: _Judge | None = None
+    _authorizer: _ConnectionAuthorizer | None = None
 
     def do_handshake(self, block: bool = False) -> None:
-        """Finish the handshake, and judge who is there."""
-        judge = self._judge = self._judge or _Judge(self.context)
+        """Complete the handshake, then authorize the peer."""
+        judge = self._authorizer = self._authorizer or _ConnectionAuthorizer(
+            self.context
+        )
         super().do_handshake(block)
         judge.admit(self)
 
     def read(self, len: int = 1024, buffer: Any = None) -> Any:
-        """Return what has come, from who is still allowed."""
+        """Read data after checking that the peer is still allowed."""
         self._check()
-        # What ``recv`` and its kin call.
+        # ``recv`` and ``recv_into`` call this method.
         return super().read(len, buffer)  # pyright: ignore[reportDeprecated]
 
     def write(self, data: Any) -> int:
-        """Send to who is still allowed."""
+        """Write data after checking that the peer is still allowed."""
         self._check()
         return super().write(data)  # pyright: ignore[reportDeprecated]
 
     def send(self, data: Any, flags: int = 0) -> int:
-        """Send to who is still allowed."""
+        """Send data after checking that the peer is still allowed."""
         self._check()
         return super().send(data, flags)
 
     def _check(self) -> None:
-        if self._judge is None or self._judge.is_new:
+        if self._authorizer is None or self._authorizer.is_new:
             self.do_handshake()
         else:
-            self._judge.check()
+            self._authorizer.check()

@@ -1,4 +1,4 @@
-"""What the agent says of the mesh, followed in one task for all who want to know."""
+"""Blocking queries for mesh data, run in one task and shared by all subscribers."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ if TYPE_CHECKING:
     from ..queries import Query
 
 RULES = Rules(backoff_cap=5.0, refused_delay=5.0)
-"""Connections wait for these answers, so they are asked for soon again."""
+"""Short retry delays, because connections wait for these results."""
 PATIENCE_S = 15.0
-"""How long the first answer to a question is waited for."""
+"""Timeout in seconds for the first result of a query."""
 
 
 class SharedQueries:
-    """Equal questions share a blocking query; ``start`` before, ``stop`` after use."""
+    """Shares one blocking query among the subscribers of each distinct query.
+
+    Call ``start`` before use and ``stop`` afterwards.
+    """
 
     def __init__(
         self,
@@ -28,49 +31,59 @@ class SharedQueries:
         on_error: Callable[[str, ClientError, float], None] | None = None,
     ) -> None:
         self._client = client
-        self._tell = on_error
+        self._on_error = on_error
         self._views: Views | None = None
-        self._wanted: dict[Query, list[Callable[[], None]]] = {}
+        self._subscribers: dict[Query, list[Callable[[], None]]] = {}
         self._waiting: dict[Query, set[asyncio.Future[None]]] = {}
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Begin, unless it has begun."""
+        """Start the background task, unless it is already running."""
         if self._task is None:
             started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._task = asyncio.create_task(self._run(started))
             await started
 
     async def stop(self) -> None:
-        """End all questions."""
+        """Stop the background task and all its queries."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
 
     def follow(self, query: Query, changed: Callable[[], None]) -> None:
-        """Have ``changed`` called at the first answer and at each other one."""
-        assert self._views is not None, "used before its start"
-        self._wanted.setdefault(query, []).append(changed)
+        """Subscribe to a query: call ``changed`` for its first result and each
+        change.
+        """
+        assert self._views is not None, "used before start()"
+        self._subscribers.setdefault(query, []).append(changed)
         if self._views.get(query).ready:
             changed()
 
     def leave(self, query: Query, changed: Callable[[], None]) -> None:
-        """Undo a ``follow``."""
-        callbacks = self._wanted.get(query, [])
+        """Unsubscribe ``changed``, and stop the query if it has no more subscribers."""
+        callbacks = self._subscribers.get(query, [])
         if changed in callbacks:
             callbacks.remove(changed)
-        if not callbacks and self._wanted.pop(query, None) is not None and self._views:
-            self._views.keep({*self._wanted, *self._waiting})
+        if (
+            not callbacks
+            and self._subscribers.pop(query, None) is not None
+            and self._views
+        ):
+            self._views.keep({*self._subscribers, *self._waiting})
 
     def data(self, query: Query) -> Any:
-        """Return the newest answer to a question that is followed, ``None`` before."""
-        assert self._views is not None, "used before its start"
-        return self._views.get(query).data if query in self._wanted else None
+        """Return the latest result of a followed query, or ``None`` if there is
+        none.
+        """
+        assert self._views is not None, "used before start()"
+        return self._views.get(query).data if query in self._subscribers else None
 
     async def first(self, query: Query) -> Any:
-        """Return an answer, the first if need be; raises ``ClientError``."""
-        assert self._views is not None, "used before its start"
+        """Return a query's result, waiting for the first one; raises
+        ``ClientError``.
+        """
+        assert self._views is not None, "used before start()"
         view = self._views.get(query)
         if not view.ready:
             if view.error is not None and not view.error.retryable:
@@ -82,7 +95,7 @@ class SharedQueries:
                 async with asyncio.timeout(PATIENCE_S):
                     await future
             except TimeoutError:
-                reason = view.error or "no answer in time"
+                reason = view.error or "timed out waiting for a response"
                 raise TransportError(f"{query.path}: {reason}") from None
             finally:
                 waiting.discard(future)
@@ -100,7 +113,7 @@ class SharedQueries:
         for future in self._waiting.pop(query, ()):
             if not future.done():
                 future.set_result(None)
-        for changed in list(self._wanted.get(query, ())):
+        for changed in list(self._subscribers.get(query, ())):
             changed()
 
     def _failed(self, query: Query, error: ClientError, again_s: float) -> None:
@@ -108,5 +121,5 @@ class SharedQueries:
             for future in self._waiting.pop(query, ()):
                 if not future.done():
                     future.set_exception(error)
-        if self._tell is not None:
-            self._tell(query.path, error, again_s)
+        if self._on_error is not None:
+            self._on_error(query.path, error, again_s)

@@ -1,4 +1,4 @@
-"""A connection of the mesh, as programs have it."""
+"""``Stream``: the mesh connection that ``client.connect.dial`` gives applications."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from .upstream import Place
 
 
 class Stream:
-    """A connection to an instance of a service; asyncio's two streams in one."""
+    """A connection to a service instance, combining an asyncio reader and writer."""
 
     def __init__(self, reader: StreamReader, writer: StreamWriter, place: Place):
         self.reader = reader
         self.writer = writer
         self.place = place
-        """Where it goes."""
+        """The address and discovery chain target of the connected instance."""
 
     async def read(self, size: int = -1) -> bytes:
-        """Return up to ``size`` bytes, ``b""`` at the end; all up to it by default."""
+        """Read up to ``size`` bytes, or until EOF by default; return ``b""`` at EOF."""
         return await self.reader.read(size)
 
     async def readline(self) -> bytes:
-        """Return a line with its end."""
+        """Read one line, including its trailing newline."""
         return await self.reader.readline()
 
     async def readexactly(self, size: int) -> bytes:
-        """Return so many bytes; ``asyncio.IncompleteReadError``."""
+        """Read exactly ``size`` bytes; raise ``asyncio.IncompleteReadError`` at EOF."""
         return await self.reader.readexactly(size)
 
     async def write(self, data: bytes) -> None:
-        """Send, and wait while the other side takes too little."""
+        """Send data, waiting while the write buffer is full."""
         self.writer.write(data)
         await self.writer.drain()

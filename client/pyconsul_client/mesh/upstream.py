@@ -1,4 +1,4 @@
-"""The instances that connections to a service go to, balanced and kept up to date."""
+"""Track an upstream's healthy instances and balance connections among them."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
     from .shared_queries import SharedQueries
 
 TRIES = 3
-"""Instances that a connection tries."""
+"""The maximum number of instances that one connection attempt tries."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """An address, and who has to be there."""
+    """The address of an instance, and the target whose identity it must present."""
 
     host: str
     port: int
     target: Target
 
 
-class _Found(Record, frozen=True, kw_only=True):
-    """What a prepared query has found."""
+class _PreparedQueryResult(Record, frozen=True, kw_only=True):
+    """The result of executing a prepared query."""
 
     service: str
     datacenter: str
@@ -42,10 +42,10 @@ class _Found(Record, frozen=True, kw_only=True):
 
 
 class Upstream:
-    """A service, or a prepared query, that connections go to.
+    """Selects healthy instances of an upstream service or prepared query.
 
-    Of the healthy instances one with few open connections is taken: count them in
-    ``open``.
+    Instances with fewer open connections are preferred. The caller counts each new
+    connection in ``open`` and calls ``left`` when it closes.
     """
 
     def __init__(
@@ -60,9 +60,9 @@ class Upstream:
     ) -> None:
         self.service = service
         self.open: Counter[tuple[str, int]] = Counter()
-        self._followed = followed
-        self._here = here
-        # Jitter only: nothing here needs to be unguessable.
+        self._shared = followed
+        self._local_dc = here
+        # Used only for load balancing, so it need not be cryptographically secure.
         self._random = Random()
         self._is_query = is_query
         self._gateways = gateways
@@ -70,123 +70,136 @@ class Upstream:
         params += [("dc", datacenter)] if datacenter and is_query else []
         params += [("compile-dc", datacenter)] if datacenter and not is_query else []
         path = f"/v1/query/{service}/execute" if is_query else ""
-        self._asks = Query(
+        self._root_query = Query(
             path or f"/v1/discovery-chain/{service}",
             tuple(params),
             blocking=not is_query,
         )
         self._chain: Chain | None = None
-        self._found: _Found | None = None
-        self._asked: set[Query] = set()
-        self._named: dict[Query, list[str]] = {}
-        """Gateways with unusual names, by the question that has found them."""
+        self._found: _PreparedQueryResult | None = None
+        self._watched: set[Query] = set()
+        self._gateway_names: dict[Query, list[str]] = {}
+        """The non-default gateway service names that each search query found."""
         self._healthy: dict[Query, tuple[object, list[ServiceEntry]]] = {}
 
     async def start(self) -> None:
-        """Learn where connections go; raises ``ClientError``."""
-        await self._followed.first(self._asks)
-        self._followed.follow(self._asks, self._changed)
+        """Fetch the upstream's instances and watch them; raises ``ClientError``."""
+        await self._shared.first(self._root_query)
+        self._shared.follow(self._root_query, self._changed)
         if self._chain is not None:
             for target in self._targets(self._chain):
                 await self._first(target)
 
     def stop(self) -> None:
-        """Follow nothing any more."""
-        self._followed.leave(self._asks, self._changed)
-        for query in self._asked:
-            self._followed.leave(query, self._renew)
+        """Stop watching the upstream."""
+        self._shared.leave(self._root_query, self._changed)
+        for query in self._watched:
+            self._shared.leave(query, self._update_watches)
 
     def places(self) -> list[Place]:
-        """Return where a new connection goes, and where else if nobody is there."""
+        """Return the instances to try for a new connection, in order of preference."""
         if self._found is not None:
             found = self._found
             target = Target(service=found.service, datacenter=found.datacenter)
-            return self._some(target, _healthy(found.nodes or ()))
+            return self._sample(target, _healthy(found.nodes or ()))
         places: list[Place] = []
         if self._chain is not None:
             for target in self._targets(self._chain):
-                places += self._some(target, self._instances(target))
+                places += self._sample(target, self._instances(target))
         return places[:TRIES]
 
     def left(self, where: tuple[str, int]) -> None:
-        """Count a connection that has ended."""
+        """Record that a connection to this address has closed."""
         self.open[where] -= 1
         if not self.open[where]:
             del self.open[where]
 
     def _changed(self) -> None:
-        answer = self._followed.data(self._asks)
+        result = self._shared.data(self._root_query)
         if self._is_query:
-            self._found = msgspec.convert(answer, _Found)
+            self._found = msgspec.convert(result, _PreparedQueryResult)
             return
-        self._chain = msgspec.convert(answer["Chain"], Chain)
-        self._renew()
+        self._chain = msgspec.convert(result["Chain"], Chain)
+        self._update_watches()
 
-    def _renew(self) -> None:
-        """Follow what matters now: answers may lead to further questions."""
-        assert self._chain is not None, "nothing is followed before the chain"
-        ends = routes.every_target(self._chain, self._here, self._gateways)
-        wanted = {query for target in ends for query in self._queries(target)}
+    def _update_watches(self) -> None:
+        """Update the set of watched queries, which depends on their own results."""
+        assert self._chain is not None, "the discovery chain must be loaded first"
+        all_targets = routes.every_target(self._chain, self._local_dc, self._gateways)
+        wanted = {query for target in all_targets for query in self._queries(target)}
         wanted |= {
-            target.search(self._here) for target in ends if self._lacks_gateways(target)
+            target.search(self._local_dc)
+            for target in all_targets
+            if self._lacks_gateways(target)
         }
-        old, self._asked = self._asked, wanted
+        old, self._watched = self._watched, wanted
         for query in old - wanted:
-            self._followed.leave(query, self._renew)
+            self._shared.leave(query, self._update_watches)
             self._healthy.pop(query, None)
         for query in wanted - old:
-            if query in self._asked:  # an answer that is there already calls us again
-                self._followed.follow(query, self._renew)
+            # ``follow`` re-enters this method if it already has a result.
+            if query in self._watched:
+                self._shared.follow(query, self._update_watches)
 
     async def _first(self, target: Target) -> None:
-        """Wait for what is known of a target's instances."""
-        await self._followed.first(target.query(self._here))
+        """Wait for the first results of a target's instance or gateway queries."""
+        await self._shared.first(target.query(self._local_dc))
         if self._lacks_gateways(target):
-            with suppress(ClientError):  # then there are none, as far as we know
-                await self._followed.first(target.search(self._here))
+            # On an error, assume that there are no gateways.
+            with suppress(ClientError):
+                await self._shared.first(target.search(self._local_dc))
                 for query in self._queries(target):
-                    await self._followed.first(query)
+                    await self._shared.first(query)
 
     def _queries(self, target: Target) -> list[Query]:
-        """Return what to ask for a target's instances, or for the gateways to it."""
-        usual = target.query(self._here)
+        """Return the queries for a target's instances, or for its mesh gateways."""
+        usual = target.query(self._local_dc)
         if not target.gateways:
             return [usual]
-        search = target.search(self._here)
-        found = cast("list[dict[str, Any]] | None", self._followed.data(search))
+        search = target.search(self._local_dc)
+        found = cast("list[dict[str, Any]] | None", self._shared.data(search))
         if found is not None:
-            self._named[search] = [
+            self._gateway_names[search] = [
                 one["Name"]
                 for one in found
                 if one.get("Kind") == routes.GATEWAYS != one["Name"]
             ]
-        names = self._named.get(search, ())
-        return [usual, *(target.query(self._here, name) for name in names)]
+        names = self._gateway_names.get(search, ())
+        return [usual, *(target.query(self._local_dc, name) for name in names)]
 
     def _lacks_gateways(self, target: Target) -> bool:
-        """Whether to look for gateways: none that is known is well."""
-        if not target.gateways or self._followed.data(target.query(self._here)) is None:
+        """Return whether a target needs gateways but no known gateway is healthy."""
+        if (
+            not target.gateways
+            or self._shared.data(target.query(self._local_dc)) is None
+        ):
             return False
         return not self._instances(target)
 
     def _instances(self, target: Target) -> list[ServiceEntry]:
         if not target.gateways:
-            return self._of(target.query(self._here))
-        return [entry for query in self._queries(target) for entry in self._of(query)]
+            return self._healthy_instances(target.query(self._local_dc))
+        return [
+            entry
+            for query in self._queries(target)
+            for entry in self._healthy_instances(query)
+        ]
 
     def _targets(self, chain: Chain) -> list[Target]:
-        return routes.targets(chain, self._here, self._random.random, self._gateways)
+        return routes.targets(
+            chain, self._local_dc, self._random.random, self._gateways
+        )
 
-    def _of(self, query: Query) -> list[ServiceEntry]:
-        """Return the healthy instances that a question has found."""
-        entries = cast("list[ServiceEntry] | None", self._followed.data(query))
+    def _healthy_instances(self, query: Query) -> list[ServiceEntry]:
+        """Return the healthy instances in a query's latest result."""
+        entries = cast("list[ServiceEntry] | None", self._shared.data(query))
         known = self._healthy.get(query)
         if known is None or known[0] is not entries:
             known = self._healthy[query] = (entries, _healthy(entries or ()))
         return known[1]
 
-    def _some(self, target: Target, entries: list[ServiceEntry]) -> list[Place]:
-        """Return a few instances, that with the fewest connections first."""
+    def _sample(self, target: Target, entries: list[ServiceEntry]) -> list[Place]:
+        """Sample a few instances and sort them by open connections, fewest first."""
         tried = self._random.sample(entries, min(TRIES, len(entries)))
         places = [self._place(target, entry) for entry in tried]
         return sorted(places, key=lambda one: self.open[one.host, one.port])
@@ -194,10 +207,10 @@ class Upstream:
     def _place(self, target: Target, entry: ServiceEntry) -> Place:
         service, node = entry.service, entry.node
         host, port = service.address or node.address, service.port
-        if node.datacenter != self._here:
-            outside = (service.tagged_addresses or {}).get("wan")
-            if outside is not None:
-                host, port = outside.address or host, outside.port or port
+        if node.datacenter != self._local_dc:
+            wan = (service.tagged_addresses or {}).get("wan")
+            if wan is not None:
+                host, port = wan.address or host, wan.port or port
             elif not service.address:
                 host = (node.tagged_addresses or {}).get("wan") or host
         return Place(host, port, target)

@@ -1,1 +1,1 @@
-"""The host: files, terminals, interfaces, listening sockets."""
+"""Operating system helpers: files, terminals, network interfaces and listeners."""

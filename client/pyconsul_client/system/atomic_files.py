@@ -1,9 +1,9 @@
-"""Files that are replaced as a whole: a reader sees the old one or the new one.
+"""Atomic file replacement: readers see either the old file or the new file.
 
-The new one is written beside the old one, private until its mode is set, synced
-to disk and renamed. Whatever fails before that, a full disk say, leaves the old
-one as it was and nothing else behind. After a power cut there is one of the two,
-with ``lasting`` the new one.
+The new contents go to a private temporary file in the same directory, which is given
+its mode, synced and renamed. A failure before the rename, such as a full disk, leaves
+the old file unchanged and removes the temporary file. After a power failure, one of the
+two versions exists; ``lasting`` guarantees that it is the new one.
 """
 
 from __future__ import annotations
@@ -17,38 +17,39 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
 ASIDE = ".tmp"
-"""How the name of a file ends that is not in its place yet."""
+"""The file name suffix of temporary files that have not been renamed yet."""
 
 
 def open_aside(path: str) -> tuple[int, str]:
-    """Make a new, empty file beside ``path``; return its descriptor and its name."""
-    folder, name = os.path.split(path)
-    # Hidden, and of its own for each writer: several may be at it.
-    aside = os.path.join(folder, f".{name}.{os.urandom(6).hex()}{ASIDE}")
+    """Create a temporary file next to ``path``; return its descriptor and path."""
+    directory, name = os.path.split(path)
+    # The name is hidden and unique, because there can be concurrent writers.
+    temp_path = os.path.join(directory, f".{name}.{os.urandom(6).hex()}{ASIDE}")
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    return os.open(aside, flags, 0o600), aside
+    return os.open(temp_path, flags, 0o600), temp_path
 
 
 @contextlib.contextmanager
 def replacing(
     path: str | os.PathLike[str], mode: int = 0o600, *, lasting: bool = False
 ) -> Generator[BinaryIO]:
-    """Give a file that takes the place of ``path`` when the block ends well.
+    """Yield a file that atomically replaces ``path`` if the block succeeds.
 
-    Raises ``OSError``. Waits for the disk, with ``lasting`` for the name's sake, too.
+    The file is synced to disk. With ``lasting``, the directory is also synced, so that
+    the rename is durable. Raises ``OSError`` on failure.
     """
     final = os.fspath(path)
-    descriptor, aside = open_aside(final)
+    descriptor, temp_path = open_aside(final)
     try:
         with open(descriptor, "w+b") as file:
             yield file
             file.flush()
             os.fchmod(descriptor, mode)
             os.fsync(descriptor)
-        os.replace(aside, final)
+        os.replace(temp_path, final)
     except BaseException:
         with contextlib.suppress(OSError):
-            os.unlink(aside)
+            os.unlink(temp_path)
         raise
     if lasting:
         sync_folder(os.path.dirname(final))
@@ -61,13 +62,13 @@ def replace_file(
     *,
     lasting: bool = False,
 ) -> None:
-    """Make ``data`` the content of a file, as ``replacing`` does."""
+    """Atomically replace a file's contents with ``data``, using ``replacing``."""
     with replacing(path, mode, lasting=lasting) as file:
         file.write(data)
 
 
 def sync_folder(path: str | os.PathLike[str]) -> None:
-    """Have the names in a folder on disk before returning."""
+    """Sync a directory to disk, so that new and renamed entries are durable."""
     descriptor = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -1,10 +1,9 @@
-"""Files that are watched: edited, replaced by rename, or reached by links that move.
+"""Detect files that are edited, replaced by a rename, or switched by a symlink.
 
-The operating system rings (**watchfiles**) when something happens in a folder that
-leads to a file; whether it concerns the file is told by a look at it. So links
-count wherever they are on the way (``..data`` of Kubernetes, ``current`` of a
-release), and what does not exist yet may come. Where nothing rings, as for a
-network's file system, there is a look every 2 s.
+**watchfiles** reports events in every directory on the way to a file, and a ``stat``
+then shows whether the file itself changed. This covers symlinks anywhere in the path
+(Kubernetes' ``..data``, a release's ``current``) and files that do not exist yet. The
+files are also polled every 2 seconds, for file systems without events, such as NFS.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ import anyio
 import anyio.lowlevel
 
 LOOK_S = 2.0
-"""Seconds after which a look is due though nothing has rung."""
+"""Seconds between polls when there are no file system events."""
 BUSY_MS = 500
-"""Milliseconds between two looks while a folder does not come to rest."""
+"""Milliseconds between checks while a directory keeps changing."""
 STEP_MS = 50
 LINKS_MAX = 40
-"""Links followed from one path, as Linux does."""
+"""The maximum number of symlinks to follow in one path, as on Linux."""
 Stamp = tuple[int, int, int] | None
 
 
 def stamp(path: Path) -> Stamp:
-    """Return what changes with a file's content; ``None`` for no file."""
+    """Return a file's mtime, size and inode, or ``None`` if it does not exist."""
     try:
         found = path.stat()
     except OSError:
@@ -39,36 +38,40 @@ def stamp(path: Path) -> Stamp:
 
 
 def files_in(path: Path) -> Iterable[Path]:
-    """Return the files right in a folder; of anything else, the path itself."""
+    """Return the files directly in a directory, or ``path`` if not a directory."""
     if not path.is_dir():
         return (path,)
     return [entry for entry in path.iterdir() if entry.is_file()]
 
 
 class WatchedFiles:
-    """Files as they were at the last look; ``files_of`` says what a path holds."""
+    """Tracks a set of paths for changes; ``files_of`` expands a path to its files."""
 
     def __init__(self, files_of: Callable[[Path], Iterable[Path]] = files_in) -> None:
         self._files_of = files_of
         self._known: dict[Path, dict[Path, Stamp]] = {}
         self._added = anyio.Event()
-        self._bell = anyio.Event()
+        self._wakeup = anyio.Event()
 
     def add(self, paths: Iterable[Path]) -> None:
-        """Watch more paths; what they hold now is no change."""
+        """Start watching these paths; their current contents do not count as
+        changes.
+        """
         for path in paths:
             if path not in self._known:
                 self._known[path] = self._stamps(path)
                 self._added.set()
 
     def keep(self, paths: Iterable[Path]) -> None:
-        """Watch these paths and no others."""
+        """Replace the set of watched paths with ``paths``."""
         wanted = set(paths)
         self._known = {p: s for p, s in self._known.items() if p in wanted}
         self.add(wanted)
 
     def look(self) -> set[Path]:
-        """Return the files that came, went or changed since the last look."""
+        """Return the files that were created, deleted or modified since the last
+        call.
+        """
         changed: set[Path] = set()
         for path, before in self._known.items():
             now = self._stamps(path)
@@ -81,28 +84,28 @@ class WatchedFiles:
     async def tell(
         self, changed: Callable[[set[Path]], None], quiet_s: float = 0.0
     ) -> None:
-        """Call with the files that changed, until cancelled.
+        """Call ``changed`` with each set of changed files, until cancelled.
 
-        Several changes are one when less than ``quiet_s`` seconds are between them.
+        Changes less than ``quiet_s`` seconds apart are reported together.
         """
         await self._added.wait()
-        # In a thread: its import takes longer than a loop may be held up.
+        # Import in a thread, because the import would block the event loop too long.
         await anyio.to_thread.run_sync(importlib.import_module, "watchfiles")
         while True:
-            folders, stop = self._folders(), anyio.Event()
+            directories, stop = self._directories(), anyio.Event()
             async with anyio.create_task_group() as group:
-                group.start_soon(self._ring, folders, stop)
+                group.start_soon(self._watch_events, directories, stop)
                 try:
-                    await anyio.lowlevel.checkpoint()  # Armed, from now on.
-                    while self._folders() == folders:
-                        await self._look_and_tell(changed, quiet_s)
+                    await anyio.lowlevel.checkpoint()  # Let the watch start first.
+                    while self._directories() == directories:
+                        await self._report_changes(changed, quiet_s)
                         with anyio.move_on_after(LOOK_S):
-                            await self._bell.wait()
-                        self._bell = anyio.Event()
+                            await self._wakeup.wait()
+                        self._wakeup = anyio.Event()
                 finally:
                     stop.set()
 
-    async def _look_and_tell(
+    async def _report_changes(
         self, changed: Callable[[set[Path]], None], quiet_s: float
     ) -> None:
         found = more = self.look()
@@ -113,17 +116,19 @@ class WatchedFiles:
         if found:
             changed(found)
 
-    async def _ring(self, folders: Iterable[str], stop: anyio.Event) -> None:
-        """Ring the bell when something happens in the folders."""
+    async def _watch_events(
+        self, directories: Iterable[str], stop: anyio.Event
+    ) -> None:
+        """Wake up the watch loop on any event in these directories."""
         from watchfiles import awatch  # pyright: ignore[reportUnknownVariableType]
 
-        # It logs every event, and with the log in a watched folder without end.
+        # watchfiles logs every event, which loops if the log is in a watched directory.
         logging.getLogger("watchfiles").setLevel(logging.WARNING)
-        # A folder may go meanwhile, or the system allow no more watches: then there
-        # are the looks.
+        # A directory can be deleted, or the system can run out of watches. Polling
+        # still detects changes then.
         with contextlib.suppress(OSError, RuntimeError):
             async for _ in awatch(
-                *folders,
+                *directories,
                 watch_filter=None,
                 recursive=False,
                 debounce=BUSY_MS,
@@ -131,47 +136,47 @@ class WatchedFiles:
                 stop_event=stop,
                 ignore_permission_denied=True,
             ):
-                self._bell.set()
+                self._wakeup.set()
 
     def _stamps(self, path: Path) -> dict[Path, Stamp]:
         try:
             return {file: stamp(file) for file in self._files_of(path)}
-        except OSError:  # A folder that may not be read, or that went just now.
+        except OSError:  # The directory is unreadable or was just deleted.
             return {}
 
-    def _folders(self) -> dict[str, int]:
-        """Return the folders that lead to the files; one made anew has a new number."""
+    def _directories(self) -> dict[str, int]:
+        """Return the directories to watch, with inode numbers to detect re-creation."""
         paths: set[str] = set()
         for path, stamps in self._known.items():
             if path not in stamps:
-                paths.add(str(path))  # A folder, perhaps an empty one.
+                paths.add(str(path))  # A directory, which might be empty.
             for name in map(str, stamps):
                 paths.add(os.path.dirname(name))
                 if os.path.islink(name):
                     paths.add(name)
         found: set[str] = set()
         for path in paths:
-            with contextlib.suppress(OSError):  # A link that went just now.
-                _lead(os.path.abspath(path), found)
+            with contextlib.suppress(OSError):  # A symlink was just deleted.
+                _add_resolving_dirs(os.path.abspath(path), found)
         numbers = ((path, stamp(Path(path))) for path in found)
         return {path: number[2] for path, number in numbers if number is not None}
 
 
-def _lead(path: str, found: set[str]) -> None:
-    """Add the folders whose entries decide what a path is."""
+def _add_resolving_dirs(path: str, found: set[str]) -> None:
+    """Add to ``found`` each directory whose entries affect how ``path`` resolves."""
     for _ in range(LINKS_MAX):
-        folder, names = "/", path.split("/")[1:]
+        directory, names = "/", path.split("/")[1:]
         for at, name in enumerate(names):
-            entry = os.path.join(folder, name)
+            entry = os.path.join(directory, name)
             if os.path.islink(entry):
-                found.add(folder)
-                after = os.path.join(folder, os.readlink(entry), *names[at + 1 :])
+                found.add(directory)
+                after = os.path.join(directory, os.readlink(entry), *names[at + 1 :])
                 path = os.path.normpath(after)
                 break
             if not os.path.isdir(entry):
-                found.add(folder)  # Of a file, or of what is still to come.
+                found.add(directory)  # The parent of a file or of a missing entry.
                 return
-            folder = entry
+            directory = entry
         else:
-            found.add(folder)
+            found.add(directory)
             return

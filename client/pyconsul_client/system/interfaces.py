@@ -1,7 +1,7 @@
-"""The addresses of this host's interfaces.
+"""List the IP addresses of this host's network interfaces.
 
-They come from the C library's ``getifaddrs``; where that is not to be had, from
-the route a packet to the world would take.
+The addresses come from the C library's ``getifaddrs``. If that is unavailable, the
+source addresses of the default routes are used.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ def interfaces() -> list[Interface]:
 
 
 def _routed(family: socket.AddressFamily) -> str:
-    """Return the source address of the default route, empty without one."""
+    """Return the source address of the default route, or ``""`` if there is none."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            # Nothing is sent: connecting a datagram socket only picks a route.
+            # No packet is sent: connecting a datagram socket only selects a route.
             probe.connect((_PROBES[family], 9))
             return str(probe.getsockname()[0])
     except OSError:
@@ -83,9 +83,10 @@ def _getifaddrs(routed: set[str]) -> Iterator[Interface]:
         while entry:
             one = entry.contents
             entry = one.next
-            # An address with a label, eth0:1, is still one of eth0.
+            # A labelled address such as eth0:1 still belongs to eth0.
             name = one.name.decode(errors="replace").partition(":")[0]
-            # All come first without an address, in the system's order.
+            # Each interface is first listed without an IP address, which fixes the
+            # order.
             entries = found.setdefault(name, [])
             raw = _address(one.address)
             if raw is None:
@@ -112,11 +113,11 @@ def _getifaddrs(routed: set[str]) -> Iterator[Interface]:
 
 
 def _address(pointer: int | None) -> bytes | None:
-    """Return the address in a ``struct sockaddr``, if it is an IP's."""
+    """Return the IP address in a ``struct sockaddr``, or ``None`` if it has none."""
     if not pointer:
         return None
     head = ctypes.string_at(pointer, 2)
-    # BSD has the length in the first byte, Linux a family of two.
+    # BSD has a length byte and a family byte; Linux has a two-byte family.
     linux = sys.platform == "linux"
     family = int.from_bytes(head, sys.byteorder) if linux else head[1]
     if family == socket.AF_INET:

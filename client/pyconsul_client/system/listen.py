@@ -1,6 +1,6 @@
-"""Where servers listen: ``[::]`` means every address of the machine, IPv4 too.
+"""Listening socket helpers that make ``[::]`` accept both IPv4 and IPv6.
 
-asyncio alone would take IPv6 only there, whatever the system's rule is.
+By default, asyncio binds ``[::]`` to IPv6 only, regardless of the system setting.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ import socket
 from typing import Any
 
 MAPPED = "::ffff:"
-"""Before the address of an IPv4 peer of such a listener (RFC 4291 2.5.5.2)."""
+"""The prefix of IPv4-mapped peer addresses on such a listener (RFC 4291 2.5.5.2)."""
 
 
 def place(host: str, port: int) -> dict[str, Any]:
-    """Return the arguments of ``create_server`` that say where; raises ``OSError``."""
+    """Return the address arguments for ``create_server``; raises ``OSError``.
+
+    For ``::``, this binds a dual-stack socket and passes that instead.
+    """
     if host != "::" or not socket.has_dualstack_ipv6():
         return {"host": host, "port": port}
     family = socket.AF_INET6
@@ -23,5 +26,5 @@ def place(host: str, port: int) -> dict[str, Any]:
 
 
 def peer_address(peer: tuple[Any, ...] | None) -> str:
-    """Return the address of a socket's peer, ``""`` for one without."""
+    """Return a peer's IP address without the IPv4-mapped prefix, or ``""`` if none."""
     return str(peer[0]).removeprefix(MAPPED) if peer else ""

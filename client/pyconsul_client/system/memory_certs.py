@@ -1,4 +1,4 @@
-"""Certificates that are in no file, for OpenSSL's module, which reads files alone."""
+"""Load in-memory certificates into ``ssl`` contexts, which accept only file paths."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import tempfile
 def load_certificate(
     context: ssl.SSLContext, certificate: str, private_key: str
 ) -> None:
-    """Have a context show a certificate; PEM, with those up to a root after it."""
+    """Load a PEM certificate chain (leaf first) and its key into a TLS context."""
     both = f"{private_key}\n{certificate}".encode("ascii")
-    if hasattr(os, "memfd_create"):  # memory with a name: the key is on no disk
+    if hasattr(os, "memfd_create"):  # A memfd keeps the key off the disk.
         with open(os.memfd_create("certificate"), "wb") as file:
             file.write(both)
             file.flush()
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return
-    with tempfile.NamedTemporaryFile() as file:  # its owner alone may read it
+    with tempfile.NamedTemporaryFile() as file:  # Readable only by its owner.
         file.write(both)
         file.flush()
         context.load_cert_chain(file.name)

@@ -1,7 +1,7 @@
-"""Text of others on a terminal: shown, not obeyed, and no row of its own.
+"""Escape untrusted text on terminals, so it cannot inject control codes or lines.
 
-Names, tags and values come from whoever may write them. Into files and pipes
-everything goes as it is.
+Names, tags and values can be written by other users. Output to files and pipes is not
+changed.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def printable(text: str, keep: str = "") -> str:
-    """Return text that can neither steer a terminal nor begin a line of its own.
+    """Escape the non-printable characters in text, including newlines.
 
-    What is not printable is written as an escape, but for the characters in ``keep``.
+    The characters in ``keep`` are not escaped.
     """
     if text.isprintable():
         return text
@@ -29,7 +29,7 @@ def printable(text: str, keep: str = "") -> str:
 
 
 class _Terminal:
-    """A stream of texts of several lines, in which nothing else steers."""
+    """A text stream wrapper that escapes control characters except newline and tab."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -42,7 +42,10 @@ class _Terminal:
 
 
 def guard() -> None:
-    """Let nothing that is printed steer a terminal; ``buffer`` still takes all."""
+    """Escape control characters in text written to a terminal's stdout and stderr.
+
+    Writes to the underlying ``buffer`` are not escaped.
+    """
     for name in ("stdout", "stderr"):
         stream: TextIO | None = getattr(sys, name)
         if stream is not None and stream.isatty():
@@ -50,14 +53,14 @@ def guard() -> None:
 
 
 def hint(text: str) -> None:
-    """Tell people at a terminal more than Consul does; scripts get Consul's texts."""
+    """Print a hint to stderr only if it is a terminal; scripts see Consul's output."""
     if sys.stderr.isatty():
         sys.stdout.flush()
         print(text, file=sys.stderr)
 
 
 def write(data: bytes) -> None:
-    """Write bytes to stdout: as they are, or to a terminal as text."""
+    """Write bytes to stdout, escaping control characters if it is a terminal."""
     if sys.stdout.isatty():
         text = data.decode("utf-8", "backslashreplace")
         data = printable(text, "\n\t").encode()

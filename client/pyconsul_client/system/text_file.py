@@ -1,7 +1,7 @@
-"""Text files that people write, with any editor: the one place that decodes them.
+"""Decode text files that users write, whichever editor they use.
 
-UTF-8 with or without a byte-order mark, UTF-16 with one; every end of a line becomes
-``\\n``.
+UTF-8 is accepted with or without a byte-order mark, and UTF-16 with one. All line
+endings are converted to newlines.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from os import PathLike
 
 MAX_BYTES = Limit(4 * 1024 * 1024, "settings_file_bytes")
-"""A settings file of a tool; it is refused."""
+"""Bytes in a tool's configuration file; a larger file is rejected."""
 
 
 def read_text(path: str | PathLike[str], most: int = MAX_BYTES) -> str:
-    """Return a file's text; raises SettingsError, which names the file."""
+    """Read and decode a text file; raise SettingsError, with its path, on failure."""
     try:
         with open(path, "rb") as file:
             data = file.read(most + 1)
@@ -34,9 +34,9 @@ def read_text(path: str | PathLike[str], most: int = MAX_BYTES) -> str:
 
 
 def decoded(data: bytes, errors: str = "strict", *, keep_ends: bool = False) -> str:
-    """Return a file's bytes as text; ValueError says which byte is wrong.
+    """Decode a file's bytes; raise ValueError, with the invalid byte, on failure.
 
-    ``keep_ends`` leaves ends of lines as they are, for text that is handed on.
+    ``keep_ends`` preserves the line endings, for text that is passed on verbatim.
     """
     code = "utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
     if errors == "strict" and b"\0" in data[:2]:
@@ -47,11 +47,11 @@ def decoded(data: bytes, errors: str = "strict", *, keep_ends: bool = False) -> 
         import re
 
         if code == "utf-16":
-            raise ValueError("broken UTF-16; save the file as UTF-8") from error
+            raise ValueError("invalid UTF-16; save the file as UTF-8") from error
         line = data.count(b"\n", 0, error.start) + 1
         byte = data[error.start]
         what = f"byte 0x{byte:02x} in line {line}; save the file as UTF-8"
-        # Single letters beyond ASCII, as in Müller: a language of western Europe.
+        # Isolated non-ASCII bytes, as in "Müller", suggest a Western European encoding.
         if not re.search(rb"[\x80-\xff]{3}", data):
             what += " (now it looks like Windows-1252)"
         raise ValueError(f"not UTF-8: {what}") from error

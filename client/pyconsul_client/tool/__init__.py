@@ -1,4 +1,4 @@
-"""What the companion tools share: settings, logs, retries, supervised children.
+"""Code shared by the companion tools: configuration, logs, retries, supervision.
 
-Light imports only: a tool in front of a short command has a start-up budget.
+Keep the imports light, because a tool that wraps a short command must start quickly.
 """

@@ -1,4 +1,4 @@
-"""Where the status of a tool is served: ``HOST:PORT`` or ``unix:PATH``."""
+"""Parse the address of a tool's status server: ``HOST:PORT`` or ``unix:PATH``."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from ..formats.host_port import split_host_port
 
 
 def split_address(address: str) -> tuple[str, str, int]:
-    """Return the path of ``unix:PATH``, else an empty one, host and port.
+    """Parse an address into ``(socket path, host, port)``; unused parts are empty.
 
-    A port alone is one of this machine. Raises ValueError for anything else.
+    A bare port means 127.0.0.1. Raises ValueError for an invalid address.
     """
     if address.startswith("unix:"):
         return address.removeprefix("unix:").removeprefix("//"), "", 0

@@ -1,4 +1,4 @@
-"""Pauses between tries: doubling up to a cap, with jitter, at most so many."""
+"""Exponential backoff with jitter, a maximum delay and a retry limit."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ DEFAULT_BASE = 0.25
 DEFAULT_CAP = 60.0
 MAX_CAP = 24 * 3600.0
 MAX_EXPONENT = 32
-"""Beyond it every cap is reached, and a float may overflow."""
+"""Limits the exponent, which exceeds any cap by then and could overflow a float."""
 
 
 class Backoff:
-    """Counts failures in a row; times in seconds.
+    """Counts consecutive failures and computes the retry delay, in seconds.
 
-    ``attempts`` 0 is for ever, ``enabled`` false never tries again.
+    ``attempts=0`` retries indefinitely, and ``enabled=False`` never retries.
     """
 
     def __init__(
@@ -31,13 +31,13 @@ class Backoff:
         self.failures = 0
 
     def reset(self) -> None:
-        """Note a success."""
+        """Reset the failure count after a success."""
         self.failures = 0
 
     def failed(self, jitter: float = 1.0) -> float | None:
-        """Note a failure; return the pause, ``None`` when tries are used up.
+        """Record a failure; return the delay, or ``None`` if no retries are left.
 
-        ``jitter`` from 0 to 1 shortens the pause by up to a half.
+        ``jitter``, from 0 to 1, scales the delay between 50% and 100%.
         """
         self.failures += 1
         used_up = self._attempts and self.failures > self._attempts

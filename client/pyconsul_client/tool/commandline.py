@@ -1,7 +1,7 @@
-"""The command line of a companion tool: its settings as flags, and how it ends.
+"""The command line of a companion tool: configuration flags and exit statuses.
 
-Every key of the tool's schema that has a flag is one here, with the type, the text
-and the completion that the schema gives it.
+Flags are generated from the tool's configuration schema, which supplies their type,
+help text and completion.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 GENERAL = "General Options"
 STATUS_FORMAT = Flag(
     "format",
-    "How status is printed: pretty or json.",
+    "Output format of the status command: pretty or json.",
     one_of("pretty", "json"),
     "pretty",
     group=GENERAL,
 )
-"""For tools that print nothing else."""
+"""The ``-format`` flag, for tools whose only formatted output is their status."""
 _UNSUPPORTED = ("vault", "nomad")
 
 
 class SettingFlag(Flag):
-    """The flag of a key; ``path`` is where the key is."""
+    """A flag that sets the configuration key at the dotted ``path``."""
 
     def __init__(
         self, name: str, path: str, key: Key, group: str, kind: type[Kind]
@@ -54,9 +54,10 @@ def setting_flags(
     others: Mapping[str, str] | None = None,
     kind: type[Kind] = Kind,
 ) -> list[Flag]:
-    """Return the flags of a schema, and those that every tool has besides.
+    """Return the flags generated from a schema, plus the flags that all tools have.
 
-    ``others`` has more names, for the paths of keys. ``kind`` reads the values.
+    ``others`` maps additional flag names to key paths. ``kind`` is the class that
+    parses the values.
     """
     rows = list(schema.flagged(keys))
     for name, path in (others or {}).items():
@@ -64,10 +65,14 @@ def setting_flags(
         rows.append((name, path, schema.key_at(keys, path), group))
     return [
         *(SettingFlag(*row, kind) for row in rows),
-        Flag("consul-auth", "USER or USER:PASSWORD.", group=AGENT),
+        Flag(
+            "consul-auth",
+            "HTTP basic authentication credentials, as USER or USER:PASSWORD.",
+            group=AGENT,
+        ),
         Flag(
             "config",
-            "Settings file or folder; may be repeated.",
+            "Configuration file or directory.",
             FILE,
             multiple=True,
             group=GENERAL,
@@ -78,18 +83,18 @@ def setting_flags(
 
 
 class Call(Flags):
-    """What the command line of a tool says."""
+    """The parsed command line of a companion tool."""
 
     verb = ""
-    """The first word, if it is one that the tool knows."""
+    """The subcommand, such as ``status``, or ``""`` if none was given."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self.journal = ToolLogger()
-        """Told why the tool ends; the settings may say a better one."""
+        """The logger for fatal errors; a tool replaces it once it is configured."""
 
     def settings(self) -> Values:
-        """Return what the flags set, at the paths of their keys."""
+        """Return the configuration values set by flags, nested by key path."""
         values: Values = {}
         for flag in self.command.params:
             if isinstance(flag, SettingFlag) and flag.label in self.given:
@@ -102,22 +107,22 @@ class Call(Flags):
 
 
 class WrongCallError(click.UsageError, FlagError):
-    """The command line makes no sense."""
+    """A companion tool's command line is invalid."""
 
     exit_code = exits.BAD_FLAGS
 
     def show(self, file: Any = None) -> None:
-        """Tell the text as the tool tells everything."""
+        """Report the error in the same way as the tool's other fatal errors."""
         assert isinstance(self.ctx, Call)
         assert isinstance(self.ctx.command, Tool)
         self.ctx.command.tell(self.ctx, self.message)
 
 
 class Tool(Command):
-    """A companion tool; ``run`` returns the exit status, or raises ClientError.
+    """A companion tool's command; ``run`` returns the status or raises ClientError.
 
-    ``verbs`` are first words with a meaning of their own, and what they do. With
-    ``runs_command`` the words after the flags are a command to run.
+    ``verbs`` maps each subcommand to its description. With ``runs_command``, the
+    arguments after the flags are a child command to run.
     """
 
     context_class = Call
@@ -139,13 +144,13 @@ class Tool(Command):
         self.helps_anywhere = not runs_command
 
     def read(self, argv: Sequence[str]) -> Call:
-        """Return what the words say; raises FlagError."""
+        """Parse a command line without running the tool; raises FlagError."""
         call = self.make_context("", list(argv))
         assert isinstance(call, Call)
         return call
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Read the words, a verb first."""
+        """Parse the optional subcommand and then the flags; return the operands."""
         assert isinstance(ctx, Call)
         if args and args[0] in self.verbs:
             ctx.verb, *args = args
@@ -156,18 +161,18 @@ class Tool(Command):
         return operands
 
     def unknown(self, name: str) -> tuple[str, str]:
-        """Return what is said of a flag that there is not, and which may be meant."""
+        """Return the message and hint for an unknown flag, or a Vault or Nomad flag."""
         owner = name.partition("-")[0]
         if owner in _UNSUPPORTED:
             return f"-{name}: {owner.capitalize()} is not supported", ""
         return super().unknown(name)
 
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
-        """Raise the error for a command line that makes no sense."""
+        """Raise the usage error for an invalid command line."""
         raise WrongCallError(text + hint, ctx)
 
     def invoke(self, ctx: click.Context) -> NoReturn:
-        """Run the tool and end with its status."""
+        """Run the tool and exit with its status."""
         assert isinstance(ctx, Call)
         try:
             if ctx.switch("version") or ctx.switch("v"):
@@ -183,13 +188,13 @@ class Tool(Command):
             ctx.exit(_status_of(error))
 
     def tell(self, call: Call, text: str) -> None:
-        """Say why the tool ends."""
+        """Log the error that makes the tool exit."""
         call.journal.error(text)
 
     def shell_complete(
         self, ctx: click.Context, incomplete: str
     ) -> list[CompletionItem]:
-        """Return flags, verbs and commands that begin like this."""
+        """Complete a flag, a subcommand or an argument of the child command."""
         from click.shell_completion import CompletionItem
 
         assert isinstance(ctx, Call)

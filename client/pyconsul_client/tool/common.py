@@ -1,8 +1,8 @@
-"""The settings every companion tool has: agent, retries, logs, signals, child.
+"""The configuration that all companion tools share: agent, retries, logs, child.
 
-Layers, the last wins: built-in defaults, files, environment, flags. Names and
-defaults are those of consul-template and envconsul; what only their Vault or
-Nomad sides need is refused by name.
+Later layers override earlier ones: defaults, files, environment, flags. Names and
+defaults match consul-template and envconsul. Their Vault and Nomad settings are
+rejected with an explicit error.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ if TYPE_CHECKING:
 AGENT = "Consul Options"
 EXEC = "Child Options"
 LOCAL_CONFIG = "CT_LOCAL_CONFIG"
-"""Of the environment: settings as text, after those of files."""
+"""The environment variable that holds inline configuration, applied after files."""
 
 
 def read_wait(value: object) -> tuple[float, float]:
-    """Read ``"5s:10s"`` or a block, in seconds; 0 does not wait."""
+    """Parse ``"5s:10s"`` or a ``wait`` block into (min, max) seconds; 0 disables it."""
     if isinstance(value, str):
         return schema.wait_times(value)
     wait = Wait(schema.check({"wait": value}, {"wait": One(Wait)}, "wait")["wait"])
@@ -64,54 +64,66 @@ def _level(value: object) -> int:
 
 
 class Wait(Block):
-    """``wait``, how long to wait for changes to settle."""
+    """The ``wait`` block: how long to wait for changes to settle (quiescence)."""
 
     min = field(duration, "0s")
-    max = maybe(duration, "Four times the minimum unless given.")
+    max = maybe(
+        duration, "Maximum time to wait. The default is four times the minimum."
+    )
     enabled = field(boolean, True)
 
 
 class Retry(Block):
-    """``consul { retry }``."""
+    """The ``consul { retry }`` block: backoff for failed requests."""
 
-    enabled = field(boolean, True, "Try again after errors.", flag="consul-retry")
+    enabled = field(boolean, True, "Retry requests that fail.", flag="consul-retry")
     attempts = maybe(
-        number, "How often to try again; 0 is for ever. The default is 12."
+        number,
+        "Maximum number of retries. Use 0 to retry indefinitely. The default is 12.",
     )
-    backoff = field(duration, "250ms", "First pause, doubled each time.")
-    max_backoff = field(duration, "1m", "Longest pause.")
+    backoff = field(
+        duration,
+        "250ms",
+        "Delay before the first retry; it doubles after each failure.",
+    )
+    max_backoff = field(duration, "1m", "Maximum delay between retries.")
 
 
 class Tls(Block):
-    """``consul { ssl }``; in a file or a flag it switches TLS on."""
+    """The ``consul { ssl }`` block; any of its keys in a file or flag enables TLS."""
 
-    enabled = field(boolean, False, "Use TLS.", flag="consul-ssl")
+    enabled = field(boolean, False, "Connect to the agent over TLS.", flag="consul-ssl")
     verify = field(boolean, True, "Verify the agent's certificate.")
     ca_cert = field(text, "", "CA certificate file.", offers="files")
-    ca_cert_bytes = field(text, "", "CA certificates, as text.", flag="")
-    ca_path = field(text, "", "CA certificate folder.", offers="folders")
+    ca_cert_bytes = field(text, "", "CA certificates, as PEM text.", flag="")
+    ca_path = field(text, "", "Directory of CA certificates.", offers="folders")
     cert = field(
-        text, "", "Client certificate file; may hold the key, too.", offers="files"
+        text,
+        "",
+        "Client certificate file, which can also contain the key.",
+        offers="files",
     )
     key = field(text, "", "Client key file.", offers="files")
-    server_name = field(text, "", "Name to expect in the agent's certificate.")
+    server_name = field(text, "", "Server name to expect in the agent's certificate.")
 
 
 class Transport(Block):
-    """``consul { transport }``, without effect but for ``max_conns_per_host``."""
+    """The ``consul { transport }`` block; only ``max_conns_per_host`` has an effect."""
 
-    dial_keep_alive = maybe(duration, "Accepted without effect.")
-    dial_timeout = maybe(duration, "Accepted without effect.")
-    disable_keep_alives = maybe(boolean, "Accepted without effect.")
-    idle_conn_timeout = maybe(duration, "Accepted without effect.", flag="")
-    max_idle_conns = maybe(number, "Accepted without effect.", flag="")
-    max_idle_conns_per_host = maybe(number, "Accepted without effect.")
-    max_conns_per_host = field(number, 0, "Connections to the agent at most.", flag="")
-    tls_handshake_timeout = maybe(duration, "Accepted without effect.")
+    dial_keep_alive = maybe(duration, "Ignored; accepted for compatibility.")
+    dial_timeout = maybe(duration, "Ignored; accepted for compatibility.")
+    disable_keep_alives = maybe(boolean, "Ignored; accepted for compatibility.")
+    idle_conn_timeout = maybe(duration, "Ignored; accepted for compatibility.", flag="")
+    max_idle_conns = maybe(number, "Ignored; accepted for compatibility.", flag="")
+    max_idle_conns_per_host = maybe(number, "Ignored; accepted for compatibility.")
+    max_conns_per_host = field(
+        number, 0, "Maximum number of connections to the agent.", flag=""
+    )
+    tls_handshake_timeout = maybe(duration, "Ignored; accepted for compatibility.")
 
 
 class Auth(Block):
-    """``consul { auth }``: HTTP basic authentication."""
+    """The ``consul { auth }`` block: HTTP basic authentication."""
 
     enabled = field(boolean, True)
     username = field(text, "")
@@ -119,13 +131,20 @@ class Auth(Block):
 
 
 class Consul(Block):
-    """``consul``: the agent, and how to reach it."""
+    """The ``consul`` block: the agent's address and connection settings."""
 
-    address = field(text, "", "Address of the agent.", flag="consul-addr")
-    token = field(
-        text, "", "ACL token; -consul-token-file keeps it out of the process list."
+    address = field(
+        text,
+        "",
+        "Address of the agent's HTTP API. The default is 127.0.0.1:8500.",
+        flag="consul-addr",
     )
-    token_file = field(text, "", "File with the ACL token.", offers="files")
+    token = field(
+        text,
+        "",
+        "ACL token. Use -consul-token-file to keep it out of the process list.",
+    )
+    token_file = field(text, "", "File that contains the ACL token.", offers="files")
     auth = maybe_one(Auth, flag="")
     retry = one(Retry)
     ssl = one(Tls)
@@ -133,64 +152,93 @@ class Consul(Block):
 
 
 class Environment(Block):
-    """``exec { env }``: what of our environment the child gets."""
+    """The ``exec { env }`` block: the environment variables that the child gets."""
 
-    pristine = field(boolean, False, "Start the child with the custom variables only.")
-    custom = field(strings, [], "NAME=VALUE to set, over all others.")
-    allowlist = field(strings, [], "Pattern of names to keep.")
-    denylist = field(strings, [], "Pattern of names to drop.")
-    whitelist = field(strings, [], "Old name of allowlist.", flag="")
-    blacklist = field(strings, [], "Old name of denylist.", flag="")
+    pristine = field(
+        boolean, False, "Do not let the child inherit the tool's environment."
+    )
+    custom = field(
+        strings, [], "Variable to set, as NAME=VALUE. It overrides all other variables."
+    )
+    allowlist = field(strings, [], "Pattern of variable names to pass to the child.")
+    denylist = field(
+        strings, [], "Pattern of variable names to withhold from the child."
+    )
+    whitelist = field(strings, [], "Deprecated name of allowlist.", flag="")
+    blacklist = field(strings, [], "Deprecated name of denylist.", flag="")
 
 
 class Child(Block):
-    """``exec``: the supervised child."""
+    """The ``exec`` block: the supervised child process."""
 
-    command = field(words, "", "Command to run, by sh -c.", flag="exec")
+    command = field(
+        words, "", "Command to run as the child process, using sh -c.", flag="exec"
+    )
     enabled = field(boolean, True, flag="")
     env = one(Environment)
     kill_signal = field(
-        signal_name, "SIGINT", "Signal that asks the child to end.", offers=SIGNALS
+        signal_name, "SIGINT", "Signal that stops the child gracefully.", offers=SIGNALS
     )
-    kill_timeout = field(duration, "30s", "Time the child has to end before SIGKILL.")
-    reload_signal = field(signal_name, "", "Signal instead of a restart.", flag="")
-    splay = field(duration, "0s", "Longest random wait before a restart for a change.")
+    kill_timeout = field(
+        duration, "30s", "Time to wait for the child to exit before sending SIGKILL."
+    )
+    reload_signal = field(
+        signal_name,
+        "",
+        "Signal to send to the child on a change, instead of restarting it.",
+        flag="",
+    )
+    splay = field(
+        duration,
+        "0s",
+        "Maximum random delay before the child is restarted after a change.",
+    )
     timeout = field(
-        duration, "0s", "Time after which the child is stopped; 0: never.", flag=""
+        duration,
+        "0s",
+        "Time after which the child is stopped. Use 0 for no limit.",
+        flag="",
     )
 
 
 class Syslog(Block):
-    """``syslog``; naming it switches it on."""
+    """The ``syslog`` block; its presence enables logging to syslog."""
 
-    enabled = maybe(boolean, "Log to syslog as well.", flag="syslog")
-    facility = field(text, DEFAULT_FACILITY, "Facility in syslog.")
-    name = field(text, "", "Program name in syslog.")
+    enabled = maybe(boolean, "Also log to syslog.", flag="syslog")
+    facility = field(text, DEFAULT_FACILITY, "Syslog facility.")
+    name = field(text, "", "Program name to use in syslog.")
 
 
 class Common(Block, group="General Options"):
-    """The keys all tools have; a tool adds its own, or another default."""
+    """The top-level keys of all tools; subclasses add keys or override defaults."""
 
-    block_query_wait = field(duration, "60s", "Longest wait for a change.", flag="")
+    block_query_wait = field(
+        duration, "60s", "Maximum duration of a blocking query.", flag=""
+    )
     consul = one(Consul, group=AGENT)
     kill_signal = field(
         own_signal, "SIGINT", "Signal that stops the tool.", offers=SIGNALS
     )
     log_level = field(
-        _level, "warn", "trace, debug, info, warn or err.", offers=tuple(LEVELS)
+        _level,
+        "warn",
+        "Minimum log level: trace, debug, info, warn or err.",
+        offers=tuple(LEVELS),
     )
     max_stale = field(
-        duration, "2s", "Age of an answer that is believed; 0 asks the leader."
+        duration,
+        "2s",
+        "Maximum staleness of a response. Use 0 to always read from the leader.",
     )
-    pid_file = field(text, "", "File to write the process id to.", offers="files")
+    pid_file = field(text, "", "File to write the process ID to.", offers="files")
     reload_signal = field(
-        own_signal, "SIGHUP", "Signal that reads the settings again.", offers=SIGNALS
+        own_signal, "SIGHUP", "Signal that reloads the configuration.", offers=SIGNALS
     )
     syslog = maybe_one(Syslog)
     wait = field(
         read_wait,
         "0s",
-        "MIN or MIN:MAX: wait for changes to settle.",
+        "Time to wait for changes to settle, as the durations MIN or MIN:MAX.",
     )
 
 
@@ -198,9 +246,9 @@ _LOG_LEVEL = ("CT_LOG", "CONSUL_TEMPLATE_LOG", "CONSUL_TEMPLATE_LOG_LEVEL")
 
 
 def environment_values(environ: Mapping[str, str]) -> Values:
-    """Return what the environment says of the agent, and of the log.
+    """Return the connection and log settings given by environment variables.
 
-    Raises ValueError for a level of the log that is not known.
+    Raises ValueError for an unknown log level.
     """
     values: Values = {}
     for path, names in (
@@ -226,7 +274,7 @@ def environment_values(environ: Mapping[str, str]) -> Values:
             if environ.get(name):
                 schema.put(values, path, parse_bool(environ[name]))
         except ValueError:
-            pass  # As with the commands: what is no boolean does not count.
+            pass  # An invalid boolean is ignored, as in the pyconsul commands.
     name = next((name for name in _LOG_LEVEL if environ.get(name)), "")
     if name:
         try:
@@ -243,9 +291,9 @@ def load(
     keys: Schema,
     arrange: Arrange = schema.as_they_are,
 ) -> Values:
-    """Return the settings of files, environment and flags in one.
+    """Load and merge the configuration from files, the environment and flags.
 
-    Raises SettingsError.
+    Raises SettingsError if the configuration is invalid.
     """
     found = schema.read(files, keys, arrange)
     if local := environ.get(LOCAL_CONFIG):
@@ -259,7 +307,7 @@ def load(
 
 
 def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Values:
-    """Return the settings of all three layers in one."""
+    """Merge the file, environment and flag values; later layers take precedence."""
     for layer in (file, flags):
         tls = schema.get(layer, "consul.ssl")
         if tls:
@@ -274,7 +322,10 @@ def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Value
 
 
 def connection(values: Values) -> Options:
-    """Return the way to the agent; raises OptionsError."""
+    """Build the agent connection options from the configuration.
+
+    Raises OptionsError if they are invalid.
+    """
     consul = Consul(values.get("consul"))
     tls, auth = consul.ssl, consul.auth
     environ = {
@@ -300,23 +351,23 @@ def connection(values: Values) -> Options:
 
 
 def backoff(values: Values) -> Backoff:
-    """Return the pauses between tries to reach the agent."""
+    """Build the retry backoff from the ``consul { retry }`` settings."""
     retry = Consul(values.get("consul")).retry
     attempts = DEFAULT_ATTEMPTS if retry.attempts is None else retry.attempts
     return Backoff(attempts, retry.backoff, retry.max_backoff, enabled=retry.enabled)
 
 
 def child_rules(values: Values) -> ChildRules:
-    """Return how the child is told to end."""
+    """Build the child's stop and restart rules from the ``exec`` settings."""
     child = Child(values.get("exec"))
     number = child.kill_signal or int(signal.SIGINT)
     return ChildRules(number, child.kill_timeout, child.splay)
 
 
 def make_journal(values: Values, name: str) -> ToolLogger:
-    """Return the log; SettingsError for a facility that syslog has not.
+    """Create the tool's logger; raise SettingsError for an unknown syslog facility.
 
-    It begins with a warning for each duration without a unit.
+    This also logs a warning for each duration that was given without a unit.
     """
     journal = ToolLogger(values.get("log_level", LEVELS["warn"]))
     if syslog := values.get("syslog"):
@@ -332,6 +383,6 @@ def make_journal(values: Values, name: str) -> ToolLogger:
 
 
 def basic_auth(given: str) -> Values:
-    """Return the block of ``USER:PASSWORD``."""
+    """Convert ``USER:PASSWORD`` to the values of a ``consul { auth }`` block."""
     user, _, password = given.partition(":")
     return {"enabled": True, "username": user, "password": password}

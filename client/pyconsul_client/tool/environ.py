@@ -1,7 +1,7 @@
-"""The environment a tool was started with, for its child.
+"""Recover the environment that a tool was started with, to pass to its child.
 
-In the C locale the interpreter sets ``LC_CTYPE`` for itself before any of our
-code runs (PEP 538); a child should not see what nobody gave.
+In the C locale, Python sets ``LC_CTYPE`` before any application code runs (PEP 538).
+The child must not inherit that added variable.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _COERCED = (b"C.UTF-8", b"C.utf8", b"UTF-8")
 
 
 def inherited_environment() -> dict[bytes, bytes]:
-    """Return our environment, without what the interpreter added to it."""
+    """Return this process's environment without an ``LC_CTYPE`` added by Python."""
     found = dict(os.environb)
     if found.get(_NAME) not in _COERCED or found.get(b"LC_ALL"):
         return found
@@ -21,7 +21,7 @@ def inherited_environment() -> dict[bytes, bytes]:
         with open("/proc/self/environ", "rb") as file:
             given = file.read()
     except OSError:
-        return found  # Not Linux: there is no way to tell.
+        return found  # Without /proc, the original environment is unknown.
     if not any(item.startswith(_NAME + b"=") for item in given.split(b"\0")):
         del found[_NAME]
     return found

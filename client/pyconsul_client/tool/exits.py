@@ -1,4 +1,4 @@
-"""The exit statuses of the tools: those of consul-template and envconsul."""
+"""The tools' exit statuses, which match those of consul-template and envconsul."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from ..errors import ClientError
 
 OK = 0
 ERROR = 11
-"""Something else went wrong."""
+"""An error that has no more specific exit status."""
 STOPPED = 12
-"""Ended by the signal that stops the tool."""
+"""The tool was stopped by its kill signal."""
 BAD_FLAGS = 13
 FAILED = 14
-"""A command that cannot start, retries used up."""
+"""A runtime failure, such as a command that cannot start or exhausted retries."""
 BAD_CONFIG = 15
 KILLED = 255
-"""The child was ended by a signal."""
+"""The child was terminated by a signal."""
 
 
 class ToolError(ClientError):
-    """Ends the tool with a text and an exit status."""
+    """A fatal error that gives the tool's message and exit status."""
 
     def __init__(self, status: int, text: str) -> None:
         self.status = status

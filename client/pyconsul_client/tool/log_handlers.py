@@ -1,8 +1,8 @@
-"""Where log records go: standard streams, files and syslog.
+"""Logging handlers for the standard streams, rotating files and syslog.
 
-A file is put aside when it is large or old. What a program like logrotate moves
-away or deletes is opened anew at its path: by the next line, or by ``reopen`` on a
-signal. What the disk refuses is lost, and counted: it must not stop who logs.
+Log files are rotated by size or age. If another program such as logrotate moves or
+deletes the file, it is recreated at the next line or by ``reopen``. Lines that cannot
+be written are dropped and counted, so that logging never stops the program.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ DAY_S = 86400.0
 
 
 class Naming(NamedTuple):
-    """How files put aside are called: ``<stem>-<stamp><extension>``."""
+    """The naming scheme of rotated log files: ``<stem>-<stamp><extension>``."""
 
     stamp: Callable[[float], str]
-    """Makes it of Unix seconds, so that those of later ones sort behind."""
+    """Formats a Unix time as a stamp; later times must sort after earlier ones."""
     pattern: str
-    """A regular expression for all stamps."""
+    """A regular expression that matches any stamp."""
     extension: str = ""
-    """Of files that have none."""
+    """The extension to use if the log file's name has none."""
 
 
 SEVERITIES = {
@@ -39,7 +39,7 @@ SEVERITIES = {
     logging.WARNING: syslog.WARNING,
     logging.INFO: syslog.INFO,
 }
-"""What levels are in syslog; all others are for debugging."""
+"""The syslog severity of each log level; other levels map to DEBUG."""
 
 
 def _nanoseconds(now: float) -> str:
@@ -50,32 +50,36 @@ NANOSECONDS = Naming(_nanoseconds, r"\d{1,20}", ".log")
 
 
 class StandardStream(logging.Handler):
-    """Writes lines to stdout or stderr, by its number; never waits for a reader."""
+    """A handler that writes to a descriptor, such as stderr, without blocking."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__()
         self._output = StreamWriter(descriptor)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a line."""
+        """Write a record as one line."""
         self.write(self.format(record) + "\n")
 
     def write(self, text: str) -> None:
-        """Write a text that is no record."""
+        """Write raw text that is not a log record."""
         self._output.write(text.encode("utf-8", "backslashreplace"))
 
     def flush(self) -> None:
-        """Give lines that wait for their reader a moment."""
+        """Wait briefly for the queued lines to be written."""
         self._output.flush()
 
 
 class RotatingFile(logging.Handler):
-    """Writes lines to a file; raises OSError when it cannot be opened.
+    """A handler that writes to a file and rotates it by size or age.
 
-    ``max_bytes`` 0 is no limit, and is passed by the last line unless ``exact``;
-    ``period_s`` 0: no age. Of old files ``max_files`` are kept: 0 all of them, -1
-    none. In a directory, every file is called by ``name`` with a stamp. ``clock``
-    gives Unix seconds.
+    - ``max_bytes`` is the size limit, or 0 for none. The last line can exceed it unless
+      ``exact`` is set.
+    - ``period_s`` is the age limit in seconds, or 0 for none.
+    - ``max_files`` is the number of old files to keep: 0 keeps all, and -1 keeps none.
+    - If ``path`` is a directory, each file is named after ``name`` with a timestamp.
+    - ``clock`` returns the Unix time in seconds.
+
+    The constructor raises OSError if the file cannot be opened.
     """
 
     def __init__(
@@ -93,7 +97,7 @@ class RotatingFile(logging.Handler):
         super().__init__()
         self._stamped = bool(name) and (path.endswith("/") or os.path.isdir(path))
         self._path = os.path.join(path, name) if self._stamped else path
-        self._folder, last = os.path.split(self._path)
+        self._directory, last = os.path.split(self._path)
         self._stem, extension = os.path.splitext(last)
         self._extension = extension or naming.extension
         self._naming = naming
@@ -103,24 +107,24 @@ class RotatingFile(logging.Handler):
         self._max_files = max_files
         self._clock = clock
         self.lost = 0
-        """Lines the disk did not take."""
+        """The number of lines that could not be written."""
         self._fd = -1
         self._open()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a line, to a new file if it is time for one."""
+        """Write a record as one line, first rotating the file if that is due."""
         data = self.format(record).encode("utf-8", "backslashreplace") + b"\n"
-        self._look(len(data) if self._exact else 1)
+        self._rotate_if_due(len(data) if self._exact else 1)
         try:
             os.write(self._fd, data)
         except OSError:
             self.lost += 1
 
     def reopen(self) -> None:
-        """Begin a new file now if the old one was moved away."""
+        """Reopen the log file now if it has been moved or deleted."""
         self.acquire()
         try:
-            self._look(0)
+            self._rotate_if_due(0)
         finally:
             self.release()
 
@@ -135,18 +139,18 @@ class RotatingFile(logging.Handler):
             self.release()
         super().close()
 
-    def _look(self, more: int) -> None:
-        """Begin a new file where it is time for one; else go on with the old."""
+    def _rotate_if_due(self, more: int) -> None:
+        """Reopen or rotate the file if necessary before writing ``more`` bytes."""
         if self._fd < 0 or not stat.S_ISREG(self._opened.st_mode):
-            return  # A device or a pipe stays as it is.
+            return  # Devices and pipes are never rotated.
         with suppress(OSError):
             try:
-                about = os.stat(self._path)
+                current = os.stat(self._path)
             except FileNotFoundError:
-                about = None
-            if about is None or not os.path.samestat(about, self._opened):
+                current = None
+            if current is None or not os.path.samestat(current, self._opened):
                 self._open()
-            elif self._is_due(about.st_size, more):
+            elif self._is_due(current.st_size, more):
                 if not self._stamped:
                     os.rename(self._path, self._free_path())
                 self._open()
@@ -161,15 +165,15 @@ class RotatingFile(logging.Handler):
         now = self._clock()
         while True:
             name = f"{self._stem}-{self._naming.stamp(now)}{self._extension}"
-            path = os.path.join(self._folder, name)
+            path = os.path.join(self._directory, name)
             if not os.path.exists(path):
                 return path
             now += 1e-6
 
     def _open(self) -> None:
         path = self._free_path() if self._stamped else self._path
-        if self._folder:
-            os.makedirs(self._folder, mode=0o755, exist_ok=True)
+        if self._directory:
+            os.makedirs(self._directory, mode=0o755, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
         fd = os.open(path, flags, 0o640)
         if self._fd >= 0:
@@ -184,16 +188,16 @@ class RotatingFile(logging.Handler):
         pattern = re.compile(
             re.escape(self._stem) + stamps + re.escape(self._extension)
         )
-        found = map(pattern.fullmatch, os.listdir(self._folder or "."))
+        found = map(pattern.fullmatch, os.listdir(self._directory or "."))
         old = sorted((len(one[1]), one[1], one[0]) for one in found if one)
-        paths = [os.path.join(self._folder, name) for _, _, name in reversed(old)]
+        paths = [os.path.join(self._directory, name) for _, _, name in reversed(old)]
         paths = [path for path in paths if path != self._path]
         for path in paths[max(self._max_files, 0) :]:
             os.unlink(path)
 
 
 class SyslogHandler(logging.Handler):
-    """Sends each record, with the severity of its level."""
+    """A handler that sends each record to syslog with the severity of its level."""
 
     def __init__(
         self, target: syslog.Syslog, severities: Mapping[int, int] = SEVERITIES
@@ -203,12 +207,12 @@ class SyslogHandler(logging.Handler):
         self._severities = severities
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Send a record."""
+        """Send a record to syslog."""
         severity = self._severities.get(record.levelno, syslog.DEBUG)
         self._target.send(severity, self.format(record))
 
     def close(self) -> None:
-        """Close the socket."""
+        """Close the syslog socket."""
         self.acquire()
         try:
             self._target.close()

@@ -1,8 +1,8 @@
-"""The log of a tool: lines on stderr, and in syslog if wanted.
+"""A lightweight logger for the tools that writes to stderr and optionally syslog.
 
-Lines look like those of consul-template and envconsul:
-``2026/11/21 10:18:13.012173 [ERR] (cli) message``. Neither ``logging`` nor
-``datetime`` is imported, for the start-up budget.
+The line format matches consul-template and envconsul: ``2026/11/21 10:18:13.012173
+[ERR] (cli) message``. For fast startup, this module imports neither ``logging`` nor
+``datetime``.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ LEVELS = {"trace": 0, "debug": 1, "info": 2, "warn": 3, "err": 4}
 DEFAULT_LEVEL = "warn"
 DEFAULT_FACILITY = "LOCAL0"
 _SEVERITIES = (7, 7, 6, 4, 3)
-"""Syslog's, by level."""
+"""The syslog severity of each log level."""
 _TAGS = {0: "TRACE", 1: "DEBUG", 2: "INFO", 3: "WARN", 4: "ERR"}
 
 
 def level_of(text: str) -> int:
-    """Return the number of a level's name; ValueError names the known ones."""
+    """Return the number of a log level name; raise ValueError if it is unknown."""
     name = text.lower().replace("warning", "warn").replace("error", "err")
     if name not in LEVELS:
         known = ", ".join(LEVELS)
@@ -36,7 +36,7 @@ def level_of(text: str) -> int:
 
 
 class ToolLogger:
-    """Writes lines at or above a level; may be called from any thread."""
+    """A thread-safe logger that writes the messages at or above a minimum level."""
 
     def __init__(self, level: int = LEVELS[DEFAULT_LEVEL], topic: str = "cli") -> None:
         self.level = level
@@ -45,35 +45,35 @@ class ToolLogger:
         self._syslog: Syslog | None = None
 
     def to_syslog(self, name: str, facility: str = DEFAULT_FACILITY) -> None:
-        """Write to syslog as well; ValueError for a facility not known."""
+        """Also send messages to syslog; raise ValueError for an unknown facility."""
         from .syslog import Syslog
 
         self._syslog = Syslog(name, facility)
 
     def trace(self, text: str) -> None:
-        """Log what only the author wants to know."""
+        """Log a message at TRACE level."""
         self._write(0, text)
 
     def debug(self, text: str) -> None:
-        """Log a detail."""
+        """Log a message at DEBUG level."""
         self._write(1, text)
 
     def info(self, text: str) -> None:
-        """Log something normal."""
+        """Log a message at INFO level."""
         self._write(2, text)
 
     def warn(self, text: str) -> None:
-        """Log something to look at."""
+        """Log a message at WARN level."""
         self._write(3, text)
 
     def error(self, text: str) -> None:
-        """Log a failure."""
+        """Log a message at ERR level."""
         self._write(4, text)
 
     def _write(self, level: int, text: str) -> None:
         if level < self.level:
             return
-        # Data can neither pass for a line of ours nor steer a terminal.
+        # Escape the text, so that it cannot forge log lines or control a terminal.
         text = printable(text)
         now = time.time()
         stamp = time.strftime("%Y/%m/%d %H:%M:%S", time.localtime(now))

@@ -1,4 +1,4 @@
-"""A file with our process id, there while we run."""
+"""A PID file that exists while the tool runs."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from .exits import ERROR, ToolError
 
 
 class PidFile:
-    """A context manager; an empty path does nothing.
+    """A context manager that writes a PID file and removes it on exit.
 
-    Raises ToolError when the file cannot be written.
+    An empty path disables it. Entering raises ToolError if the file cannot be written.
     """
 
     def __init__(self, path: str) -> None:
@@ -28,9 +28,9 @@ class PidFile:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # A device, as /dev/null, stays where it is.
+        # Do not remove a device such as /dev/null.
         if os.path.isfile(self._path):
             try:
                 os.unlink(self._path)
             except OSError:
-                pass  # Removed by somebody else: nothing is left to do.
+                pass  # It has already been removed.

@@ -1,4 +1,4 @@
-"""Metrics in Prometheus' text form, for the agent and the tools alike."""
+"""Format metrics in the Prometheus text format, for the agent and the tools."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-_UNFIT = re.compile(r"[^A-Za-z0-9_:]")
+_INVALID_CHARS = re.compile(r"[^A-Za-z0-9_:]")
 
 
 class Metric(NamedTuple):
-    """One value; those of a name stand together."""
+    """One metric sample; samples with the same name must be listed consecutively."""
 
     name: str
     kind: str
-    """``counter``, ``gauge`` or ``summary``."""
+    """The metric type: ``counter``, ``gauge`` or ``summary``."""
     text: str
-    """What it is, for people."""
+    """The description for the ``HELP`` line."""
     value: float
     labels: Iterable[tuple[str, str]] = ()
     part: str = ""
-    """Of a summary: ``_sum`` or ``_count``."""
+    """The name suffix of a summary's sample: ``_sum`` or ``_count``."""
 
 
 def exposition(
     metrics: Iterable[Metric | tuple[str, str, str, float]], prefix: str = ""
 ) -> str:
-    """Return the text; plain tuples are metrics without labels."""
+    """Format metrics as Prometheus text; a plain tuple is a metric without labels."""
     lines: list[str] = []
     last = shown = ""
     for name, kind, text, value, labels, part in starmap(Metric, metrics):
@@ -46,12 +46,12 @@ def exposition(
 
 
 def flat(name: str) -> str:
-    """Return a name as Prometheus allows it."""
-    return _UNFIT.sub("_", name)
+    """Replace the characters that Prometheus does not allow in names with ``_``."""
+    return _INVALID_CHARS.sub("_", name)
 
 
 def number(value: float) -> str:
-    """Return a number in full, integers without a point."""
+    """Format a sample value at full precision, without a decimal point if integral."""
     if math.isnan(value):
         return "NaN"
     if math.isinf(value):

@@ -1,8 +1,8 @@
-"""Ends of processes that nobody else waits for.
+"""Reap orphaned zombie processes when running as PID 1.
 
-In a container an agent, a lock or a watch is often process 1: whatever a check or
-a handler started and left behind becomes its child, and stays a zombie until the
-limit of processes is reached, unless somebody asks how it ended.
+In a container, an agent, lock or watch is often PID 1. It then inherits the processes
+that checks and handlers leave behind. Unless it reaps them, zombies accumulate until
+the process limit is reached.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ PERIOD_S = 5.0
 
 
 class Orphans:
-    """Waits for ended children that were there at the last look already.
+    """Reaps the zombie children that two consecutive scans have both found.
 
-    Those that this process started are waited for at once by who started them.
+    The delay avoids reaping children that other code in this process is waiting for.
     """
 
     def __init__(self, parent: int, folder: Path = Path("/proc")) -> None:
         self._parent = parent
-        self._folder = folder
+        self._proc_dir = folder
         self._seen: set[int] = set()
 
     def look(self) -> list[int]:
-        """Let go of what has ended before the last look; return their ids."""
-        ended = self._ended()
-        gone = sorted(ended & self._seen)
-        self._seen = ended
-        for one in gone:
+        """Reap the zombies that the previous scan also found; return their PIDs."""
+        zombies = self._zombies()
+        reaped = sorted(zombies & self._seen)
+        self._seen = zombies
+        for one in reaped:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(one, os.WNOHANG)
-        return gone
+        return reaped
 
-    def _ended(self) -> set[int]:
+    def _zombies(self) -> set[int]:
         found: set[int] = set()
-        for path in self._folder.glob("[0-9]*/stat"):
+        for path in self._proc_dir.glob("[0-9]*/stat"):
             with contextlib.suppress(OSError, ValueError, IndexError):
-                # The name, in parentheses, may have blanks and parentheses.
+                # The command name, in parentheses, can contain spaces and parentheses.
                 state, parent = path.read_text().rpartition(")")[2].split()[:2]
                 if state == "Z" and int(parent) == self._parent:
                     found.add(int(path.parent.name))
@@ -49,12 +49,12 @@ class Orphans:
 
 
 def reap_orphans() -> None:
-    """Look for orphans again and again, if they become ours: as process 1."""
+    """Start a thread that reaps orphans periodically, if this process is PID 1."""
     if os.getpid() == 1:
-        threading.Thread(target=_look_again_and_again, daemon=True).start()
+        threading.Thread(target=_reap_forever, daemon=True).start()
 
 
-def _look_again_and_again() -> None:
+def _reap_forever() -> None:
     orphans = Orphans(os.getpid())
     while True:
         time.sleep(PERIOD_S)

@@ -1,20 +1,21 @@
-"""Settings files of the tools: HCL 1, JSON, TOML or YAML, by a light schema.
+"""A lightweight schema for the tools' HCL 1, JSON, TOML and YAML configuration.
 
-A :class:`Block` lists its keys: how each is read, its default and what it is::
+A :class:`Block` declares its keys, each with a parser, a default and a description::
 
     class Retry(Block):
-        backoff = field(duration, "250ms", "First pause after an error.")
-
-Each is a flag as well, called after its path: ``consul { retry { backoff } }`` is
-``-consul-retry-backoff``. Others give a name of their own, or ``flag=""`` for none.
-Blocks that may be repeated have no flags. ``commandline.py`` makes them.
+        backoff = field(duration, "250ms", "Delay before the first retry.")
 
     values = read(["tool.hcl"], Retry.keys)
     Retry(values).backoff
 
-In between, blocks are dicts that hold only what was given, so that files,
-environment and flags merge: scalars of the right win, ``Many`` blocks append. No
-msgspec here: it would cost half of the start-up budget.
+``commandline.py`` also turns each key into a flag named after its path, so ``consul {
+retry { backoff } }`` becomes ``-consul-retry-backoff``. Pass ``flag=`` to choose
+another name, or ``flag=""`` for no flag. Repeatable blocks have no flags.
+
+Until they are wrapped in a ``Block``, values are dicts that contain only the keys that
+were set, so that files, environment and flags can be merged. Later scalars override
+earlier ones, and ``Many`` blocks are appended. This module avoids msgspec, whose import
+would use half of the startup time budget.
 """
 
 from __future__ import annotations
@@ -45,30 +46,32 @@ if TYPE_CHECKING:
     T = TypeVar("T")
     B = TypeVar("B", bound="Block")
     Values = dict[str, Any]
-    """What was given: by key, blocks as dicts, repeated blocks as lists."""
+    """The values that were set, by key; blocks are dicts and repeated blocks are
+    lists.
+    """
     Offers = str | tuple[str, ...]
-    """What completes a value: words, or the name of a kind in ``completion.py``."""
+    """Completions for a value: a word list, or a source name from ``completion.py``."""
     Scalar = Callable[[object], Any]
     Schema = dict[str, "Scalar | Blocks"]
     Arrange = Callable[[Values, str, str], Values]
-    """Puts raw values in order, of a file with this text and name."""
+    """Normalizes a file's raw values before validation, given its text and name."""
 
 MAX_FILES = 1000
 SUFFIXES = (".hcl", ".json", ".toml", ".yaml", ".yml")
-"""Files of a folder that are read; a file named itself may have any."""
+"""The extensions of the files read from a directory; explicit files can have any."""
 
 
 class Entry:
-    """What a block may hold."""
+    """The base class of a block's entries: keys and nested blocks."""
 
     flag: str | None = None
-    """The name of its flag: ``None`` for that of its path, ``""`` for no flag."""
+    """The flag name; ``None`` derives it from the path, and ``""`` means no flag."""
     group: str = ""
-    """The heading in the help that its flag is under; ``""`` for that of the block."""
+    """The help section of the flag; ``""`` means the enclosing block's section."""
 
 
 class Key(Entry):
-    """A key with one value; ``default`` is written as in a file."""
+    """A configuration key with one value; ``default`` uses the file syntax."""
 
     def __init__(
         self, read: Scalar, default: object, text: str = "", offers: Offers = ()
@@ -77,18 +80,18 @@ class Key(Entry):
         self.offers = read.known if isinstance(read, Choice) else offers
         self.default = None if default is None else read(default)
         self.text = text
-        """What it is, for help and docs."""
+        """The key's description, used in help and generated documentation."""
         if default:
-            said = str(default).lower() if default is True else str(default)
-            self.text += f" The default is {said}."
+            subject = str(default).lower() if default is True else str(default)
+            self.text += f" The default is {subject}."
 
     def __call__(self, value: object) -> Any:
-        """Return the value of a file as ours; ValueError says what is wrong."""
+        """Parse a raw value; raise ValueError with the reason if it is invalid."""
         return self.read(value)
 
 
 class Blocks(Entry):
-    """A key for blocks, of a class or of a plain schema."""
+    """An entry for nested blocks, described by a ``Block`` class or a plain schema."""
 
     def __init__(self, kind: Schema | type[Block], default: object = None) -> None:
         self.schema = kind.keys if isinstance(kind, type) else kind
@@ -96,39 +99,40 @@ class Blocks(Entry):
         self.default = default
 
     def shown(self, value: Any) -> Any:
-        """Return checked values as the attribute of a :class:`Block`."""
+        """Convert validated values to the attribute value of a :class:`Block`."""
         return self.kind(value)
 
 
 class One(Blocks):
-    """A block that is there once; several are merged."""
+    """A block that occurs once; multiple occurrences are merged."""
 
 
 class Many(Blocks):
-    """A block that may be repeated."""
+    """A block that can be repeated."""
 
     def shown(self, value: Any) -> Any:
-        """Return a list of them."""
+        """Convert validated values to a list of blocks."""
         return [self.kind(one) for one in value]
 
 
 class Named(Blocks):
-    """A block that is there once for each name: ``notify "name" {}``."""
+    """A labelled block that occurs once per name, such as ``notify "name" {}``."""
 
     def shown(self, value: Any) -> Any:
-        """Return them by name."""
+        """Convert validated values to a dict of blocks by name."""
         return {name: self.kind(one) for name, one in value.items()}
 
 
 class Block:
-    """The settings of a schema as attributes: what was given, else the default."""
+    """A configuration block whose attributes are the given values or the defaults."""
 
     keys: ClassVar[Schema] = {}
 
     def __init_subclass__(cls, group: str = "") -> None:
-        """Collect the keys, after those of the base; ``group`` is that of their flags.
+        """Add the subclass's keys to the inherited ones; ``group`` is their help
+        section.
 
-        A key that replaces one of the base keeps its flag.
+        A key that overrides an inherited key keeps that key's flag.
         """
         own = {
             name: at for name, at in vars(cls).items() if isinstance(at, Key | Blocks)
@@ -150,10 +154,10 @@ class Block:
             setattr(self, name, value)
 
     def having(self, **changes: object) -> Self:
-        """Return a copy with other values."""
-        made = type(self)()
-        vars(made).update(vars(self) | changes)
-        return made
+        """Return a copy of the block with the given attributes changed."""
+        result = type(self)()
+        vars(result).update(vars(self) | changes)
+        return result
 
 
 def field(
@@ -165,7 +169,7 @@ def field(
     group: str = "",
     offers: Offers = (),
 ) -> T:
-    """Declare a key of a :class:`Block`; the default is written as in a file."""
+    """Declare a key of a :class:`Block`; ``default`` uses the file syntax."""
     return _marked(Key(read, default, text, offers), flag, group)
 
 
@@ -177,17 +181,17 @@ def maybe(
     group: str = "",
     offers: Offers = (),
 ) -> T | None:
-    """Declare a key that is ``None`` unless given."""
+    """Declare an optional key, whose value is ``None`` if it is not set."""
     return _marked(Key(read, None, text, offers), flag, group)
 
 
 def one(kind: type[B], *, flag: str | None = None, group: str = "") -> B:
-    """Declare a block that has its defaults unless given."""
+    """Declare a nested block that has its default values if it is not set."""
     return _marked(One(kind, kind()), flag, group)
 
 
 def maybe_one(kind: type[B], *, flag: str | None = None, group: str = "") -> B | None:
-    """Declare a block that is ``None`` unless given."""
+    """Declare an optional nested block, whose value is ``None`` if it is not set."""
     return _marked(One(kind), flag, group)
 
 
@@ -197,32 +201,32 @@ def _marked(entry: Entry, flag: str | None, group: str) -> Any:
 
 
 def many(kind: type[B]) -> list[B]:
-    """Declare a block that may be repeated."""
+    """Declare a nested block that can be repeated."""
     found: Any = Many(kind, [])
     return found
 
 
 def named(kind: type[B]) -> dict[str, B]:
-    """Declare a block that is there once for each name."""
+    """Declare a labelled nested block that occurs once per name."""
     found: Any = Named(kind, {})
     return found
 
 
 def as_they_are(values: Values, text: str, name: str) -> Values:
-    """Return the raw values of a file that need no putting in order."""
+    """Return the raw values unchanged; this is the default ``Arrange`` function."""
     return values
 
 
 def read(paths: list[str], schema: Schema, arrange: Arrange = as_they_are) -> Values:
-    """Return the merged settings of files and folders; later ones win.
+    """Read and merge configuration files and directories; later files take precedence.
 
-    A folder is walked in lexical order, symbolic links are not followed.
-    Raises SettingsError, which names the file, the line and the key.
+    Directories are walked in lexical order without following symbolic links. Raises
+    SettingsError with the file, line and key of any problem.
     """
     merged: Values = {}
     for count, path in enumerate(_files(paths)):
         if count >= MAX_FILES:
-            raise SettingsError(f"more than {MAX_FILES} settings files")
+            raise SettingsError(f"more than {MAX_FILES} configuration files")
         merged = merge(merged, take(read_text(path), schema, path, arrange), schema)
     return merged
 
@@ -230,50 +234,54 @@ def read(paths: list[str], schema: Schema, arrange: Arrange = as_they_are) -> Va
 def take(
     text: str, schema: Schema, name: str, arrange: Arrange = as_they_are
 ) -> Values:
-    """Return the settings of a text; ``name`` tells its language, and is in errors."""
+    """Parse and validate configuration text.
+
+    ``name`` selects the format by its extension, and identifies the source in errors.
+    """
     return check(arrange(parse(text, name), text, name), schema, name, text=text)
 
 
 def check(
     values: Values, schema: Schema, name: str, where: str = "", *, text: str = ""
 ) -> Values:
-    """Return raw values in the shape of the schema; ``name`` is the source.
+    """Validate and convert raw values according to the schema.
 
-    Errors name the line of a key that ``text`` has.
+    Errors show the source ``name``, and the key's line number if it is found in
+    ``text``.
     """
-    if wrong := sorted(set(values) - set(schema)):
-        line = _line_of(text, wrong[0])
-        raise SettingsError(f"{name}{line}: {_invalid(wrong, schema, where)}")
+    if unknown := sorted(set(values) - set(schema)):
+        line = _line_of(text, unknown[0])
+        raise SettingsError(f"{name}{line}: {_invalid(unknown, schema, where)}")
     found: Values = {}
     for key, value in values.items():
-        at, place = schema[key], f"{where}.{key}" if where else key
+        at, key_path = schema[key], f"{where}.{key}" if where else key
         if isinstance(at, Blocks):
-            found[key] = _blocks(value, at, name, place, text)
+            found[key] = _blocks(value, at, name, key_path, text)
             continue
         try:
             found[key] = at(value)
         except ValueError as error:
             line = _line_of(text, key)
-            raise SettingsError(f"{name}{line}: {place}: {error}") from error
+            raise SettingsError(f"{name}{line}: {key_path}: {error}") from error
     return found
 
 
-def _blocks(value: object, at: Blocks, name: str, place: str, text: str) -> Any:
-    """Return the checked blocks of one key."""
+def _blocks(value: object, at: Blocks, name: str, key_path: str, text: str) -> Any:
+    """Validate the nested block or blocks given for one key."""
     parts: list[Any] = as_list(value)
     if not all(isinstance(part, dict) for part in parts):
-        key = place.rpartition(".")[2]
-        wanted = f"{place}: expected a block: {key} {{ ... }}"
+        key = key_path.rpartition(".")[2]
+        wanted = f"{key_path}: expected a block: {key} {{ ... }}"
         raise SettingsError(f"{name}{_line_of(text, key)}: {wanted}")
     if isinstance(at, Many):
-        places = [f"{place}[{number}]" for number in range(len(parts))]
-        places = places if isinstance(value, list) else [place]
-        both = zip(parts, places, strict=True)
+        key_paths = [f"{key_path}[{number}]" for number in range(len(parts))]
+        key_paths = key_paths if isinstance(value, list) else [key_path]
+        both = zip(parts, key_paths, strict=True)
         return [check(part, at.schema, name, one, text=text) for part, one in both]
     found: Values = {}
     for part in parts:
         schema = _by_name(part, at) if isinstance(at, Named) else at.schema
-        found = merge(found, check(part, schema, name, place, text=text), schema)
+        found = merge(found, check(part, schema, name, key_path, text=text), schema)
     return found
 
 
@@ -281,24 +289,24 @@ def _by_name(names: Values, at: Named) -> Schema:
     return dict.fromkeys(names, One(at.schema))
 
 
-def _invalid(wrong: list[str], schema: Schema, where: str) -> str:
-    """Return what is said of keys that a block has not."""
+def _invalid(unknown: list[str], schema: Schema, where: str) -> str:
+    """Return the error message for unknown keys, with a suggestion if one is close."""
     import re
     from difflib import get_close_matches
 
-    place = re.sub(r"\[\d+\]", "", where)
-    close = get_close_matches(wrong[0], schema, 1)
+    key_path = re.sub(r"\[\d+\]", "", where)
+    close = get_close_matches(unknown[0], schema, 1)
     hint = f" (did you mean {close[0]}?)" if close else ""
-    said = f"'{place}' has" if where else "the settings have"
-    inside = f" in {place}" if where else ""
+    subject = f"'{key_path}' has" if where else "the settings have"
+    inside = f" in {key_path}" if where else ""
     return (
-        f"{said} invalid keys: {', '.join(wrong)}: "
-        f"unknown field `{wrong[0]}`{inside}{hint}"
+        f"{subject} invalid keys: {', '.join(unknown)}: "
+        f"unknown field `{unknown[0]}`{inside}{hint}"
     )
 
 
 def _line_of(text: str, key: str) -> str:
-    """Return ``:line`` of a key's first mention, nothing when there is none."""
+    """Return ``:LINE`` for a key's first occurrence in the text, or ``""``."""
     if not text:
         return ""
     import re
@@ -308,7 +316,7 @@ def _line_of(text: str, key: str) -> str:
 
 
 def merge(left: Values, right: Values, schema: Schema) -> Values:
-    """Return ``left`` with ``right`` over it."""
+    """Merge two sets of values, with ``right`` taking precedence."""
     merged = dict(left)
     for key, value in right.items():
         at = schema[key]
@@ -326,7 +334,7 @@ def merge(left: Values, right: Values, schema: Schema) -> Values:
 
 
 def key_at(schema: Schema, path: str) -> Key:
-    """Return the key of ``a.b.c``."""
+    """Return the schema's key at a dotted path such as ``a.b.c``."""
     *parents, last = path.split(".")
     for parent in parents:
         inner = schema[parent]
@@ -340,20 +348,20 @@ def key_at(schema: Schema, path: str) -> Key:
 def flagged(
     schema: Schema, path: str = "", group: str = ""
 ) -> Iterator[tuple[str, str, Key, str]]:
-    """Yield the keys that have a flag: its name, the key's path, the key, the group."""
+    """Yield ``(flag name, key path, key, help section)`` for each key with a flag."""
     for name, at in schema.items():
         if not isinstance(at, Entry) or at.flag == "":
             continue
-        place = f"{path}.{name}" if path else name
+        key_path = f"{path}.{name}" if path else name
         if isinstance(at, One):
-            yield from flagged(at.schema, place, at.group or group)
+            yield from flagged(at.schema, key_path, at.group or group)
         elif isinstance(at, Key):
-            whole = at.flag or place.replace(".", "-").replace("_", "-")
-            yield whole, place, at, at.group or group
+            whole = at.flag or key_path.replace(".", "-").replace("_", "-")
+            yield whole, key_path, at, at.group or group
 
 
 def put(values: Values, path: str, value: object) -> None:
-    """Set ``a.b.c`` in nested values."""
+    """Set the value at a dotted path such as ``a.b.c``, creating parent dicts."""
     *parents, last = path.split(".")
     for parent in parents:
         values = values.setdefault(parent, {})
@@ -361,7 +369,7 @@ def put(values: Values, path: str, value: object) -> None:
 
 
 def get(values: Values, path: str, default: Any = None) -> Any:
-    """Return ``a.b.c`` of nested values."""
+    """Return the value at a dotted path such as ``a.b.c``, or ``default``."""
     found: Any = values
     for part in path.split("."):
         if part not in found:
@@ -371,16 +379,18 @@ def get(values: Values, path: str, default: Any = None) -> Any:
 
 
 def bare_numbers(values: Values, where: str = "") -> Iterator[tuple[str, float]]:
-    """Yield the keys of durations without a unit, and their seconds; 0 needs none."""
+    """Yield the path and value of each nonzero duration that was given without a
+    unit.
+    """
     for key, value in values.items():
-        place = f"{where}.{key}" if where else key
+        key_path = f"{where}.{key}" if where else key
         items: list[Any] = [*value] if isinstance(value, tuple | list) else [value]
         bare = [time for time in items if isinstance(time, BareSeconds) and time]
         if bare:
-            yield place, bare[0]
+            yield key_path, bare[0]
         for at, item in enumerate(items):
             if isinstance(item, dict):
-                listed = f"{place}[{at}]" if isinstance(value, list) else place
+                listed = f"{key_path}[{at}]" if isinstance(value, list) else key_path
                 yield from bare_numbers(item, listed)  # pyright: ignore[reportUnknownArgumentType]
 
 
@@ -389,16 +399,16 @@ def _files(paths: list[str]) -> Iterator[str]:
         if not os.path.isdir(path):
             yield path
             continue
-        for folder, below, names in os.walk(path):
+        for directory, below, names in os.walk(path):
             below.sort()
             for name in sorted(names):
-                full = os.path.join(folder, name)
+                full = os.path.join(directory, name)
                 if name.lower().endswith(SUFFIXES) and not os.path.islink(full):
                     yield full
 
 
 def parse(words: str, name: str) -> Values:
-    """Return the raw values of HCL 1, JSON, or (by ``name``) TOML or YAML text."""
+    """Parse TOML or YAML text if ``name`` has that extension, else HCL 1 or JSON."""
     suffix = os.path.splitext(name)[1].lower()
     if suffix == ".toml":
         import tomllib
@@ -417,14 +427,14 @@ def parse(words: str, name: str) -> Values:
         except YamlError as error:
             raise SettingsError(f"{name}: {error}") from error
         if not isinstance(values, dict):
-            raise SettingsError(f"{name}: expected keys with values")
+            raise SettingsError(f"{name}: expected a mapping of keys to values")
         return values  # pyright: ignore[reportUnknownVariableType]
     from ..formats.hcl import HclError, loads
 
     try:
         return loads(words)
     except HclError as error:
-        # "At 3:1: ...": what names a file, an editor opens at the line.
+        # Turn "At 3:1: ..." into FILE:LINE, which editors can jump to.
         line = str(error).removeprefix("At ").partition(":")[0]
         where = f"{name}:{line}" if line.isdecimal() else name
         raise SettingsError(f"{where}: {error}") from error

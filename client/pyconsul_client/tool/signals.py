@@ -1,4 +1,4 @@
-"""Signals by name, how they are sent, and which of them a supervisor passes on."""
+"""Parse signal names, send signals, and select the signals to forward to a child."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import signal
 
 UNCATCHABLE = ("SIGKILL", "SIGSTOP")
 OURS = frozenset(
-    # Ours to handle, harmless noise, or a fault of our own process.
+    # Handled by the supervisor, harmless, or caused by a fault in this process.
     number
     for name in (
         *("SIGCHLD", "SIGURG", "SIGPIPE", "SIGXFSZ", "SIGTSTP", "SIGTTIN", "SIGTTOU"),
@@ -16,17 +16,17 @@ OURS = frozenset(
     )
     if (number := getattr(signal, name, None)) is not None
 )
-"""Never passed on."""
+"""The signals that are never forwarded to the child."""
 SIGNALS = tuple(one.name for one in signal.Signals if one not in OURS)
-"""Names that somebody may want to give."""
-_LAST = "trap exit INT QUIT TERM; trap : HUP USR1 USR2; "
+"""The signal names offered by shell completion."""
+_TRAPS = "trap exit INT QUIT TERM; trap : HUP USR1 USR2; "
 _SHELLS = frozenset(("ash", "bash", "dash", "ksh", "sh", "zsh"))
 
 
 def parse_signal(text: str) -> int:
-    """Return the number of ``SIGHUP`` or ``HUP``, 0 for ``""`` (none).
+    """Return the number of a signal name such as ``SIGHUP`` or ``HUP``; 0 for ``""``.
 
-    Raises ValueError for a name not known, or one that cannot be caught.
+    Raises ValueError for an unknown name.
     """
     if not text:
         return 0
@@ -39,9 +39,9 @@ def parse_signal(text: str) -> int:
 
 
 def forwarded() -> list[int]:
-    """Return the signals a supervisor passes on to its child.
+    """Return the signals that a supervisor forwards to its child.
 
-    A SIGHUP ignored from the start stays so: ``nohup`` means it.
+    SIGHUP is excluded if it was ignored at startup, as it is under ``nohup``.
     """
     found = [int(n) for n in signal.valid_signals() if n not in OURS and n < 32]
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
@@ -50,24 +50,24 @@ def forwarded() -> list[int]:
 
 
 def send_signal(pid: int, number: int, *, group: bool) -> None:
-    """Send a signal to a process or to its whole group; nothing when it is gone."""
+    """Send a signal to a process or its group; do nothing if it no longer exists."""
     try:
         if group:
             os.killpg(pid, number)
         else:
             os.kill(pid, number)
     except (ProcessLookupError, PermissionError):
-        pass  # It has ended, or (macOS) only its zombie is left.
+        pass  # The process has exited, or (on macOS) is a zombie.
 
 
 def lasting(argv: list[str]) -> list[str]:
-    """Return a shell's arguments so that it ends after what it runs, not before.
+    """Add traps to a ``sh -c`` command so that the shell outlives the program it runs.
 
-    A signal to the group reaches both: a shell that it ended would take the program
-    with it, in the middle of its own end or of a reload.
+    A signal to the process group reaches both. If the shell exited first, the program
+    would be killed in the middle of its shutdown or reload.
     """
     match argv:
         case [shell, "-c", text, *rest] if os.path.basename(shell) in _SHELLS:
-            return [shell, "-c", _LAST + text, *rest]
+            return [shell, "-c", _TRAPS + text, *rest]
         case _:
             return argv

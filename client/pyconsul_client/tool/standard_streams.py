@@ -1,7 +1,7 @@
-"""The standard streams, which may be closed, full, or read by nobody.
+"""Write to standard streams that might be closed, full or not being read.
 
-Whoever logs to them goes on: what they do not take at once is written by a thread,
-and what they refuse is lost. Light enough for the tools that have a start-up budget.
+Logging never blocks: a background thread writes the lines that a stream cannot accept
+immediately, and lines that fail are dropped. The imports are light, for fast startup.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ if TYPE_CHECKING:
     from threading import Thread
 
 PIECE = 4096
-"""Bytes that a pipe takes at once if it can be written at all (PIPE_BUF)."""
+"""Bytes that a writable pipe accepts without blocking (PIPE_BUF)."""
 LINES_MAX = Limit(10_000, "log_lines")
-"""Lines that wait for a slow reader of stdout or stderr; more are lost."""
+"""Log lines queued for a slow reader of stdout or stderr; additional lines are
+dropped.
+"""
 END_S = 1.0
-"""Seconds that waiting lines have to get out at the end of the process."""
+"""Seconds to wait for queued lines to be written when the process exits."""
 
 
 class StreamWriter:
-    """Writes lines to a file descriptor without waiting for it; from any thread."""
+    """A thread-safe, non-blocking writer of lines to a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -34,34 +36,34 @@ class StreamWriter:
         self._lock = allocate_lock()
         self._thread: Thread | None = None
         self.lost = 0
-        """Lines that were refused, or too many."""
+        """The number of lines dropped because of a write error or a full queue."""
 
     def write(self, line: bytes) -> None:
-        """Write a line, now or soon; never raises for what is wrong with the stream."""
+        """Write a line now or queue it; errors on the stream are never raised."""
         with self._lock:
-            if not self._waiting and self._takes(line):
+            if not self._waiting and self._can_write_now(line):
                 self._write(line)
             elif LINES_MAX.is_full(len(self._waiting)):
                 self.lost += 1
             else:
                 self._waiting.append(line)
                 if self._thread is None:
-                    self._begin()
+                    self._start_thread()
 
     def flush(self) -> None:
-        """Return when nothing waits any more, after a second at the latest."""
+        """Wait up to one second for the queued lines to be written."""
         thread = self._thread
         if thread is not None:
             thread.join(END_S)
 
-    def _takes(self, line: bytes) -> bool:
+    def _can_write_now(self, line: bytes) -> bool:
         from select import POLLOUT, poll
 
         if len(line) > PIECE:
             return False
-        asked = poll()
-        asked.register(self._descriptor, POLLOUT)
-        return bool(asked.poll(0))
+        poller = poll()
+        poller.register(self._descriptor, POLLOUT)
+        return bool(poller.poll(0))
 
     def _write(self, line: bytes) -> None:
         try:
@@ -70,7 +72,7 @@ class StreamWriter:
         except OSError:
             self.lost += 1
 
-    def _begin(self) -> None:
+    def _start_thread(self) -> None:
         import atexit
         from threading import Thread
 
@@ -81,7 +83,7 @@ class StreamWriter:
 
     def _write_waiting(self) -> None:
         while True:
-            # It stays in its place meanwhile, so that no other line passes it.
+            # Keep the line queued while writing it, so that no later line overtakes it.
             self._write(self._waiting[0])
             with self._lock:
                 self._waiting.popleft()
@@ -91,9 +93,9 @@ class StreamWriter:
 
 
 def open_closed_streams() -> None:
-    """Open on the null device what we were started without.
+    """Open /dev/null on each standard descriptor that was closed at startup.
 
-    Else the next file or socket would get its number, and our output.
+    Otherwise, the next file or socket would get that descriptor and receive our output.
     """
     for number in range(3):
         try:

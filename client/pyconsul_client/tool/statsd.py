@@ -1,6 +1,6 @@
-"""Lines of metrics to statsd, in datagrams of many.
+"""Send metric lines to statsd over UDP, several per datagram.
 
-What cannot be sent is lost, as statsd's own clients do: nobody waits for it.
+As with other statsd clients, data that cannot be sent is dropped without waiting.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Iterable, Iterator
 from ..formats.host_port import split_host_port
 
 DATAGRAM_BYTES = 1400
-"""Bytes of a datagram, for networks of 1500."""
+"""Maximum datagram size in bytes, which fits a 1500-byte MTU."""
 PORT = 8125
 
 
 async def send(address: str, lines: Iterable[str]) -> None:
-    """Send lines by UDP; raises OSError when the name does not resolve."""
+    """Send metric lines over UDP; raise OSError if the host name does not resolve."""
     loop = asyncio.get_running_loop()
     transport, _ = await loop.create_datagram_endpoint(
         asyncio.DatagramProtocol, remote_addr=address_of(address)
@@ -27,7 +27,7 @@ async def send(address: str, lines: Iterable[str]) -> None:
 
 
 def datagrams(lines: Iterable[str]) -> Iterator[bytes]:
-    """Return the lines in datagrams of at most ``DATAGRAM_BYTES``."""
+    """Yield the lines packed into datagrams of at most ``DATAGRAM_BYTES``."""
     batch = b""
     for line in lines:
         data = line.encode("utf-8", "replace") + b"\n"
@@ -40,6 +40,6 @@ def datagrams(lines: Iterable[str]) -> Iterator[bytes]:
 
 
 def address_of(text: str) -> tuple[str, int]:
-    """Return host and port; the port is statsd's when it is not given."""
+    """Parse a statsd address into host and port, defaulting to 127.0.0.1 and 8125."""
     host, port = split_host_port(text, PORT)
     return host or "127.0.0.1", port

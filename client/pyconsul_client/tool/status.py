@@ -1,7 +1,7 @@
-"""A tool's state in a thread of its own: ``/status``, ``/metrics``, ``/ready``.
+"""Serve a tool's ``/status``, ``/metrics`` and ``/ready`` from a separate thread.
 
-For people, and for Prometheus on the same machine. The event loop is imported
-when the server starts, not before.
+The endpoints are for operators and for a local Prometheus. asyncio is imported only
+when the server starts.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 __all__ = ["Metric", "StatusServer", "ask", "exposition"]
 
 PATIENCE = 5.0
-"""Seconds that an instance may take to say its status."""
+"""Timeout in seconds for fetching a running instance's status."""
 
 
 class StatusServer:
-    """Serves what its functions say; ``address`` is ``HOST:PORT`` or ``unix:PATH``.
+    """An HTTP server for a tool's status, at ``HOST:PORT`` or ``unix:PATH``.
 
-    The functions are called in the server's thread. Raises ToolError (14) when
-    it cannot listen.
+    The ``status``, ``metrics`` and ``ready`` callbacks run in the server's thread.
+    ``start`` raises ToolError (exit status 14) if it cannot listen.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class StatusServer:
         self._end: Callable[[], object] = lambda: None
 
     def start(self) -> int:
-        """Begin to listen; return the TCP port, 0 for a unix socket."""
+        """Start listening; return the TCP port, or 0 for a Unix socket."""
         import asyncio
         from concurrent.futures import Future
 
@@ -94,7 +94,7 @@ class StatusServer:
             thread.join()
 
     def answer(self, path: str) -> tuple[int, str, bytes]:
-        """Return status, content type and body of a request's path."""
+        """Return the status code, content type and body for a request path."""
         from .status_http import JSON, PLAIN
 
         path = path.partition("?")[0]
@@ -110,16 +110,16 @@ class StatusServer:
 
 
 def ask(address: str) -> object:
-    """Return what the instance at an address says at ``/status``, decoded.
+    """Fetch and decode ``/status`` from the tool that serves its status at ``address``.
 
-    ``address`` is that of its status page. Raises ToolError (14).
+    Raises ToolError (exit status 14) on failure.
     """
     options = Options()
     try:
         options.socket_path, options.host, options.port = split_address(address)
         answer = request("GET", "/status", options=options, timeout=PATIENCE)
         if answer[0] != 200:
-            raise ValueError(f"answered {answer[0]}")
+            raise ValueError(f"unexpected HTTP status {answer[0]}")
         return json.loads(answer[2])
     except (TransportError, ValueError) as error:
         reason = getattr(error.__cause__, "strerror", None) or str(error)
@@ -127,5 +127,5 @@ def ask(address: str) -> object:
 
 
 def as_json(address: str) -> str:
-    """Return what the instance at an address says, for programs."""
+    """Fetch a running tool's status and return it as indented JSON."""
     return json.dumps(ask(address), indent=2) + "\n"

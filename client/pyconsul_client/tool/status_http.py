@@ -1,8 +1,8 @@
-"""The status page of a tool: small answers to GET, by TCP or on a unix socket.
+"""A minimal HTTP server for a tool's status pages, over TCP or a Unix socket.
 
-:func:`respond` is pure, :func:`serving` moves its bytes on an event loop, and
-``status.StatusServer`` runs that in a thread. Whoever can connect can read: an
-address beyond loopback is the user's choice.
+:func:`respond` is sans-IO, :func:`serving` runs it on an event loop, and
+``status.StatusServer`` runs that loop in a thread. There is no authentication, so
+binding to a non-loopback address exposes the status to the network.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from .addresses import split_address
 from .exits import ERROR, ToolError
 
 Answer = tuple[int, str, bytes]
-"""Status, content type, body."""
+"""A response as ``(status code, content type, body)``."""
 Find = Callable[[str, str], Answer]
-"""Gives the answer to a path (without its query) and the ``Host`` asked for."""
+"""Returns the response for a path (without its query string) and a ``Host`` header."""
 
 HEAD_BYTES_MAX = 8192
 REQUEST_S = 5.0
-"""Seconds a client may take to ask and to read."""
+"""Seconds that a client has to send its request and read the response."""
 CONNECTIONS_MAX = 32
 JSON = "application/json"
 PLAIN = "text/plain; charset=utf-8"
 
 
 def respond(head: bytes, find: Find) -> bytes:
-    """Return the whole response to a request's head."""
+    """Return the complete HTTP response for a request line and its headers."""
     first, *fields = head.decode("latin-1").split("\r\n")
     words = first.split(" ")
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
@@ -44,22 +44,22 @@ def respond(head: bytes, find: Find) -> bytes:
         hosts = [text for name, text in pairs if name.strip().lower() == "host"]
         host = hosts[0].strip() if hosts else ""
         status, kind, body = find(words[1].partition("?")[0], host)
-    answer = (
+    response_head = (
         f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {kind}\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n"
         "X-Content-Type-Options: nosniff\r\nCache-Control: no-store\r\n\r\n"
     )
-    return answer.encode() + (b"" if words[0] == "HEAD" else body)
+    return response_head.encode() + (b"" if words[0] == "HEAD" else body)
 
 
 @contextlib.asynccontextmanager
 async def serving(
     address: str, find: Find, *, failure: int = ERROR
 ) -> AsyncGenerator[int]:
-    """Serve while the block runs; gives the TCP port, 0 without one.
+    """Serve HTTP for the duration of the block; yield the TCP port, or 0 if none.
 
-    ``address`` is ``HOST:PORT`` or ``unix:PATH``; an empty one serves nothing.
-    Raises ToolError, with the status ``failure``, when it cannot listen.
+    ``address`` is ``HOST:PORT`` or ``unix:PATH``, or empty to serve nothing. Raises
+    ToolError with the exit status ``failure`` if it cannot listen.
     """
     if not address:
         yield 0
@@ -76,7 +76,7 @@ async def serving(
                     writer.write(respond(head, find))
                     await writer.drain()
         except (OSError, TimeoutError, EOFError, asyncio.LimitOverrunError):
-            pass  # Whoever asked has gone, or does not speak HTTP.
+            pass  # The client disconnected, timed out or did not send HTTP.
         finally:
             open_connections -= 1
             writer.close()
@@ -103,7 +103,7 @@ async def serving(
 
 
 def _remove_socket(path: str) -> None:
-    """Remove a socket, left over or ours; anything else stays."""
+    """Remove the file at ``path`` only if it is a Unix socket."""
     with contextlib.suppress(OSError):
         if stat.S_ISSOCK(os.lstat(path).st_mode):
             os.unlink(path)

@@ -1,7 +1,7 @@
-"""A child under the rules of ``supervision``: what they decide is done here.
+"""The base class that performs the actions chosen by ``supervisor_rules``.
 
-Two loops drive it: ``supervisor`` in the main thread without asyncio, and that of
-pyconsul-template with it.
+It has two drivers: the synchronous loop in ``supervisor``, and the asyncio loop of
+pyconsul-template.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SHELL = "/bin/sh"
 
 
 class Program:
-    """What to run: ``argv`` as it is, or a text for the shell."""
+    """A command to run: an argument list, and whether it is wrapped in a shell."""
 
     __slots__ = ("argv", "shell")
 
@@ -32,7 +32,10 @@ class Program:
 
     @classmethod
     def of(cls, command: str | list[str]) -> Program:
-        """Make it of a setting: text, also as a list of one, is for the shell."""
+        """Build a program from a ``command`` setting.
+
+        A string, or a one-element list that contains a space, is run by the shell.
+        """
         if isinstance(command, str):
             return cls([SHELL, "-c", command], shell=True)
         if len(command) == 1 and " " in command[0]:
@@ -41,9 +44,10 @@ class Program:
 
 
 class Supervised:
-    """One child, at most one at a time; its driver tells of events.
+    """Manages one child process at a time; a subclass reports events and spawns it.
 
-    Signals reach its whole group when the shell runs it, else the child alone.
+    Signals go to the child's whole process group if a shell runs it, and otherwise only
+    to the child.
     """
 
     def __init__(
@@ -52,13 +56,13 @@ class Supervised:
         self.core = Supervision(rules)
         self.program = program
         self.pid = 0
-        """The child's, 0 while there is none."""
+        """The child's process ID, or 0 if no child is running."""
         self._say = say
         self._ended = 0
-        """The last one's that ended."""
-        self._told = 0
-        """The signal it was sent last."""
-        # In the foreground of a terminal the child has to stay in our group.
+        """The process ID of the last child that exited."""
+        self._last_signal = 0
+        """The last signal that was sent to the child."""
+        # In a terminal's foreground, the child must stay in our process group.
         self._group = not _in_foreground()
 
     def _do(self, actions: Iterable[Action]) -> None:
@@ -77,31 +81,35 @@ class Supervised:
 
     def _signal(self, number: int) -> None:
         if self.pid:
-            self._told = number
+            self._last_signal = number
             whole = self.program.shell or number == signal.SIGKILL
             send_signal(self.pid, number, group=whole and self._group)
 
     def _argv(self) -> list[str]:
-        """Return what to start."""
-        # Without a group of its own the shell alone hears of our signals.
+        """Return the argument list with which to start the child."""
+        # Without a separate process group, only the shell receives our signals.
         has_group = self.program.shell and self._group
         return lasting(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
-        """Return how the program ended; a shell has a number for our signal."""
-        by_signal = self.program.shell and self._told and status == 128 + self._told
-        return -self._told if by_signal else status
+        """Convert a shell's exit status of 128+N to -N if we sent it signal N."""
+        by_signal = (
+            self.program.shell
+            and self._last_signal
+            and status == 128 + self._last_signal
+        )
+        return -self._last_signal if by_signal else status
 
     def _spawn(self) -> int:
         """Start the child; return its process id."""
         raise NotImplementedError
 
     def _tell(self) -> None:
-        """Run the command that tells the child of a change."""
+        """Run the command that notifies the child of a change."""
         raise NotImplementedError
 
     def _leave(self, status: int) -> None:
-        """End with a status."""
+        """Make the supervisor exit with this status."""
         raise NotImplementedError
 
 

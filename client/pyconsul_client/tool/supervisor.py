@@ -1,8 +1,8 @@
-"""A supervised child in the main thread: signals, timers, calls, zombies.
+"""Supervise a child from the main thread, with signals, timers and zombie reaping.
 
-Synchronous on purpose: the child starts before asyncio would be imported.
-Other threads hand in work with :meth:`Supervisor.call`. As process 1 it reaps
-every orphan.
+The loop is synchronous so that the child can start without waiting for asyncio to be
+imported. Other threads submit work with :meth:`Supervisor.call`. As PID 1, the
+supervisor also reaps orphans.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ MAX_WAIT = 3600.0
 
 
 def spawn(argv: list[str], env: Mapping[bytes, bytes], *, group: bool = True) -> int:
-    """Start a program found by our PATH; return its process id.
+    """Start a program, looked up in this process's PATH; return its process ID.
 
-    Input, output and errors are ours. ``group`` gives it a process group of its
-    own. Raises ToolError (14), which names the program and no other argument.
+    The program inherits the standard streams. ``group`` gives it its own process group.
+    Raises ToolError (exit status 14), whose message omits the arguments.
     """
     reset = [n for n in (signal.SIGPIPE, signal.SIGXFSZ) if n]
     try:
@@ -52,11 +52,11 @@ def spawn(argv: list[str], env: Mapping[bytes, bytes], *, group: bool = True) ->
 
 
 class Supervisor(Supervised):
-    """Runs a child until it ends by itself or we are told to stop.
+    """Runs a child until it exits or a stop signal arrives.
 
-    ``environment`` is asked at every start. Signals in ``handlers`` are ours,
-    and call their function; those in ``stops`` stop the child and end with 12;
-    all others go to the child: to its group when the shell runs it.
+    ``environment`` is called before each start. Signals in ``handlers`` call their
+    function. Signals in ``stops`` stop the child and exit with status 12. Other signals
+    are forwarded to the child, or to its process group if a shell runs it.
     """
 
     def __init__(
@@ -85,16 +85,18 @@ class Supervisor(Supervised):
         self._status: int | None = None
 
     def call(self, function: Callable[[], None]) -> None:
-        """Run a function in the supervisor's loop; from any thread."""
+        """Schedule a function to run in the supervisor's loop; this is thread-safe."""
         self._calls.append(function)
         self._wake()
 
     def later(self, name: str, when: float, function: Callable[[], None]) -> None:
-        """Run a function at a monotonic time; replaces the timer of that name."""
+        """Run a function at monotonic time ``when``, replacing any timer of that
+        name.
+        """
         self._timers[name] = (when, function)
 
     def restart(self, *, force: bool = False) -> None:
-        """Let the child start again with its newest environment."""
+        """Restart or reload the child after its environment has changed."""
         chance = 0.0
         if self.core.rules.splay and not force:
             import random
@@ -107,36 +109,36 @@ class Supervisor(Supervised):
         self._do(self.core.passed(number))
 
     def stop(self, status: int) -> None:
-        """Stop the child, then end with ``status``."""
+        """Stop the child and then exit with ``status``."""
         self._do(self.core.quit(time.monotonic(), status))
 
     @property
     def helping(self) -> bool:
-        """Whether a helper is running."""
+        """Whether a program started by ``helper`` is still running."""
         return bool(self._helpers)
 
     def helper(self, program: Program) -> None:
-        """Run a program beside the child; how it ends is logged."""
+        """Run a helper program in addition to the child, and log it if it fails."""
         try:
             self._helpers.add(spawn(program.argv, self._environment()))
         except ToolError as error:
             self._journal.error(str(error))
 
     def run(self) -> int:
-        """Run until it is over; return the exit status.
+        """Start the child and run the loop until it finishes; return the exit status.
 
-        Raises ToolError when the child cannot start. Handlers of signals are
-        put back afterwards.
+        Raises ToolError if the child cannot start. The previous signal handlers are
+        restored afterwards.
         """
         previous: dict[int, object] = {}
         wanted = {*forwarded(), *self._handlers, *self._stops, int(signal.SIGCHLD)}
         wakeup = signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
         try:
             for number in wanted:
-                previous[number] = signal.signal(number, _noted)
+                previous[number] = signal.signal(number, _ignore_signal)
             self._do(self.core.start())
             while self._status is None:
-                self._turn()
+                self._iterate()
             return self._status
         finally:
             if self.pid:
@@ -147,13 +149,13 @@ class Supervisor(Supervised):
             os.close(self._wake_r)
             os.close(self._wake_w)
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         times = [when for when, _ in self._timers.values()]
         if self.core.deadline is not None:
             times.append(self.core.deadline)
         within = None
         if times:
-            # A longer wait, of years say, is more than select takes.
+            # select() rejects very long timeouts, such as years.
             within = min(max(min(times) - time.monotonic(), 0.0), MAX_WAIT)
         select.select([self._wake_r], [], [], within)
         try:
@@ -163,8 +165,8 @@ class Supervisor(Supervised):
         for number in numbers:
             self._signalled(number)
         if numbers:
-            # A full pipe drops SIGCHLD's byte: look whenever anything came.
-            self._collect()
+            # A full pipe can drop SIGCHLD's byte, so reap after any wakeup.
+            self._reap_children()
         while self._calls:
             self._calls.pop(0)()
         now = time.monotonic()
@@ -183,7 +185,7 @@ class Supervisor(Supervised):
         elif number not in (0, signal.SIGCHLD):
             self._do(self.core.passed(number))
 
-    def _collect(self) -> None:
+    def _reap_children(self) -> None:
         targets = [-1] if self._reap else [self.pid, *self._helpers]
         for target in targets:
             while target:
@@ -200,7 +202,9 @@ class Supervisor(Supervised):
                 elif pid in self._helpers:
                     self._helpers.discard(pid)
                     if status:
-                        self._journal.warn(f"the change command ended with {status}")
+                        self._journal.warn(
+                            f"the change command exited with status {status}"
+                        )
                 if not self._reap:
                     break
 
@@ -218,10 +222,10 @@ class Supervisor(Supervised):
         try:
             os.write(self._wake_w, b"\0")
         except BlockingIOError:
-            pass  # Full: the loop will wake up anyhow.
+            pass  # The pipe is full, so the loop will wake up anyway.
         except OSError:
-            pass  # The supervisor is over.
+            pass  # The supervisor has already finished.
 
 
-def _noted(number: int, frame: FrameType | None) -> None:
-    """Take the signal: its number is in the wake-up pipe."""
+def _ignore_signal(number: int, frame: FrameType | None) -> None:
+    """Do nothing: the signal number is delivered through the wakeup pipe."""

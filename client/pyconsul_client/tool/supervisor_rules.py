@@ -1,9 +1,9 @@
-"""The rules of a supervised child: what to do at each event. No I/O.
+"""Sans-IO state machine that decides when to start, signal and restart a child.
 
-The driver reports events (``start``, ``changed``, ``passed``, ``quit``,
-``exited``, ``tick``) and carries out the actions it gets, in order, before the
-next event. Times are seconds of any monotonic clock. Source: consul-template's
-exec mode, observed.
+The driver reports events (``start``, ``changed``, ``passed``, ``quit``, ``exited``,
+``tick``) and performs the returned actions in order before the next event. Times are
+seconds on any monotonic clock. The behaviour follows observations of consul-template's
+exec mode.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ import signal
 from .exits import KILLED, STOPPED
 
 SPAWN = "spawn"
-"""Start the child, with the newest environment."""
+"""Action: start the child with the latest environment."""
 SEND = "send"
-"""Send the child a signal: ``number``."""
+"""Action: send the child the signal given by the action's number."""
 SWEEP = "sweep"
-"""Kill what is left of the child's process group."""
+"""Action: kill the processes that remain in the child's process group."""
 RUN = "run"
-"""Run the command that tells the child of a change."""
+"""Action: run the command that notifies the child of a change."""
 LEAVE = "leave"
-"""End, with the status ``number``."""
+"""Action: exit with the status given by the action's number."""
 
 RESTART_S = 1.0
-"""Pause before a child that ended by itself starts again; it doubles."""
+"""Initial delay in seconds before restarting a child that exited; it then doubles."""
 RESTART_MAX_S = 60.0
 STEADY_S = 60.0
-"""A child that ran so long has not failed at once: the pause is short again."""
+"""Seconds of uptime after which a child's restart backoff is reset."""
 
 Action = tuple[str, int]
 
 
 class ChildRules:
-    """How a child is told to end; times in seconds."""
+    """Settings for stopping, reloading and restarting a child; times are in seconds."""
 
     __slots__ = (
         *("kill_signal", "kill_timeout", "reload_signal", "splay"),
@@ -51,38 +51,41 @@ class ChildRules:
     ) -> None:
         self.kill_signal = kill_signal
         self.kill_timeout = kill_timeout
-        """From the kill signal to SIGKILL."""
+        """The time between the kill signal and SIGKILL."""
         self.splay = splay
-        """The most that is waited, at random, before a restart."""
+        """The maximum random delay before a restart."""
         self.reload_signal = reload_signal
-        """Sent instead of a restart; 0: restart."""
+        """The signal to send on a change instead of restarting; 0 means restart."""
         self.restart = restart
-        """What follows when it ends by itself: ``never`` (we leave with its
-        status), ``on-failure`` or ``always`` another start."""
+        """Whether to restart a child that exits: ``never``, ``on-failure`` or
+        ``always``.
+
+        If it is not restarted, the supervisor exits with the child's status.
+        """
         self.runs_command = runs_command
-        """Whether a change is told by a command, neither signal nor restart."""
+        """Whether a change runs a command instead of restarting the child."""
 
 
 class Supervision:
-    """One child; see the module. ``status`` of an exit is negative for a signal."""
+    """The state machine for one supervised child; each event returns the actions."""
 
     def __init__(self, rules: ChildRules) -> None:
         self.rules = rules
         self.running = False
         self.restarts = 0
         self.deadline: float | None = None
-        """When to call ``tick``."""
+        """The time at which ``tick`` must be called next, if any."""
         self._stopping = False
         self._splaying = False
-        self._leave: int | None = None
-        """Status to leave with once the child has ended."""
-        self._told_to_end = False
-        self._pausing = False
-        self._pauses = 0
+        self._exit_status: int | None = None
+        """The status to exit with once the child has exited."""
+        self._terminating = False
+        self._in_backoff = False
+        self._backoff_count = 0
         self._started_at = 0.0
 
     def start(self, now: float = 0.0) -> list[Action]:
-        """Start the first child."""
+        """Return the actions that start the child for the first time."""
         self.running = True
         self._started_at = now
         return [(SPAWN, 0)]
@@ -90,12 +93,13 @@ class Supervision:
     def changed(
         self, now: float, chance: float, *, force: bool = False
     ) -> list[Action]:
-        """The environment changed; ``chance`` from 0 to 1 picks the splay.
+        """Handle a change of the child's environment.
 
-        ``force`` restarts at once, also a child that could be signalled.
+        ``chance`` is a random number from 0 to 1 that scales the splay. ``force``
+        restarts the child immediately, even if a reload signal is configured.
         """
-        if not self.running or self._stopping or self._told_to_end:
-            return []  # The next start takes the newest environment.
+        if not self.running or self._stopping or self._terminating:
+            return []  # The next start uses the latest environment.
         if self._splaying and not force:
             return []
         if self.rules.splay and not force:
@@ -105,22 +109,22 @@ class Supervision:
         return self._act(now, restart=force)
 
     def passed(self, number: int) -> list[Action]:
-        """A signal came that is for the child."""
+        """Handle a signal that must be forwarded to the child."""
         if not self.running:
-            if self._pausing and number == signal.SIGTERM:
+            if self._in_backoff and number == signal.SIGTERM:
                 return [(LEAVE, STOPPED)]
             return []
         if number == signal.SIGTERM:
-            # Whoever sends it wants all of us gone: no restart after it.
-            self._told_to_end = True
+            # SIGTERM is a request to shut down, so do not restart the child.
+            self._terminating = True
             self._splaying = False
             if not self._stopping:
                 self.deadline = None
         return [(SEND, number)]
 
     def quit(self, now: float, status: int = STOPPED) -> list[Action]:
-        """Stop the child and end with ``status``; no splay."""
-        self._leave = status
+        """Stop the child without a splay delay, and then exit with ``status``."""
+        self._exit_status = status
         if not self.running:
             return [(LEAVE, status)]
         if self._stopping:
@@ -128,14 +132,17 @@ class Supervision:
         return self._act(now, restart=True)
 
     def exited(self, status: int, now: float = 0.0) -> list[Action]:
-        """The child ended; ``now`` matters to one that is started again."""
+        """Handle the child's exit; ``status`` is negative if a signal killed it.
+
+        ``now`` is needed only for the restart backoff.
+        """
         self.running = False
         self.deadline = None
         stopping, self._stopping = self._stopping, False
         self._splaying = False
-        if self._leave is not None:
-            return [(SWEEP, 0), (LEAVE, self._leave)]
-        if stopping and not self._told_to_end:
+        if self._exit_status is not None:
+            return [(SWEEP, 0), (LEAVE, self._exit_status)]
+        if stopping and not self._terminating:
             self.running = True
             self.restarts += 1
             self._started_at = now
@@ -143,22 +150,22 @@ class Supervision:
         again = self.rules.restart == "always" or (
             self.rules.restart == "on-failure" and status
         )
-        if again and not self._told_to_end:
+        if again and not self._terminating:
             if now - self._started_at >= STEADY_S:
-                self._pauses = 0
-            self._pausing = True
-            self.deadline = now + min(RESTART_S * 2**self._pauses, RESTART_MAX_S)
-            self._pauses = min(self._pauses + 1, 10)
+                self._backoff_count = 0
+            self._in_backoff = True
+            self.deadline = now + min(RESTART_S * 2**self._backoff_count, RESTART_MAX_S)
+            self._backoff_count = min(self._backoff_count + 1, 10)
             return [(SWEEP, 0)]
         return [(LEAVE, KILLED if status < 0 else status)]
 
     def tick(self, now: float) -> list[Action]:
-        """Do what ``deadline`` was for, if it has come."""
+        """Return the actions that are due if ``deadline`` has passed."""
         if self.deadline is None or now < self.deadline:
             return []
         self.deadline = None
-        if self._pausing:
-            self._pausing = False
+        if self._in_backoff:
+            self._in_backoff = False
             self.running = True
             self.restarts += 1
             self._started_at = now

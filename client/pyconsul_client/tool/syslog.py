@@ -1,8 +1,8 @@
-"""Messages to the system's syslog (RFC 3164), which may come and go.
+"""A non-blocking syslog (RFC 3164) client that survives daemon restarts.
 
-They go to ``/dev/log``; without one, to UDP port 514 of this host. What cannot
-be sent is lost, never waited for, and a lost socket is opened again. Without
-``logging``, for the tools that have a start-up budget.
+Messages go to ``/dev/log``, or else to UDP port 514 on this host. Messages that cannot
+be sent are dropped, and a broken socket is reopened. For fast startup, this module does
+not import ``logging``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 SOCKETS = ("/dev/log", "/var/run/syslog", "/var/run/log")
 UDP = ("127.0.0.1", 514)
 MESSAGE_BYTES = 8192
-"""Bytes of a message; a longer one is cut."""
+"""Maximum message size in bytes; longer messages are truncated."""
 AGAIN_S = 5.0
-"""Seconds between two attempts to open the socket."""
+"""Seconds between attempts to open the socket."""
 
 CRITICAL, ERROR, WARNING, NOTICE, INFO, DEBUG = range(2, 8)
 _NAMED = (
@@ -33,7 +33,10 @@ FACILITIES = {name: number for number, name in enumerate(_NAMED)} | {
 
 
 class Syslog:
-    """Sends messages under a name; raises ValueError for an unknown facility."""
+    """Sends syslog messages tagged with a program name and a facility.
+
+    The constructor raises ValueError for an unknown facility.
+    """
 
     def __init__(
         self,
@@ -53,19 +56,19 @@ class Syslog:
         self._udp = udp
         self._clock = clock
         self._socket: socket.socket | None = None
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self.lost = 0
-        """Messages that were not taken."""
+        """The number of messages that could not be sent."""
 
     def send(self, severity: int, text: str) -> None:
-        """Send a message."""
+        """Send a message with the given syslog severity; drop it on failure."""
         when = time.strftime("%b %e %H:%M:%S")
         head = f"<{self._facility * 8 + severity}>{when} {self._name}: "
         data = (head + text.replace("\0", "\\0")).encode("utf-8", "replace")
-        if not self._sent(data[:MESSAGE_BYTES]):
+        if not self._try_send(data[:MESSAGE_BYTES]):
             self.lost += 1
 
-    def _sent(self, data: bytes) -> bool:
+    def _try_send(self, data: bytes) -> bool:
         for _ in range(2):
             sock = self._socket or self._open()
             if sock is None:
@@ -75,18 +78,18 @@ class Syslog:
             try:
                 if sock.send(data) == len(data):
                     return True
-                self.close()  # The rest of a message cannot follow later.
+                self.close()  # A partial message cannot be completed later.
                 return False
             except BlockingIOError:
                 return False
             except OSError:
-                # The daemon was started anew: once more, on a new socket.
+                # The daemon has restarted, so retry once on a new socket.
                 self.close()
         return False
 
     def _open(self) -> socket.socket | None:
         now = self._clock()
-        if now < self._again_at:
+        if now < self._retry_at:
             return None
         kinds = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
         unix = [(socket.AF_UNIX, kind, path) for path in self._paths for kind in kinds]
@@ -101,7 +104,7 @@ class Syslog:
                 continue
             self._socket = sock
             return sock
-        self._again_at = now + AGAIN_S
+        self._retry_at = now + AGAIN_S
         return None
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
-"""How the values of settings are read, in whatever form files and flags have them.
+"""Parsers for configuration values, which can come from files or from flags.
 
-Each function returns the value, or raises ValueError that says what was expected.
+Each parser returns the value, or raises ValueError that states what was expected.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 class BareSeconds(float):
-    """A duration that was given as a number, without a unit."""
+    """A duration that was given as a number without a unit."""
 
 
 def text(value: object) -> str:
-    """Read a string."""
+    """Parse a string value; numbers are converted to strings."""
     if isinstance(value, str):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -30,7 +30,7 @@ def text(value: object) -> str:
 
 
 def boolean(value: object) -> bool:
-    """Read a boolean, also as ``"true"`` or a number."""
+    """Parse a boolean, which can also be a string such as ``"true"`` or a number."""
     if isinstance(value, bool):
         return value
     if isinstance(value, int):
@@ -43,7 +43,7 @@ def boolean(value: object) -> bool:
 
 
 def number(value: object) -> int:
-    """Read a whole number, zero or more."""
+    """Parse a non-negative integer."""
     if isinstance(value, str) and value.isascii() and value.isdecimal():
         value = int(value[:20])
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
@@ -52,7 +52,7 @@ def number(value: object) -> int:
 
 
 def integer(value: object) -> int:
-    """Read a whole number."""
+    """Parse an integer, which can be negative."""
     sign = -1 if isinstance(value, str) and value.startswith("-") else 1
     if isinstance(value, int) and value < 0:
         sign, value = -1, -value
@@ -60,31 +60,33 @@ def integer(value: object) -> int:
 
 
 def words(value: object) -> str | list[str]:
-    """Read a command: a line, or a list of words."""
+    """Parse a command, given as a string or as a list of arguments."""
     return value if isinstance(value, str) else strings(value)
 
 
 class Choice:
-    """Reads one of some words."""
+    """A parser that accepts only one of a fixed set of words."""
 
     def __init__(self, known: tuple[str, ...]) -> None:
         self.known = known
 
     def __call__(self, value: object) -> str:
-        """Return the word."""
+        """Return the value if it is one of the allowed words; else raise ValueError."""
         if value in self.known:
             return str(value)
         raise ValueError(f"must be one of {', '.join(self.known)}")
 
 
 def one_of(*known: S) -> Callable[[object], S]:
-    """Return what reads one of these words."""
+    """Return a parser that accepts only the given words."""
     found: Any = Choice(known)
     return found
 
 
 def refused(reason: str) -> Callable[[object], Any]:
-    """Return what reads a key that nobody may give."""
+    """Return a parser that rejects every value with ``reason``, for unsupported
+    keys.
+    """
 
     def read(value: object) -> object:
         raise ValueError(reason)
@@ -93,7 +95,7 @@ def refused(reason: str) -> Callable[[object], Any]:
 
 
 def duration(value: object) -> float:
-    """Read a Go duration in seconds; a bare number is seconds."""
+    """Parse a Go duration into seconds; a number without a unit means seconds."""
     if isinstance(value, str):
         seconds = parse_seconds(value)
     elif isinstance(value, int | float) and not isinstance(value, bool):
@@ -101,17 +103,17 @@ def duration(value: object) -> float:
     else:
         raise ValueError('expected a duration such as "30s"')
     if not 0 <= seconds < float("inf"):
-        raise ValueError("a duration may not be negative, nor without end")
+        raise ValueError("a duration must not be negative or infinite")
     return seconds
 
 
 def signal_name(value: object) -> int:
-    """Read a signal by name; ``""`` is none, 0."""
+    """Parse a signal name into its number; ``""`` means no signal and gives 0."""
     return parse_signal(text(value))
 
 
 def own_signal(value: object) -> int:
-    """Read a signal that we are to get ourselves."""
+    """Parse the name of a signal that the tool must be able to catch."""
     number = signal_name(value)
     if number in map(parse_signal, UNCATCHABLE):
         raise ValueError(f"{value} cannot be caught")
@@ -119,12 +121,12 @@ def own_signal(value: object) -> int:
 
 
 def strings(value: object) -> list[str]:
-    """Read a list of strings; one string is a list of one."""
+    """Parse a list of strings; a single string becomes a one-element list."""
     return [text(item) for item in as_list(value)]
 
 
 def wait_times(value: object) -> tuple[float, float]:
-    """Read ``"5s"`` (maximum four times that) or ``"5s:10s"``, in seconds."""
+    """Parse ``MIN`` or ``MIN:MAX`` into seconds; MAX defaults to four times MIN."""
     least, colon, most = text(value).partition(":")
     low = duration(least)
     high = duration(most) if colon else 4 * low
@@ -134,7 +136,7 @@ def wait_times(value: object) -> tuple[float, float]:
 
 
 def as_list(value: object) -> list[object]:
-    """Return a list; one thing is a list of one."""
+    """Return a copy of a list, or wrap any other value in a list."""
     if isinstance(value, list):
         return list(value)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     return [value]

@@ -1,4 +1,4 @@
-"""Watches: data followed by blocking queries, and handlers called when it changes.
+"""Watches, which follow data with blocking queries and call a handler on changes.
 
-An agent runs those of its configuration with this, ``pyconsul watch`` its own.
+The agent uses this package for its configured watches, as does ``pyconsul watch``.
 """

@@ -1,7 +1,7 @@
-"""Which answers of a watch are news, and what its handler is told. No I/O.
+"""Sans-IO filter that decides which watch results are changes for the handler.
 
-Only content counts: not an index, not the order in which a prepared query gives
-its instances. Of events each is news once, whatever list it comes in.
+Only content changes count. A new index, or a new order of a prepared query's instances,
+does not. Each user event is reported once, however many results contain it.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from .diff import difference
 from .payload import dumps, event_index, shape
 
 IDS_MAX = 512
-"""Ids of events that are remembered; agents keep 256 events."""
+"""The number of event IDs to remember; agents keep only 256 events."""
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):
-    """What a handler is told."""
+    """The input for one invocation of a watch handler."""
 
     index: int
     text: str
-    """JSON in one line."""
+    """The payload, as single-line JSON."""
     event: str = ""
-    """With ``-diff``: ``added``, ``changed`` or ``removed``."""
+    """With ``-diff``, the type of change: ``added``, ``changed`` or ``removed``."""
     first: bool = False
-    """Whether it is about the first answer."""
+    """Whether this invocation is for the watch's initial result."""
     events: list[Any] = []
-    """The user events in it, where it is about these."""
+    """For an event watch, the user events in the payload."""
 
 
 class ChangeFilter:
-    """Judges the answers of one watch, in their order."""
+    """Turns the successive results of one watch into handler invocations."""
 
     def __init__(
         self,
@@ -43,27 +43,27 @@ class ChangeFilter:
         skip_first: bool = False,
         seen: Iterable[str] | None = None,
     ) -> None:
-        """Begin; ``seen`` are the ids of events from earlier runs, oldest first.
+        """Create the filter; ``seen`` has the event IDs of earlier runs, oldest first.
 
-        With these the first answer is like any other: what is in it and was not
-        seen came since.
+        If ``seen`` is given, the initial result is treated like any other: only events
+        that were not seen before are reported.
         """
         self.known = False
-        """Whether an answer was judged."""
+        """Whether the initial result has been processed."""
         self._type = type
         self._diff = diff
         self._skip_first = skip_first and seen is None
         self._resumed = seen is not None
-        self._told = dict.fromkeys(seen or ())
+        self._seen_ids = dict.fromkeys(seen or ())
         self._finished: list[str] | None = None
         self._last = ""
         self._old: Any = None
         self._highest = 0
 
     def judge(self, index: int, data: Any) -> Call | None:
-        """Return the call for an answer, or ``None`` when it is no news.
+        """Return the handler invocation for a result, or ``None`` if nothing changed.
 
-        Raises ValueError when the data is not what the endpoint answers.
+        Raises ValueError if the data does not have the endpoint's format.
         """
         shaped = shape(self._type, data)
         if self._type == "event":
@@ -71,7 +71,7 @@ class ChangeFilter:
         text = dumps(shaped)
         same = text if self._type != "query" else dumps(_ordered(shaped))
         if self.known and same == self._last:
-            # Changed during the last call, and back to what that call was given.
+            # The data changed and then changed back while the handler was running.
             return None
         first, self.known = not self.known, True
         old, self._last = self._old, same
@@ -80,7 +80,7 @@ class ChangeFilter:
         if first and self._skip_first:
             return None
         if self._type == "query":
-            # Of what is polled the agent gives none.
+            # Prepared query responses have no usable index, so derive one.
             index = self._highest = max(self._highest, _highest(shaped["Nodes"]))
         if not self._diff:
             return Call(index=index, text=text, first=first)
@@ -94,7 +94,7 @@ class ChangeFilter:
         if events:
             index = event_index(events[-1])
         first, self.known = not self.known, True
-        fresh = [one for one in events if one["ID"] not in self._told]
+        fresh = [one for one in events if one["ID"] not in self._seen_ids]
         ids = _ids(fresh)
         self._remember(ids)
         if first and self._skip_first:
@@ -115,26 +115,29 @@ class ChangeFilter:
         )
 
     def join(self, before: Call, after: Call) -> Call:
-        """Return the call that stands for one that was broken off and the next."""
+        """Merge an interrupted invocation with the next one."""
         if self._type != "event":
             return msgspec.structs.replace(after, first=before.first)
         return self._call(after.index, [*before.events, *after.events], before.first)
 
     def done(self, call: Call) -> None:
-        """Note that a call came to its end, well or not."""
+        """Record that an invocation has finished, whether or not it succeeded."""
         self._finish(_ids(call.events))
 
     def pass_over(self, data: Any) -> None:
-        """Note an answer that is not handled; raises ValueError like ``judge``."""
+        """Mark a result's events as seen without invoking the handler.
+
+        Raises ValueError if the data does not have the endpoint's format.
+        """
         if self._type == "event":
             ids = _ids(shape(self._type, data))
             self._remember(ids)
             self._finish(ids)
 
     def take_finished(self) -> list[str] | None:
-        """Return the ids of events that are over since the last time.
+        """Return and clear the IDs of the events handled since the last call.
 
-        ``None`` when there is nothing to be kept.
+        Returns ``None`` if there is nothing to persist.
         """
         finished, self._finished = self._finished, None
         return finished
@@ -144,24 +147,24 @@ class ChangeFilter:
             self._finished = [*(self._finished or ()), *ids]
 
     def _remember(self, ids: Iterable[str]) -> None:
-        self._told.update(dict.fromkeys(ids))
-        while len(self._told) > IDS_MAX:
-            del self._told[next(iter(self._told))]
+        self._seen_ids.update(dict.fromkeys(ids))
+        while len(self._seen_ids) > IDS_MAX:
+            del self._seen_ids[next(iter(self._seen_ids))]
 
 
 def _ids(events: list[Any]) -> list[str]:
     return [str(one["ID"]) for one in events]
 
 
-def _ordered(answer: dict[str, Any]) -> dict[str, Any]:
+def _ordered(result: dict[str, Any]) -> dict[str, Any]:
     nodes = sorted(
-        answer["Nodes"], key=lambda one: (one["Node"]["Node"], one["Service"]["ID"])
+        result["Nodes"], key=lambda one: (one["Node"]["Node"], one["Service"]["ID"])
     )
-    return answer | {"Nodes": nodes}
+    return result | {"Nodes": nodes}
 
 
 def _highest(data: Any) -> int:
-    """Return the highest ModifyIndex in an answer; 0 without one."""
+    """Return the highest ModifyIndex anywhere in the data, or 0 if there is none."""
     found = 0
     left: list[Any] = [data]
     while left:

@@ -1,13 +1,13 @@
-"""When a burst of changes is over. No clock, no I/O: times are passed in."""
+"""Sans-IO debouncing of changes; the caller passes in the current time."""
 
 from __future__ import annotations
 
 
 class Burst:
-    """Changes that come one after the other, to be handled as one.
+    """A series of changes in quick succession that are handled together.
 
-    Over when ``quiet`` seconds passed without another change, and at the latest
-    ``most`` seconds after the first.
+    It ends after ``quiet`` seconds without a change, or ``most`` seconds after the
+    first change, whichever comes first.
     """
 
     def __init__(self, quiet: float, most: float, now: float) -> None:
@@ -16,9 +16,9 @@ class Burst:
         self._last = now
 
     def changed(self, now: float) -> None:
-        """Note another change."""
+        """Record another change, which restarts the quiet period."""
         self._last = now
 
     def left(self, now: float) -> float:
-        """Return the seconds until it is over; zero or less when it is."""
+        """Return the seconds until the burst ends; zero or less if it has ended."""
         return min(self._last + self._quiet, self._end) - now

@@ -1,4 +1,4 @@
-"""What has changed between two answers of a watch. No I/O."""
+"""Compute the difference between two results of a watch."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ Event = Literal["added", "changed", "removed"]
 
 
 class Difference(msgspec.Struct, frozen=True, kw_only=True):
-    """Two shaped answers, and the names of the things in which they differ.
+    """The old and new results of a watch, and the names of the items that differ.
 
-    Names are those of keys, services and nodes; ``node/service id`` of
-    instances, ``node/check id`` of checks, the ids of events. All are sorted.
+    Keys, services and nodes are identified by name, instances by ``node/service ID``,
+    checks by ``node/check ID``, and events by ID. Each list is sorted.
     """
 
     event: Event
-    """``added``: there was nothing before; ``removed``: there is nothing now."""
+    """``added`` if the old result is empty, ``removed`` if the new one is, else
+    ``changed``.
+    """
     old: Any
     new: Any
     added: list[str]
@@ -27,8 +29,11 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def difference(type: str, old: Any, new: Any) -> Difference | None:
-    """Compare shaped answers (``None``: none yet); ``None`` when nothing differs."""
-    before, after = _things(type, old), _things(type, new)
+    """Compare two results from ``shape``; return ``None`` if they do not differ.
+
+    ``old`` is ``None`` if there is no previous result.
+    """
+    before, after = _items_by_name(type, old), _items_by_name(type, new)
     added = sorted(after.keys() - before.keys())
     removed = sorted(before.keys() - after.keys())
     changed = sorted(
@@ -42,7 +47,7 @@ def difference(type: str, old: Any, new: Any) -> Difference | None:
     )
 
 
-def _things(type: str, data: Any) -> Mapping[str, Any]:
+def _items_by_name(type: str, data: Any) -> Mapping[str, Any]:
     if not data:
         return {}
     match type:
@@ -51,7 +56,7 @@ def _things(type: str, data: Any) -> Mapping[str, Any]:
         case "key":
             return {data["Key"]: data}
         case "query":
-            return _things("service", data["Nodes"])
+            return _items_by_name("service", data["Nodes"])
         case "service":
             return {_instance(one): one for one in data}
         case "checks":

@@ -1,4 +1,4 @@
-"""What a watch does with news: run a command, or send a request."""
+"""Watch handlers, which run a command or send an HTTP request for each change."""
 
 from __future__ import annotations
 
@@ -14,37 +14,38 @@ from .plans import HttpHandler
 
 
 class Done(msgspec.Struct, frozen=True):
-    """How a call ended."""
+    """The result of one handler invocation."""
 
     reason: str = ""
-    """What went wrong, if anything did."""
+    """The error message, or ``""`` on success."""
     output: str = ""
-    """The end of what the handler said, where that is captured."""
+    """The tail of the handler's output, if it was captured."""
     started: bool = True
-    """Whether there was a handler to run."""
+    """Whether the handler could be started."""
 
 
 class Handler(Protocol):
-    """Takes news one after the other."""
+    """The interface of a watch handler, which processes one change at a time."""
 
     async def call(self, call: Call) -> Done:
-        """Hand over what is new; only the output may raise, OSError."""
+        """Process a change; raises OSError only if writing the output fails."""
         ...
 
     def send_signal(self, number: int) -> None:
-        """Pass a signal on to what runs now, if anything does."""
+        """Forward a signal to the running invocation, if there is one."""
         ...
 
     async def aclose(self) -> None:
-        """Let go of what is kept between calls."""
+        """Release the resources that are kept between invocations."""
         ...
 
 
 class CommandHandler:
-    """Runs a command, JSON on its input, for ``timeout`` seconds (0: no limit).
+    """A handler that runs a command with the JSON payload on its stdin.
 
-    Its output is ours. If that is captured, what the command leaves running is
-    killed: nobody would read what it says.
+    ``timeout`` is in seconds, and 0 means no limit. The command inherits stdout and
+    stderr unless ``capture`` is set. In that case, processes that it leaves running are
+    killed, because nothing would read their output.
     """
 
     def __init__(
@@ -56,53 +57,55 @@ class CommandHandler:
         self._runner = Runner()
 
     async def call(self, call: Call) -> Done:
-        """Run the command to its end."""
+        """Run the command for one change and wait for it to exit."""
         env = {"CONSUL_INDEX": str(call.index)}
         if call.event:
             env["CONSUL_EVENT"] = call.event
-        kept = Tail() if self._capture else None
+        tail = Tail() if self._capture else None
         outcome = await self._runner.run(
             self._argv,
             stdin=call.text.encode() + b"\n",
             env=env,
             timeout=self._timeout or None,
-            output=kept,
+            output=tail,
         )
         reason = "" if outcome.ok else str(outcome)
-        output = "" if kept is None else kept.text()
+        output = "" if tail is None else tail.text()
         return Done(reason, output, outcome.started)
 
     def send_signal(self, number: int) -> None:
-        """Pass a signal on to the command's process group."""
+        """Forward a signal to the command's process group."""
         self._runner.send_signal(number)
 
     async def aclose(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because this handler keeps no resources."""
 
 
 class RequestHandler:
-    """Sends a request; an answer that is no success is an error."""
+    """A handler that sends an HTTP request; a non-2xx response is a failure."""
 
     def __init__(self, options: HttpHandler) -> None:
         self._post = Post(options)
         parts = urlsplit(options.path)
-        # Names, passwords and keys in a URL are not for the log.
-        self._shown = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+        # Omit the URL's credentials and query string from logs.
+        self._safe_url = (
+            f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+        )
 
     async def call(self, call: Call) -> Done:
-        """Send one request."""
+        """Send the HTTP request for one change."""
         try:
             sent = await self._post.send(call.index, call.text, call.event)
         except PostError as error:
-            return Done(f"{self._shown}: {error}")
+            return Done(f"{self._safe_url}: {error}")
         if sent.ok:
             return Done(output=sent.output)
-        reason = f"{self._shown}: status {sent.status}: {sent.output}"
+        reason = f"{self._safe_url}: status {sent.status}: {sent.output}"
         return Done(reason.rstrip(": \n"))
 
     def send_signal(self, number: int) -> None:
-        """Nothing runs that could be told."""
+        """Do nothing, because this handler has no process to signal."""
 
     async def aclose(self) -> None:
-        """Close the connections."""
+        """Close the handler's HTTP connections."""
         await self._post.aclose()

@@ -1,7 +1,7 @@
-"""HTTP handlers: the JSON of a watch as the body of a request.
+"""Send a watch's JSON payload as the body of an HTTP request.
 
-What the request looks like is Consul's: ``X-Consul-Index``, JSON and a line
-break, headers of one's own.
+The request matches Consul's: an ``X-Consul-Index`` header, any custom headers, and JSON
+followed by a newline.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ if TYPE_CHECKING:
 
 
 class PostError(Exception):
-    """There was no answer; the text says why."""
+    """The handler's request got no response; the message gives the reason."""
 
 
 class Sent(msgspec.Struct, frozen=True):
-    """The answer to a request."""
+    """The response to an HTTP handler's request."""
 
     status: int
     output: str
-    """The end of its body."""
+    """The response body, truncated if it is long."""
 
     @property
     def ok(self) -> bool:
-        """Whether the status is a success."""
+        """Whether the status code is 2xx."""
         return 200 <= self.status <= 299
 
 
 class Post:
-    """Sends what changed to one URL; nothing is ever sent again."""
+    """Sends a watch's changes to one URL. Failed requests are not retried."""
 
     def __init__(self, options: HttpHandler) -> None:
         self._options = options
         self._client: httpx.AsyncClient | None = None
 
     async def send(self, index: int, text: str, event: str = "") -> Sent:
-        """Send an index and its JSON; raises PostError when no answer came.
+        """Send a JSON payload and its index; raise PostError if there is no response.
 
-        ``event`` is what a difference is about.
+        ``event`` is the type of change in diff mode, sent as ``X-Consul-Event``.
         """
-        # Their imports are too dear for who has no such handlers.
+        # Imported late, so that watches without an HTTP handler start faster.
         import anyio
         import httpx
 
@@ -60,7 +60,7 @@ class Post:
         if event:
             headers.append(("X-Consul-Event", event))
         limit = options.timeout or None
-        kept = Tail()
+        tail = Tail()
         try:
             if self._client is None:
                 self._client = httpx.AsyncClient(verify=not options.tls_skip_verify)
@@ -72,20 +72,20 @@ class Post:
                     headers=headers,
                     timeout=limit,
                     follow_redirects=True,
-                ) as answer:
-                    async for piece in answer.aiter_raw():
-                        kept.add(piece)
-                        if kept.total > OUTPUT_MAX:
+                ) as response:
+                    async for piece in response.aiter_raw():
+                        tail.add(piece)
+                        if tail.total > OUTPUT_MAX:
                             break
-                    status = answer.status_code
+                    status = response.status_code
         except TimeoutError as error:
             raise PostError("timed out") from error
         except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
             raise PostError(self._reason(error)) from error
-        return Sent(status, kept.text())
+        return Sent(status, tail.text())
 
     def _reason(self, error: Exception) -> str:
-        """Return why there was no answer, in the system's words if it has any."""
+        """Describe a failed request, using the OS error message if there is one."""
         from urllib.parse import urlsplit
 
         from ..transport import system_error
@@ -93,12 +93,12 @@ class Post:
         number = system_error(error)
         if number is None:
             return str(error) or type(error).__name__
-        # Without what a URL may hold of names and passwords.
+        # Omit any credentials in the URL.
         host = urlsplit(self._options.path).netloc.rpartition("@")[2]
         return f"dial tcp {host}: {os.strerror(number).lower()}"
 
     async def aclose(self) -> None:
-        """Close the connections."""
+        """Close the HTTP connections."""
         client, self._client = self._client, None
         if client is not None:
             await client.aclose()

@@ -1,8 +1,8 @@
-"""The JSON a handler gets: the API's answers in the form Consul's Go API has.
+"""Convert API responses to the JSON that ``consul watch`` passes to handlers.
 
-Handlers written for ``consul watch`` see its SDK's structs: fixed member order,
-zero values for what is absent, empty members of some left out. Observed: Consul
-1.10.11 ``consul watch``.
+Consul encodes the structs of its Go SDK: fields have a fixed order, missing fields get
+zero values, and some empty fields are omitted. The format was observed with Consul
+1.10.11.
 """
 
 from __future__ import annotations
@@ -97,9 +97,9 @@ _QUERY = {
 
 
 def shape(type: str, data: Json) -> Json:
-    """Return an answer's data (``None``: missing) as a watch of ``type`` gives it.
+    """Convert response data (``None`` if missing) to the payload of a watch ``type``.
 
-    Raises ValueError when the data is not what the type's endpoint answers.
+    Raises ValueError if the data does not have the endpoint's format.
     """
     match type:
         case "services":
@@ -117,29 +117,29 @@ def shape(type: str, data: Json) -> Json:
         case "checks":
             return [_check(check) for check in _list(data)]
         case "query":
-            answer = _pick(data, _QUERY)
-            nodes = [_entry(_object(entry)) for entry in _list(answer["Nodes"])]
-            return answer | {"Nodes": nodes}
+            result = _pick(data, _QUERY)
+            nodes = [_entry(_object(entry)) for entry in _list(result["Nodes"])]
+            return result | {"Nodes": nodes}
         case "event":
             return [_pick(event, _EVENT) for event in _list(data)]
-        case _:  # Those that only agents have: as it came.
+        case _:  # Agent-only watch types are passed through.
             return data
 
 
 def event_index(event: Json) -> int:
-    """Return the index Consul derives from an event's id: its halves, xored."""
+    """Return an event's index as Consul computes it: the XOR of its ID's halves."""
     number = UUID(str(_object(event).get("ID"))).int
     return (number >> 64) ^ (number & ((1 << 64) - 1))
 
 
 def dumps(data: Json, *, pretty: bool = False) -> str:
-    """Return the JSON text, escaped as Go does; no line break at the end."""
+    """Encode data as JSON with Go's escaping, without a trailing newline."""
     if pretty:
         text = json.dumps(data, indent=4, ensure_ascii=False)
     else:
         text = json.dumps(data, separators=(",", ":"), ensure_ascii=False)
     for character in "<>&\u2028\u2029":
-        # These occur inside strings only, so the text may be replaced blindly.
+        # These characters occur only inside strings, so a plain replace is safe.
         text = text.replace(character, f"\\u{ord(character):04x}")
     return text
 
@@ -190,7 +190,7 @@ def _list(data: Json) -> list[Json]:
     if data is None:
         return []
     if not isinstance(data, list):
-        raise ValueError("the agent's answer is not a list")
+        raise ValueError("the agent's response is not a list")
     return cast("list[Json]", data)
 
 
@@ -198,5 +198,5 @@ def _object(data: Json) -> dict[str, Json]:
     if data is None:
         return {}
     if not isinstance(data, dict):
-        raise ValueError("the agent's answer is not an object")
+        raise ValueError("the agent's response is not an object")
     return cast("dict[str, Json]", data)

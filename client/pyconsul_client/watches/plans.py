@@ -1,7 +1,7 @@
-"""Watches as configuration files define them, read and checked.
+"""Parse and validate watch definitions from configuration files.
 
-The rules and texts are those of Consul 1.10.11. The agent reads its ``watches``
-with this, ``pyconsul watch -file`` its files.
+The rules and error messages match Consul 1.10.11. This is used for the agent's
+``watches`` and for ``pyconsul watch -file``.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ _OWN_KEYS = frozenset(
     )
 )
 _MOST_WATCHES = Limit(1000, "watches")
-"""Watches of one process; more are refused."""
+"""Watches configured in one process; a configuration with more is rejected."""
 
 
 class HttpHandler(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to send what changed; ``timeout`` in seconds, 0: no limit."""
+    """The settings of an HTTP handler; ``timeout`` is in seconds, or 0 for no limit."""
 
     path: str
     method: str = "POST"
@@ -42,11 +42,10 @@ class HttpHandler(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """One watch: what is asked, and who hears of it (``argv`` or ``http``).
+    """A validated watch: its query and its handler (``argv`` or ``http``).
 
-    ``given`` are the parameters as they were written, ``path`` and ``params``
-    the request made of them, not percent-encoded. With neither ``argv`` nor
-    ``http`` the changes are printed.
+    ``given`` has the parameters as they were written. ``path`` and ``params`` are the
+    resulting request, not percent-encoded. Without a handler, changes are printed.
     """
 
     type: str
@@ -65,10 +64,10 @@ def read_plans(
     handlers: bool = True,
     queries: bool = False,
 ) -> list[WatchPlan]:
-    """Return the plans of ``watches``; what is outdated is told in ``warnings``.
+    """Parse watch definitions into plans, adding deprecation notes to ``warnings``.
 
-    Raises OptionsError with Consul's texts; with ``handlers`` also for a watch
-    that has none. ``queries`` allows the type ``query``.
+    ``handlers`` requires each watch to have a handler. ``queries`` allows the watch
+    type ``query``. Raises OptionsError, with Consul's message, for an invalid watch.
     """
     plans = [_read(one, warnings, handlers, queries) for one in watches]
     if len(plans) > _MOST_WATCHES:
@@ -130,9 +129,9 @@ def _agent_only(
     kind: str, given: Mapping[str, Any], datacenter: str
 ) -> tuple[str, tuple[tuple[str, str], ...]]:
     name = {"connect_leaf": "service", "agent_service": "service_id"}.get(kind, "")
-    foreign = sorted(key for key in given if key != name)
-    if foreign:
-        raise OptionsError(f"Invalid parameters: [{' '.join(foreign)}]")
+    unexpected = sorted(key for key in given if key != name)
+    if unexpected:
+        raise OptionsError(f"Invalid parameters: [{' '.join(unexpected)}]")
     value = given.get(name)
     if name and (not isinstance(value, str) or not value):
         what = "service ID" if kind == "agent_service" else "service"
@@ -162,7 +161,7 @@ def _handler(
     if handler is not None:
         if not isinstance(handler, str):
             raise OptionsError("Watch handler must be a string")
-        from ..process import shell_argv  # brings anyio
+        from ..process import shell_argv  # Imported late because it loads anyio.
 
         warnings.append(
             "The 'handler' field in watches has been deprecated and replaced with "
@@ -205,7 +204,9 @@ def _http(raw: Any) -> HttpHandler:
         ) from None
     headers = given.get("header", {})
     if not isinstance(headers, dict):
-        raise OptionsError("Failed to parse 'http_handler_config': header: no map")
+        raise OptionsError(
+            "Failed to parse 'http_handler_config': header: expected a map"
+        )
     pairs = [
         (name, str(value))
         for name, values in cast("dict[str, Any]", headers).items()
@@ -228,7 +229,7 @@ def _text(raw: Mapping[str, Any], name: str) -> str:
 
 
 def _go_map(raw: Any) -> str:
-    """Return a definition as Go prints it, for the message that names it."""
+    """Format a watch definition in Go syntax for an error, with the token hidden."""
     if isinstance(raw, bool):
         return "true" if raw else "false"
     if isinstance(raw, Mapping):

@@ -1,7 +1,7 @@
-"""Any number of watches, which may be configured anew.
+"""Run a set of watches that can be reconfigured.
 
-A watch that is defined alike before and after goes on as if nothing had happened:
-its handler is not called again for what it has seen.
+A watch whose definition is unchanged keeps running, so its handler is not invoked again
+for data that it has already seen.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class _Running:
 
 
 class Watches:
-    """Runs plans in a task group; ``configure`` may be called again."""
+    """Runs watch plans in a task group; call ``configure`` to set or replace them."""
 
     def __init__(
         self,
@@ -36,18 +36,19 @@ class Watches:
         watch: Callable[[WatchPlan, Watcher], Awaitable[None]],
         over: Callable[[], None] = lambda: None,
     ) -> None:
-        """Begin with none; ``watch`` lets a watcher that ``make`` made do its work.
+        """Create an empty set; ``make`` builds a plan's watcher and ``watch`` runs it.
 
-        What it raises ends the group. ``over`` is called when the last has ended.
+        An exception from ``watch`` cancels the task group. ``over`` is called when the
+        last watch has finished.
         """
         self._group = group
         self._make = make
         self._watch = watch
-        self._over = over
+        self._on_finished = over
         self._running: list[_Running] = []
 
     def configure(self, plans: Sequence[WatchPlan]) -> None:
-        """Begin new watches and end those that are gone; equal ones go on."""
+        """Start new watches, stop removed watches and keep unchanged ones running."""
         left = [*self._running]
         kept: list[_Running | WatchPlan] = []
         for plan in plans:
@@ -56,7 +57,7 @@ class Watches:
                 left.remove(same)
             kept.append(same or plan)
         for one in left:
-            # Before others begin: they may take over what it has seen.
+            # Release first, so that a new watch can take over the stored event IDs.
             one.watcher.release()
             one.scope.cancel()
         self._running = []
@@ -67,7 +68,7 @@ class Watches:
             self._running.append(one)
 
     async def stop(self, number: int) -> None:
-        """Pass a signal to all handlers and give them time to end."""
+        """Forward a signal to all running handlers and give them time to exit."""
         async with anyio.create_task_group() as group:
             for one in self._running:
                 group.start_soon(one.watcher.stop, number)
@@ -82,4 +83,4 @@ class Watches:
         if one in self._running:
             self._running.remove(one)
         if not self._running:
-            self._over()
+            self._on_finished()

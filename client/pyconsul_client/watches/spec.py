@@ -1,7 +1,7 @@
-"""What a watch asks for: its type, its parameters, their rules.
+"""Validate a watch's type and parameters, and build its API request.
 
-Observed: Consul 1.10.11 ``consul watch``, types and error texts. Imports only
-what is light; the command runs without a handler in a few milliseconds.
+The types and error messages match ``consul watch`` 1.10.11. The imports are light, so
+that the command runs in a few milliseconds when it has no handler.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 AGENT_ONLY = frozenset(("connect_roots", "connect_leaf", "agent_service"))
-"""Types that only an agent's configuration may use."""
+"""The watch types that are allowed only in an agent's configuration."""
 
 _ALLOWED = {
     "key": frozenset(("key", "stale")),
@@ -28,9 +28,9 @@ _ALLOWED = {
 
 
 class Spec:
-    """A checked watch: its type, and the path and parameters of its request.
+    """A validated watch: its type, and the path and parameters of its request.
 
-    Neither path nor parameters are percent-encoded yet.
+    The path and parameters are not percent-encoded.
     """
 
     __slots__ = ("params", "path", "type")
@@ -50,10 +50,10 @@ def make_spec(
     *,
     queries: bool = False,
 ) -> Spec:
-    """Return the watch of ``type`` with the parameters that were given.
+    """Validate the parameters of a watch ``type`` and return its request.
 
     ``queries`` allows the type ``query``, which Consul does not have. Raises
-    OptionsError with Consul's texts.
+    OptionsError, with Consul's message, if the watch is invalid.
     """
     if type in AGENT_ONLY:
         raise OptionsError(f"Type {type} is not supported in the CLI tool")
@@ -61,9 +61,9 @@ def make_spec(
     if allowed is None or (type == "query" and not queries):
         raise OptionsError(f"Unsupported watch type: {type}")
     path, query = _request(type, params)
-    foreign = sorted(name for name in params if name not in allowed)
-    if foreign:
-        raise OptionsError(f"Invalid parameters: [{' '.join(foreign)}]")
+    unexpected = sorted(name for name in params if name not in allowed)
+    if unexpected:
+        raise OptionsError(f"Invalid parameters: [{' '.join(unexpected)}]")
     if "filter" in params:
         query.append(("filter", _one(params, "filter")))
     if dc:

@@ -1,9 +1,9 @@
-"""One watch: a view, and a handler called for each change.
+"""Run one watch: follow a view and invoke a handler for each change.
 
-The watch outlives its handler: one that fails later than at the first answer is
-reported, one that hangs is killed after its timeout. Changes during a call are
-joined into one more call with the newest data, unless ``WatchOptions.parallel`` says
-otherwise. Events are not lost by that: a call gets all that came since the last.
+Handler failures are reported and, depending on ``WatchOptions.on_error``, the watch
+continues. A handler that hangs is killed after its timeout. By default, changes during
+an invocation are merged into one more invocation with the latest data. No user event is
+lost in a merge, because that invocation gets all events since the last one.
 """
 
 from __future__ import annotations
@@ -29,73 +29,80 @@ if TYPE_CHECKING:
     from .plans import WatchPlan
 
 STOP_GRACE = 5.0
-"""Seconds a handler has to end after the signal that ends the watch."""
+"""Seconds that a handler has to exit after the signal that stops the watch."""
 QUEUE_MAX = Limit(1000, "watch_changes")
-"""Changes that wait for a handler; then the last two are joined."""
+"""Changes queued for a watch handler; at the limit, the last two are merged."""
 
 
 class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """When a handler is called and when a watch ends; times in seconds."""
+    """Options for when a handler is invoked and a watch stops; times are in seconds."""
 
     once: bool = False
-    """End after the first answer, or the agent's refusal of one."""
+    """Whether to stop after the first result, or after a non-retryable error."""
     skip_first: bool = False
-    """The first answer is no change."""
+    """Whether to skip the handler for the initial result."""
     on_error: Literal["first", "exit", "continue"] = "continue"
-    """End when the handler failed: on the first answer, always, or never.
+    """Which handler failures stop the watch: only the first call's, any, or none.
 
-    A handler that cannot take the first answer is taken for one that is not
-    there or wrong: whoever started the watch shall see that at once.
+    A failure on the initial result usually means that the handler is missing or broken,
+    which the user must notice immediately.
     """
 
     def ends(self, first: bool) -> bool:
-        """Tell whether a failed call ends the watch."""
+        """Return whether a handler failure stops the watch; ``first`` is the first
+        call.
+        """
         return self.on_error == "exit" or (first and self.on_error == "first")
 
     quiet: float = 0.0
-    """Changes less than this apart are handled as one; 0: each by itself."""
+    """Changes less than this far apart are handled together; 0 disables debouncing."""
     most: float = 0.0
-    """Longest time a change may be held back for that."""
+    """The maximum time for which debouncing can delay a change."""
     diff: bool = False
-    """Tell old and new data."""
+    """Whether to pass both the old and the new data to the handler."""
     parallel: Literal["join", "replace", "queue", "drop"] = "join"
-    """What becomes of changes during a call: one more call with the newest, the
-    same in place of the running one, a call for each, nothing."""
+    """How to handle changes that arrive while the handler is running.
+
+    - ``join`` invokes the handler once more, with the latest data.
+    - ``replace`` cancels the running invocation and starts one with the latest data.
+    - ``queue`` invokes the handler for each change.
+    - ``drop`` ignores the changes.
+    """
 
 
 class Reports(Protocol):
-    """Takes what a watch has to say."""
+    """Receives a watch's handler results and errors, for example to log them."""
 
     def handled(self, done: Done) -> None:
-        """Hear how a call of the handler ended."""
+        """Report the result of a handler invocation."""
         ...
 
     def failed(self, error: ClientError, delay: float) -> None:
-        """Hear why a question failed, and in how many seconds the next one is."""
+        """Report a failed request and the seconds until it is retried."""
         ...
 
     def wrong(self, text: str) -> None:
-        """Hear what else went wrong."""
+        """Report any other error, such as a malformed response."""
         ...
 
 
 class Slot(Protocol):
-    """Where the ids of events are kept that were handled."""
+    """Persistent storage for the IDs of the events that one watch has handled."""
 
     ids: list[str] | None
-    """Those of earlier runs, oldest first; ``None`` before the first."""
+    """The IDs stored by earlier runs, oldest first; ``None`` on the first run."""
 
     def add(self, ids: list[str]) -> None:
-        """Keep more ids; raises OSError when that fails."""
+        """Store more event IDs; raise OSError on failure."""
         ...
 
     def release(self) -> None:
-        """Let another watch have it."""
+        """Release the storage, so that another watch can use it."""
         ...
 
 
-class _OverError(Exception):
-    """The watch is over; ``ok`` as in :meth:`Watcher.watch`."""
+class _FinishedError(Exception):
+    """Ends the watch loop; ``ok`` is the return value of :meth:`Watcher.watch`."""
 
     def __init__(self, ok: bool) -> None:
         super().__init__()
@@ -103,7 +110,7 @@ class _OverError(Exception):
 
 
 class Watcher:
-    """Calls a handler at the first answer and at every change after it."""
+    """Invokes a handler for a query's initial result and for each later change."""
 
     def __init__(
         self,
@@ -115,8 +122,10 @@ class Watcher:
         slot: Slot | None = None,
         poll_interval: float = 10.0,
     ) -> None:
-        """Prepare; a prepared query is executed every ``poll_interval`` seconds."""
-        # Which server answers is for the view to say.
+        """Set up the watch; a prepared query is polled every ``poll_interval``
+        seconds.
+        """
+        # The view adds the consistency mode itself.
         params = tuple(pair for pair in plan.params if pair[0] != "stale")
         self._rules = Rules(
             wait=300.0,
@@ -132,10 +141,10 @@ class Watcher:
             monotonic=plan.type != "event",
         )
         self._handler = handler
-        self._how = how
+        self._options = how
         self._reports = reports
         self._slot = slot
-        self._news = ChangeFilter(
+        self._filter = ChangeFilter(
             plan.type,
             diff=how.diff,
             skip_first=how.skip_first,
@@ -143,69 +152,69 @@ class Watcher:
         )
         self._waiting: deque[tuple[int, Any]] = deque()
         self._next_call: Call | None = None
-        self._refusal: ClientError | None = None
+        self._fatal_error: ClientError | None = None
         self._changed = anyio.Event()
         self._idle = anyio.Event()
         self._idle.set()
         self._stopping = False
 
     async def watch(self, client: Client, *, stale: bool = False) -> bool:
-        """Watch until cancelled, or until it is over (see ``WatchOptions``).
+        """Run the watch until it is cancelled or ``WatchOptions`` makes it stop.
 
-        Returns whether all went well; raises OSError when output failed.
+        Returns whether it succeeded. Raises OSError if writing the output fails.
         """
         rules = msgspec.structs.replace(self._rules, stale=stale or self._rules.stale)
-        views = Views(client, self._note, on_error=self._report, rules=rules)
+        views = Views(client, self._on_change, on_error=self._report, rules=rules)
         async with views:
             self._view = views.get(self._query)
             try:
                 while True:
                     call, self._next_call = self._next_call, None
                     ok, first = await self._handle(call or await self._next())
-                    if self._how.once or (not ok and self._how.ends(first)):
+                    if self._options.once or (not ok and self._options.ends(first)):
                         return ok
-            except _OverError as over:
-                return over.ok
+            except _FinishedError as finished_error:
+                return finished_error.ok
 
     async def stop(self, number: int) -> None:
-        """Pass a signal to a running handler and give it time to end."""
+        """Forward a signal to a running handler and give it time to exit."""
         self._stopping = True
         self._handler.send_signal(number)
         with anyio.move_on_after(STOP_GRACE):
             await self._idle.wait()
 
     def release(self) -> None:
-        """Give back the place where events are kept."""
+        """Release the storage of handled event IDs, if there is any."""
         if self._slot is not None:
             self._slot.release()
 
     async def aclose(self) -> None:
-        """Let go of what the handler keeps."""
+        """Release the event ID storage and the handler's resources."""
         self.release()
         await self._handler.aclose()
 
     async def _next(self) -> Call:
-        """Wait for news; raises _OverError when none can come any more."""
+        """Wait for the next change; raise _FinishedError if the watch must stop."""
         while True:
-            while not (self._waiting or self._refusal):
+            while not (self._waiting or self._fatal_error):
                 await self._change()
-            if self._refusal is not None:
-                self._reports.wrong(f"Error querying Consul agent: {self._refusal}")
-                raise _OverError(False)
-            if self._news.known and self._how.quiet:
+            if self._fatal_error is not None:
+                self._reports.wrong(f"Error querying Consul agent: {self._fatal_error}")
+                raise _FinishedError(False)
+            if self._filter.known and self._options.quiet:
                 await self._burst()
             call = None
             try:
-                call = self._news.judge(*self._waiting.popleft())
+                call = self._filter.judge(*self._waiting.popleft())
             except ValueError as error:
-                self._reports.wrong(f"Unexpected answer: {error}")
-                if self._how.once:
-                    raise _OverError(False) from None
-            self._keep()
+                self._reports.wrong(f"Unexpected response: {error}")
+                if self._options.once:
+                    raise _FinishedError(False) from None
+            self._persist_events()
             if call is not None:
                 return call
-            if self._how.once:
-                raise _OverError(True)
+            if self._options.once:
+                raise _FinishedError(True)
 
     async def _change(self) -> None:
         self._changed = anyio.Event()
@@ -213,14 +222,14 @@ class Watcher:
 
     async def _burst(self) -> None:
         now = anyio.current_time
-        burst = Burst(self._how.quiet, self._how.most, now())
+        burst = Burst(self._options.quiet, self._options.most, now())
         while (left := burst.left(now())) > 0:
             with anyio.move_on_after(left):
                 await self._change()
                 burst.changed(now())
 
-    def _note(self, query: Query) -> None:
-        if self._how.parallel != "queue":
+    def _on_change(self, query: Query) -> None:
+        if self._options.parallel != "queue":
             self._waiting.clear()
         elif len(self._waiting) == QUEUE_MAX:
             self._waiting.pop()
@@ -228,25 +237,30 @@ class Watcher:
         self._changed.set()
 
     async def _handle(self, call: Call) -> tuple[bool, bool]:
-        """Return whether the handler did well, and if that was the first call."""
+        """Invoke the handler; return whether it succeeded and whether it was the
+        first.
+        """
         done: Done | None = None
-        if self._how.parallel == "replace" and not self._how.once:
+        if self._options.parallel == "replace" and not self._options.once:
             while done is None:
-                done, after = await self._call_until_news(call)
+                done, after = await self._call_until_change(call)
                 if done is not None:
                     self._next_call = after
                 elif after is not None:
-                    call = self._news.join(call, after)
+                    call = self._filter.join(call, after)
         else:
             done = await self._call(call)
-        if self._how.parallel == "drop":
+        if self._options.parallel == "drop":
             self._drop()
-            self._keep()
+            self._persist_events()
         self._reports.handled(done)
         return not done.reason, call.first
 
-    async def _call_until_news(self, call: Call) -> tuple[Done | None, Call | None]:
-        """Return how the call ended, ``None`` if news broke it off; and the news."""
+    async def _call_until_change(self, call: Call) -> tuple[Done | None, Call | None]:
+        """Invoke the handler, cancelling it if a newer change arrives.
+
+        Returns the result (``None`` if cancelled) and the newer invocation, if any.
+        """
         done: Done | None = None
         after: Call | None = None
         failure: OSError | None = None
@@ -275,32 +289,32 @@ class Watcher:
             done = await self._handler.call(call)
         finally:
             self._idle.set()
-        # Before who waits for the end of the call can cancel us.
-        self._news.done(call)
-        self._keep()
+        # Record this before a task that waits in ``stop`` can cancel us.
+        self._filter.done(call)
+        self._persist_events()
         return done
 
     def _drop(self) -> None:
-        """Forget what came while the handler ran."""
+        """Discard the changes that arrived while the handler was running."""
         while self._waiting:
             try:
-                self._news.pass_over(self._waiting.popleft()[1])
+                self._filter.pass_over(self._waiting.popleft()[1])
             except ValueError as error:
-                self._reports.wrong(f"Unexpected answer: {error}")
+                self._reports.wrong(f"Unexpected response: {error}")
 
-    def _keep(self) -> None:
-        """Keep what events were handled, where that is wanted."""
-        finished = self._news.take_finished()
+    def _persist_events(self) -> None:
+        """Persist the IDs of the handled events, if the watch has storage for them."""
+        finished = self._filter.take_finished()
         if self._slot is None or finished is None:
             return
         try:
             self._slot.add(finished)
         except OSError as error:
-            self._reports.wrong(f"Error keeping the events handled: {error}")
+            self._reports.wrong(f"Error saving the IDs of handled events: {error}")
 
     def _report(self, query: Query, error: ClientError, delay: float) -> None:
-        if self._how.once and not error.retryable:
-            self._refusal = error
+        if self._options.once and not error.retryable:
+            self._fatal_error = error
             self._changed.set()
             return
         self._reports.failed(error, delay)

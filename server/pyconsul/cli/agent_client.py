@@ -1,7 +1,7 @@
-"""One-shot requests of the commands: flags and environment in, an answer out.
+"""Synchronous HTTP client that the CLI commands use to call the agent.
 
-Every request has a connection of its own (``pyconsul_client.oneshot``). Errors
-are worded as Consul 1.10.11's command line does.
+Each request opens its own connection (``pyconsul_client.oneshot``). Error messages
+match those of the Consul 1.10.11 CLI.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
     from pyconsul_client.oneshot import Chunks
 
 Record = dict[str, object]
-"""A JSON object of an answer."""
+"""A JSON object from an API response."""
 
 _KEYS = "/v1/kv/"
-_ANY_RIGHT = "RESOURCE:ACCESS:NAME"
+_ANY_PERMISSION = "RESOURCE:ACCESS:NAME"
 _UNQUOTED = frozenset(
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_.~/:@"
 )
 
 
 def quoted(text: str) -> str:
-    """Percent-encode a path, or a part of a query; slashes stay.
+    """Percent-encode a URL path or query value, leaving slashes unencoded.
 
-    ``urllib.parse`` would cost half as much time as the whole command.
+    Importing ``urllib.parse`` would add about 50% to the command's run time.
     """
     data = text.encode("utf-8", "surrogateescape")
     if _UNQUOTED.issuperset(data):
@@ -45,7 +45,7 @@ def quoted(text: str) -> str:
 
 
 class Answer:
-    """Status and body of an answer; the body is decoded on demand."""
+    """The status and body of an HTTP response; the body is decoded on demand."""
 
     __slots__ = ("_failing", "body", "status")
 
@@ -55,27 +55,29 @@ class Answer:
         self._failing = failing
 
     def record(self) -> Record | None:
-        """Return the object in the body, ``None`` for null."""
+        """Decode the body as a JSON object; return ``None`` for JSON null."""
         decoded = self._decoded()
         if decoded is None or isinstance(decoded, dict):
             return decoded  # pyright: ignore[reportUnknownVariableType]
-        raise CommandError(f"{self._failing}: the agent's answer is no object")
+        raise CommandError(
+            f"{self._failing}: the agent's response is not a JSON object"
+        )
 
     def records(self) -> list[Record]:
-        """Return the list of objects in the body, empty for null."""
-        return [one for one in self._listed() if isinstance(one, dict)]
+        """Decode the body as a list of JSON objects; null gives an empty list."""
+        return [one for one in self._as_list() if isinstance(one, dict)]
 
     def texts(self) -> list[str]:
-        """Return the list of texts in the body, empty for null."""
-        return [one for one in self._listed() if isinstance(one, str)]
+        """Decode the body as a list of strings; null gives an empty list."""
+        return [one for one in self._as_list() if isinstance(one, str)]
 
-    def _listed(self) -> list[object]:
+    def _as_list(self) -> list[object]:
         decoded = self._decoded()
         if decoded is None:
             return []
         if isinstance(decoded, list):
             return decoded  # pyright: ignore[reportUnknownVariableType]
-        raise CommandError(f"{self._failing}: the agent's answer is no list")
+        raise CommandError(f"{self._failing}: the agent's response is not a JSON list")
 
     def _decoded(self) -> object:
         import json
@@ -87,11 +89,15 @@ class Answer:
 
 
 class AgentClient:
-    """The agent that flags and environment name.
+    """HTTP client for the agent selected by the flags and environment variables.
 
-    ``failing`` is what an error begins with. An answer other than a success is
-    a CommandError, except 404 with ``absent_ok``; ``terse`` leaves the body out
-    of the error, and takes 404 as an answer, as reads of keys do.
+    Any response other than 2xx raises CommandError. The request methods share these
+    parameters:
+
+    - ``failing`` is the prefix of the error message.
+    - ``absent_ok`` returns a 404 response instead of raising.
+    - ``terse`` also accepts 404, and omits the response body from error messages, as
+      Consul does for KV reads.
     """
 
     def __init__(self, flags: Flags) -> None:
@@ -99,7 +105,7 @@ class AgentClient:
             self._options = options = from_flags(flags, os.environ)
             given = (options.ca_file, options.ca_path, options.client_cert)
             if any(given) or options.client_key:
-                # Files that cannot be used are refused, even if nothing uses them.
+                # Reject invalid TLS files even if the connection does not use TLS.
                 options.ssl_context()
         except OptionsError as error:
             raise CommandError(f"Error connecting to Consul agent: {error}") from None
@@ -115,11 +121,11 @@ class AgentClient:
         terse: bool = False,
         absent_ok: bool = False,
     ) -> Answer:
-        """Read ``path``."""
+        """Send a GET request to ``path`` and return the response."""
         query = dict(query or {})
         if self._options.stale:
             query["stale"] = ""
-        return self._ask(
+        return self._request(
             "GET", path, query, b"", failing, terse=terse, absent_ok=absent_ok
         )
 
@@ -132,12 +138,12 @@ class AgentClient:
         failing: str,
         absent_ok: bool = False,
     ) -> Answer:
-        """Write to ``path``."""
-        return self._ask("PUT", path, query, body, failing, absent_ok=absent_ok)
+        """Send a PUT request to ``path`` and return the response."""
+        return self._request("PUT", path, query, body, failing, absent_ok=absent_ok)
 
     def upload(self, path: str, file: BinaryIO, *, failing: str) -> Answer:
-        """Write a whole file to ``path``, without reading it into memory."""
-        return self._ask("PUT", path, {}, file, failing)
+        """PUT the contents of a file to ``path`` without loading it into memory."""
+        return self._request("PUT", path, {}, file, failing)
 
     def send(
         self,
@@ -148,40 +154,40 @@ class AgentClient:
         *,
         failing: str,
     ) -> Answer:
-        """Write to ``path`` by any method."""
-        return self._ask(method, path, query, body, failing)
+        """Send a request with the given HTTP method and return the response."""
+        return self._request(method, path, query, body, failing)
 
     def delete(
         self, path: str, query: Mapping[str, str | list[str]], *, failing: str
     ) -> Answer:
-        """Delete ``path``."""
-        return self._ask("DELETE", path, query, b"", failing)
+        """Send a DELETE request to ``path`` and return the response."""
+        return self._request("DELETE", path, query, b"", failing)
 
     def stream(self, path: str, query: Mapping[str, str], *, failing: str) -> Chunks:
-        """Read ``path`` as it comes, for as long as it comes; close what returns."""
+        """GET ``path`` and return the body as a stream that the caller must close."""
         try:
             status, _, chunks = stream(
                 "GET", self._target(path, query), options=self._options
             )
             if status != 200:
-                raise _unexpected(failing, status, b"".join(chunks))
+                raise _status_error(failing, status, b"".join(chunks))
             return chunks
         except (TransportError, OptionsError) as error:
-            raise _unreached(failing, error) from None
+            raise _connection_error(failing, error) from None
 
     def _target(self, path: str, query: Mapping[str, str | list[str]]) -> str:
-        words = dict(query)
+        params = dict(query)
         if self._options.datacenter:
-            words["dc"] = self._options.datacenter
+            params["dc"] = self._options.datacenter
         if self._namespace:
-            words["ns"] = self._namespace
+            params["ns"] = self._namespace
         parts: list[str] = []
-        for name, value in words.items():
+        for name, value in params.items():
             values = value if isinstance(value, list) else [value]
             parts += [f"{name}={quoted(one)}" if one else name for one in values]
         return quoted(path) + ("?" + "&".join(parts) if parts else "")
 
-    def _ask(
+    def _request(
         self,
         method: str,
         path: str,
@@ -194,42 +200,49 @@ class AgentClient:
     ) -> Answer:
         target = self._target(path, query)
         try:
-            status, _, answer = request(method, target, body, options=self._options)
+            status, _, content = request(method, target, body, options=self._options)
         except (TransportError, OptionsError) as error:
-            raise _unreached(failing, error) from None
+            raise _connection_error(failing, error) from None
         if 200 <= status < 300 or (status == 404 and (terse or absent_ok)):
-            return Answer(status, answer, failing)
-        error = _unexpected(failing, status, None if terse else answer)
-        if terse and not error.advice and (said := answer.decode("utf-8", "replace")):
-            error.advice = f"The agent says: {printable(said)}"
+            return Answer(status, content, failing)
+        error = _status_error(failing, status, None if terse else content)
+        if (
+            terse
+            and not error.advice
+            and (detail := content.decode("utf-8", "replace"))
+        ):
+            error.advice = f"Response from the agent: {printable(detail)}"
         if path.startswith(_KEYS) and _UNQUOTED.issuperset(path.encode()):
-            # The answer to who may not use a key names no right.
+            # A KV denial does not include the missing permission, so derive it.
             access = "read" if method == "GET" else "write"
-            right = f"key:{access}:{path.removeprefix(_KEYS)}"
-            error.advice = error.advice.replace(_ANY_RIGHT, right)
+            permission = f"key:{access}:{path.removeprefix(_KEYS)}"
+            error.advice = error.advice.replace(_ANY_PERMISSION, permission)
         raise error
 
 
-def _unreached(failing: str, error: Exception) -> CommandError:
+def _connection_error(failing: str, error: Exception) -> CommandError:
     advice = ""
     if "connection refused" in str(error):
         advice = (
-            "No agent listens there. 'pyconsul agent -dev' starts one to try things; "
-            "-http-addr or CONSUL_HTTP_ADDR names another."
+            "No agent is listening at that address. Start a development agent with "
+            "'pyconsul agent -dev', or set -http-addr or CONSUL_HTTP_ADDR."
         )
     return CommandError(f"{failing}: {error}", advice)
 
 
-def _unexpected(failing: str, status: int, body: bytes | None) -> CommandError:
+def _status_error(failing: str, status: int, body: bytes | None) -> CommandError:
     text = f"{failing}: Unexpected response code: {status}"
-    said = "" if body is None else body.decode("utf-8", "replace")
+    detail = "" if body is None else body.decode("utf-8", "replace")
     if body is not None:
-        text += f" ({said})"
+        text += f" ({detail})"
     advice = ""
-    if status == 403 and (body is None or said.startswith("Permission denied")):
-        # "Permission denied: Missing service:write on web" names the right.
-        right, on, name = said.partition(": Missing ")[2].partition(" on ")
-        known = on and _UNQUOTED.issuperset((right + name).encode())
-        asked = f"{right}:{name}" if known else _ANY_RIGHT
-        advice = f"'pyconsul acl explain {asked}' tells why, and what would allow it."
+    if status == 403 and (body is None or detail.startswith("Permission denied")):
+        # Extract the permission from "Permission denied: Missing service:write on web".
+        permission, on, name = detail.partition(": Missing ")[2].partition(" on ")
+        known = on and _UNQUOTED.issuperset((permission + name).encode())
+        required = f"{permission}:{name}" if known else _ANY_PERMISSION
+        advice = (
+            f"Run 'pyconsul acl explain {required}' to see why, and which rule would "
+            "allow it."
+        )
     return CommandError(text, advice)

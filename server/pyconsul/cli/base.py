@@ -1,4 +1,4 @@
-"""What a command of ``pyconsul`` is: its help, its flags, the function that runs it."""
+"""The base class of ``pyconsul`` commands, and helpers for common arguments."""
 
 from __future__ import annotations
 
@@ -24,20 +24,26 @@ if TYPE_CHECKING:
 
     from pyconsul_client.commandline import Flags, Kind
 
-_NAMESPACE = Flag("namespace", "Namespace to work in.", group=HTTP_GROUP)
+_NAMESPACE = Flag(
+    "namespace",
+    "Namespace of the request. Can also be set with CONSUL_NAMESPACE.",
+    group=HTTP_GROUP,
+)
 _FORMAT = Flag(
     "format",
-    "How to print: pretty, or json as the HTTP API has it.",
+    "Output format: pretty, or json for the HTTP API's representation.",
     words("pretty", "json"),
     default="pretty",
 )
 
 
 class Command(commandline.Command):
-    """A command of the agent's API, or of none (``client=False``).
+    """A ``pyconsul`` command, with optional sets of shared flags.
 
-    ``server`` commands have ``-datacenter`` and ``-stale``, ``namespaced`` ones
-    ``-namespace``. ``listing`` ones have ``-format`` and ask :func:`wants_json`.
+    - ``client`` adds the HTTP address, token and TLS flags.
+    - ``server`` adds ``-datacenter`` and ``-stale``.
+    - ``namespaced`` adds ``-namespace``.
+    - ``listing`` adds ``-format``, which the command reads with :func:`wants_json`.
     """
 
     def __init__(
@@ -52,31 +58,31 @@ class Command(commandline.Command):
         namespaced: bool = False,
         listing: bool = False,
     ) -> None:
-        every = [*flags]
+        all_flags = [*flags]
         if client:
-            every += CLIENT_FLAGS
+            all_flags += CLIENT_FLAGS
         if server:
-            every += SERVER_FLAGS
+            all_flags += SERVER_FLAGS
         if namespaced:
-            every.append(_NAMESPACE)
+            all_flags.append(_NAMESPACE)
         if listing:
-            every.append(_FORMAT)
-        super().__init__(usage, run, every, operand=operand)
+            all_flags.append(_FORMAT)
+        super().__init__(usage, run, all_flags, operand=operand)
 
     def invoke(self, ctx: click.Context) -> NoReturn:
-        """Run the command; what went wrong becomes a text and an exit status."""
+        """Run the command, converting errors into a message and an exit status."""
         try:
             super().invoke(ctx)
         except click.exceptions.Exit:
-            # A key may have the value "-cas", but few mean it.
-            if advice := self._misplaced(ctx):
+            # "-cas" is a valid KV value, but it is usually a misplaced flag.
+            if advice := self._misplaced_flag_hint(ctx):
                 hint(advice)
             raise
         except CommandError as error:
-            error.advice = error.advice or self._misplaced(ctx)
+            error.advice = error.advice or self._misplaced_flag_hint(ctx)
             raise
         except (BrokenPipeError, click.ClickException):
-            raise  # click knows what these mean.
+            raise  # click handles these exceptions.
         except ClientError as error:
             raise CommandError(str(error)) from error
         except OSError as error:
@@ -86,18 +92,21 @@ class Command(commandline.Command):
         except KeyboardInterrupt:
             ctx.exit(1)
 
-    def _misplaced(self, ctx: click.Context) -> str:
-        """Return what to say of a flag that stands where it is none."""
+    def _misplaced_flag_hint(self, ctx: click.Context) -> str:
+        """Return a hint if a flag appears among the positional arguments, else ""."""
         known = {f"-{flag.label}" for flag in self.flags()}
         for word in ctx.args:
             flag = word.removeprefix("-" * word.startswith("--")).partition("=")[0]
             if flag in known:
-                return f"{word} counts as an argument here: flags come before those."
+                return (
+                    f"{word} is treated as an argument here. Put flags before "
+                    "arguments."
+                )
         return ""
 
 
 def wants_json(flags: Flags, failing: str = "") -> bool:
-    """Tell whether to print JSON, in which the API's records are as they came."""
+    """Return whether ``-format=json`` was given; reject an unknown format."""
     form = flags.text("format")
     if form not in ("pretty", "json"):
         raise CommandError(f"{failing}Unknown format: {form}")
@@ -105,7 +114,7 @@ def wants_json(flags: Flags, failing: str = "") -> bool:
 
 
 def exactly(flags: Flags, count: int, missing: str = "") -> list[str]:
-    """Return the operands, of which there have to be ``count``."""
+    """Return the positional arguments; raise unless there are exactly ``count``."""
     operands = flags.operands
     if len(operands) > count:
         raise CommandError(

@@ -1,6 +1,6 @@
-"""What the commands raise: text for stderr and exit status.
+"""Exceptions that give a command's error message and exit status.
 
-Observed: Consul 1.10.11 command line.
+The exit statuses match the Consul 1.10.11 CLI.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CommandError(click.ClickException):
-    """A command did not do what was asked; ``advice`` is for people at a terminal."""
+    """A command failed. The optional ``advice`` is shown only on a terminal."""
 
     exit_code = 1
 
@@ -28,7 +28,7 @@ class CommandError(click.ClickException):
         self.advice = advice
 
     def show(self, file: IO[Any] | None = None) -> None:
-        """Print the text, if there is one, and the advice."""
+        """Print the error message, if any, followed by the advice."""
         if self.message:
             print(self.message, file=file or sys.stderr)
         if self.advice:
@@ -36,7 +36,7 @@ class CommandError(click.ClickException):
 
 
 class NothingFoundError(CommandError):
-    """There is nothing to show, which scripts want to notice; prints nothing."""
+    """The result is empty. Exits with status 2 and prints only the terminal hint."""
 
     exit_code = 2
 

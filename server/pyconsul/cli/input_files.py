@@ -1,4 +1,4 @@
-"""Files that commands are given, or standard input in their place."""
+"""Read the input files of commands, with errors worded as in Go."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ _MAX_FILE = 16 << 20
 
 
 def read_file(path: str, failing: str, most: int = -1) -> bytes:
-    """Return what is in a file, up to ``most`` bytes.
+    """Return the contents of a file, up to ``most`` bytes.
 
-    ``failing`` begins the error that says why it cannot be read.
+    ``failing`` is the prefix of the error message if the file cannot be read.
     """
     try:
         with open(path, "rb") as file:
             return file.read(most)
     except OSError as error:
-        # A folder can be opened, for Go.
+        # Go can open a directory and fails only when it reads from it.
         verb = "read" if isinstance(error, IsADirectoryError) else "open"
         reason = (error.strerror or str(error)).lower()
         raise CommandError(f"{failing}{verb} {path}: {reason}") from None
 
 
 def read_text(path: str, failing: str) -> str:
-    """Return the text of a file, or for ``-`` that of standard input.
+    """Return the text of a file, or of standard input if ``path`` is ``-``.
 
-    ``failing`` begins the error that says why there is none.
+    ``failing`` is the prefix of the error message if the text cannot be read.
     """
     if path == "-":
         data = sys.stdin.buffer.read(_MAX_FILE + 1)

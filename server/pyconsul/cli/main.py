@@ -1,8 +1,8 @@
-"""The ``pyconsul`` command: finds what was asked for and runs it.
+"""Entry point of the ``pyconsul`` command: find the subcommand and run it.
 
-``kv get`` has to be as quick as Consul's, so that nothing is imported before it is
-needed: a command's module when it is called, the list of commands for help.
-Observed: Consul 1.10.11, command line.
+Imports are deferred so that ``kv get`` starts as fast as Consul's. A command's module
+is imported only when the command runs, and the command list only for help. The
+behaviour matches the Consul 1.10.11 CLI.
 """
 
 from __future__ import annotations
@@ -141,14 +141,14 @@ COMMANDS = {
     "version": "pyconsul.cli.commands.version:VERSION",
     "watch": "pyconsul_watch.cli:WATCH",
 }
-"""Module and name of every command."""
+"""The ``module:NAME`` location of each command, keyed by its command line."""
 
 
 class Commands(Group):
-    """All commands, or those of a group such as ``kv``."""
+    """The top-level command group, or a subgroup such as ``kv``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Let the name of a command come first, or say which there are."""
+        """Normalize help and version requests, and reject an unknown subcommand."""
         if not ctx.resilient_parsing:
             args = self._in_group(ctx, args) if self.path else self._at_top(ctx, args)
         return super().parse_args(ctx, args)
@@ -163,14 +163,14 @@ class Commands(Group):
         if first in self.list_commands(ctx):
             return args
         if first in HELP:
-            self._end(ctx, self.get_help(ctx), 0)
+            self._exit_with(ctx, self.get_help(ctx), 0)
         if first.startswith("-") and _has_command(args):
             text = (
                 "Invalid flags before the subcommand. If these flags are for\n"
                 "the subcommand, please put them after the subcommand."
             )
-            self._end(ctx, text, 1)
-        self._refuse(ctx, first, UNKNOWN_COMMAND)
+            self._exit_with(ctx, text, 1)
+        self._reject_command(ctx, first, UNKNOWN_COMMAND)
 
     def _in_group(self, ctx: click.Context, args: list[str]) -> list[str]:
         if args[:1] == ["help"]:
@@ -179,34 +179,36 @@ class Commands(Group):
             return args
         end = args.index("--") if "--" in args else len(args)
         if any(word in HELP for word in args[:end]):
-            self._end(ctx, self.get_help(ctx), 0)
-        self._refuse(ctx, args[0] if args else "", 1)
+            self._exit_with(ctx, self.get_help(ctx), 0)
+        self._reject_command(ctx, args[0] if args else "", 1)
 
-    def _refuse(self, ctx: click.Context, word: str, status: int) -> NoReturn:
-        """Show the commands; the last line is about the word that is none."""
+    def _reject_command(self, ctx: click.Context, word: str, status: int) -> NoReturn:
+        """Print the command list and a suggestion for an unknown ``word``, then
+        exit.
+        """
         from .help import ALSO
 
         text = self.get_help(ctx)
         if word:
             known: dict[str, str] = {}
             if not self.path:
-                # "get" alone is that of some group.
+                # A bare subcommand such as "get" suggests a group that has it.
                 known |= {name.split()[-1]: name for name in COMMANDS}
-            for tried, meant in ALSO.items():
-                group, _, name = tried.rpartition(" ")
+            for alias, command in ALSO.items():
+                group, _, name = alias.rpartition(" ")
                 if group == self.path:
-                    known[name] = meant
+                    known[name] = command
             known |= {name: self.below(name) for name in self.list_commands(ctx)}
             text += f'\n\nThere is no command "{self.below(word)}"'
             text += did_you_mean(word, known)
-        self._end(ctx, text, status)
+        self._exit_with(ctx, text, status)
 
-    def _end(self, ctx: click.Context, text: str, status: int) -> NoReturn:
+    def _exit_with(self, ctx: click.Context, text: str, status: int) -> NoReturn:
         print(text, file=sys.stderr if status else sys.stdout)
         ctx.exit(status)
 
     def get_help(self, ctx: click.Context) -> str:
-        """Return the list of commands."""
+        """Return the group's help text, which lists its commands."""
         from .help import overview
 
         return overview(self.path, self.list_commands(ctx))
@@ -214,7 +216,7 @@ class Commands(Group):
     def shell_complete(
         self, ctx: click.Context, incomplete: str
     ) -> list[CompletionItem]:
-        """Return the commands that begin like this, without importing them."""
+        """Complete a command name without importing any command module."""
         from click.shell_completion import CompletionItem
 
         from .help import synopsis
@@ -234,13 +236,13 @@ PYCONSUL = Commands(COMMANDS)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command that ``argv`` (without the program) names; its exit status."""
+    """Run the command in ``argv`` (without the program name); return its status."""
     guard()
     return run(PYCONSUL, "pyconsul", argv)
 
 
 def program() -> NoReturn:
-    """Be the process ``pyconsul``: run its command line, and end."""
+    """Run the process's command line and exit; this is the console entry point."""
     end(main())
 
 

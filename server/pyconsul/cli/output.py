@@ -1,4 +1,4 @@
-"""Writing to stdout, and columns as Consul's tables have them."""
+"""Write lines, JSON and tables to stdout in the formats of Consul's CLI."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 
 def line(text: str | bytes) -> None:
-    """Write a line to stdout; bytes of an argument that are no UTF-8 survive.
+    """Write a line to stdout, preserving bytes that are not valid UTF-8.
 
-    On a terminal it is one line whatever is in it, and text only.
+    On a terminal, newlines and other control characters except tabs are escaped.
     """
     if isinstance(text, str):
         text = text.encode("utf-8", "surrogateescape")
@@ -26,7 +26,7 @@ def line(text: str | bytes) -> None:
 
 
 def print_json(value: object, indent: int | str = 4) -> int:
-    """Write a value as JSON; return the exit status."""
+    """Print a value as indented JSON and return exit status 0."""
     for one in go_json(value, indent).split("\n"):
         line(one)
     return 0
@@ -36,7 +36,7 @@ _ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "<>&\u2028\u2029"}
 
 
 def go_json(value: object, indent: int | str) -> str:
-    """Return a value as indented JSON, escaped as Go does for HTML's sake."""
+    """Encode a value as indented JSON, with Go's escaping of HTML characters."""
     import json
 
     text = json.dumps(value, indent=indent, ensure_ascii=False)
@@ -44,10 +44,10 @@ def go_json(value: object, indent: int | str) -> str:
 
 
 def in_columns(text: str) -> str:
-    """Return lines of cells with tabs after them as columns, six blanks apart.
+    """Align tab-separated cells in columns six spaces apart, like Go's ``tabwriter``.
 
-    A column is as wide as its cells in lines next to each other; the last cell
-    of a line belongs to none. So does Go's ``tabwriter``.
+    A column's width is computed over adjacent lines. The last cell of a line is not
+    part of any column.
     """
     import re
 
@@ -81,11 +81,11 @@ STATES = {
     "up to date": GREEN,
     "behind": RED,
 }
-"""Colours of the states of members, peers and copies."""
+"""Colours for the states of members, Raft peers and replication."""
 
 
 def colours() -> bool:
-    """Tell whether to colour: on a terminal, unless ``NO_COLOR`` is set."""
+    """Return whether to use colour: on a capable terminal without ``NO_COLOR``."""
     return (
         sys.stdout.isatty()
         and not os.environ.get("NO_COLOR")
@@ -94,7 +94,7 @@ def colours() -> bool:
 
 
 def painted(text: str, code: str) -> str:
-    """Return a text that terminals show in a colour."""
+    """Wrap text in the ANSI escape sequences for the colour ``code``."""
     return f"\x1b[{code}m{text}\x1b[0m" if code and text else text
 
 
@@ -102,10 +102,10 @@ def table(
     rows: Iterable[Sequence[str]],
     coloured: Mapping[int, Mapping[str, str]] | None = None,
 ) -> None:
-    """Write rows with columns two blanks apart, without blanks at the ends.
+    """Print a table with two spaces between columns and no trailing spaces.
 
-    The first row is the heading. ``coloured`` has the colours of words by
-    column; they show on terminals only.
+    The first row is the heading. ``coloured`` maps a column number to the colours of
+    its cell values. Colours are used only on terminals.
     """
     cells = [list(row) for row in rows]
     if sys.stdout.isatty():
@@ -125,7 +125,7 @@ def table(
 
 
 def pairs(items: dict[str, str] | None, between: str) -> str:
-    """Return ``k=v`` of every item, sorted, in one text."""
+    """Format a mapping as sorted ``key=value`` pairs, joined by ``between``."""
     return between.join(
         f"{key}={value}" for key, value in sorted((items or {}).items())
     )

@@ -204,12 +204,12 @@ def test_nothing_is_found_within_a_character() -> None:
 def test_answers_that_are_remembered_have_a_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(goregex, "_TEXTS_KEPT_MAX", 3)
+    monkeypatch.setattr(goregex, "_CACHE_ENTRIES_MAX", 3)
     regex = goregex.Regex("^a")
     texts = ["a", "b", "ab", "ba", "a" * 100] * 3
     for text in texts:
         assert regex.search(text) == text.startswith("a")
-    assert len(regex._found) <= 3
+    assert len(regex._cache) <= 3
 
 
 def test_without_the_package_only_a_pattern_fails(

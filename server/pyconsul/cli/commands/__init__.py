@@ -1,1 +1,1 @@
-"""The commands of ``pyconsul``, laid out as they are typed."""
+"""The ``pyconsul`` commands, in modules that mirror the command tree."""

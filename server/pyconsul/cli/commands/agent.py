@@ -1,4 +1,4 @@
-"""``agent`` and ``validate``, whose flags are configuration keys."""
+"""``pyconsul agent`` and ``validate``; their flags map to configuration keys."""
 
 from __future__ import annotations
 

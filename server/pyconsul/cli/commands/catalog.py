@@ -20,24 +20,26 @@ _TAG_GAP = 6
 
 def _datacenters(flags: Flags) -> int:
     exactly(flags, 0)
-    answer = AgentClient(flags).get(
+    response = AgentClient(flags).get(
         "/v1/catalog/datacenters", failing="Error listing datacenters"
     )
     if wants_json(flags):
-        return print_json(answer.texts())
-    for name in answer.texts():
+        return print_json(response.texts())
+    for name in response.texts():
         line(name)
     return 0
 
 
 _NODES_FLAGS = (
-    Flag("detailed", "Print full IDs, all addresses and the metadata.", BOOL),
-    Flag("filter", "Print nodes that this expression selects."),
-    Flag("near", "Sort by the round trip from this node, or _agent.", NODE),
+    Flag("detailed", "Print full node IDs, tagged addresses and metadata.", BOOL),
+    Flag("filter", "Print only the nodes that match this filter expression."),
     Flag(
-        "node-meta", "Print nodes with this metadata; repeatable.", PAIR, multiple=True
+        "near",
+        "Sort by estimated RTT from this node. Use _agent for the agent's node.",
+        NODE,
     ),
-    Flag("service", "Print nodes that have this service.", SERVICE),
+    Flag("node-meta", "Print only the nodes with this metadata.", PAIR, multiple=True),
+    Flag("service", "Print only the nodes that provide this service.", SERVICE),
 )
 
 
@@ -53,7 +55,7 @@ def _nodes(flags: Flags) -> int:
         query["node-meta"] = [f"{k}:{v}" for k, v in flags.mapping("node-meta").items()]
     path, failing = "/v1/catalog/nodes", "Error listing nodes"
     if service:
-        # One row an instance: a node may be there several times.
+        # There is one row per instance, so a node can appear more than once.
         path = f"/v1/catalog/service/{service}"
         failing = "Error listing nodes for service"
     nodes = AgentClient(flags).get(path, query, failing=failing).records()
@@ -62,7 +64,7 @@ def _nodes(flags: Flags) -> int:
     if wants_json(flags):
         return print_json(nodes)
     if not nodes:
-        return _none("nodes")
+        return _report_no_match("nodes")
     head = ["Node", "ID", "Address", "DC"]
     if flags.switch("detailed"):
         head += ["TaggedAddresses", "Meta"]
@@ -79,7 +81,7 @@ def _node_row(node: Record, detailed: bool) -> list[str]:
         str(node.get("Datacenter") or ""),
     ]
     if detailed:
-        # The list of a service calls the same thing NodeMeta.
+        # The /v1/catalog/service endpoint calls this field NodeMeta.
         meta = node.get("Meta") or node.get("NodeMeta")
         row += [
             pairs(cast("dict[str, str] | None", items), ", ")
@@ -89,14 +91,14 @@ def _node_row(node: Record, detailed: bool) -> list[str]:
 
 
 _SERVICES_FLAGS = (
-    Flag("node", "Print services of this node, by name or ID.", NODE),
+    Flag("node", "Print only the services on the node with this name or ID.", NODE),
     Flag(
         "node-meta",
-        "Print services of nodes with this metadata; repeatable.",
+        "Print only the services on nodes with this metadata.",
         PAIR,
         multiple=True,
     ),
-    Flag("tags", "Print the tags, too.", BOOL),
+    Flag("tags", "Also print each service's tags.", BOOL),
 )
 
 
@@ -111,32 +113,32 @@ def _services(flags: Flags) -> int:
     found: dict[str, set[str]] = {}
     if node:
         failing = "Error listing services for node"
-        answer = client.get(f"/v1/catalog/node/{node}", query, failing=failing)
-        instances = (answer.record() or {}).get("Services")
+        response = client.get(f"/v1/catalog/node/{node}", query, failing=failing)
+        instances = (response.record() or {}).get("Services")
         for one in (cast("dict[str, Record] | None", instances) or {}).values():
             tags = found.setdefault(str(one["Service"]), set())
             tags.update(cast("list[str] | None", one.get("Tags")) or ())
     else:
-        answer = client.get("/v1/catalog/services", query, failing=failing)
-        for name, tags in (answer.record() or {}).items():
+        response = client.get("/v1/catalog/services", query, failing=failing)
+        for name, tags in (response.record() or {}).items():
             found[name] = set(cast("list[str] | None", tags) or ())
     if wants_json(flags):
         return print_json({name: sorted(found[name]) for name in sorted(found)})
     if not found:
-        return _none("services")
+        return _report_no_match("services")
     if not flags.switch("tags"):
         for name in sorted(found):
             line(name)
         return 0
     width = max(map(len, found)) + _TAG_GAP
     rows = [name.ljust(width) + ",".join(sorted(found[name])) for name in sorted(found)]
-    # Consul trims the end of the table, not that of a row.
+    # Consul trims trailing spaces only from the last row.
     for row in [*rows[:-1], rows[-1].rstrip()]:
         line(row)
     return 0
 
 
-def _none(what: str) -> int:
+def _report_no_match(what: str) -> int:
     import sys
 
     sys.stderr.write(f"No {what} match the given query - try expanding your search.\n")
@@ -145,7 +147,7 @@ def _none(what: str) -> int:
 
 DATACENTERS = Command(
     "Usage: pyconsul catalog datacenters [options]\n\n"
-    "  Prints the datacenters known, one a line, the nearest first.",
+    "  Prints the known datacenters, one per line, nearest first.",
     _datacenters,
     server=True,
     listing=True,

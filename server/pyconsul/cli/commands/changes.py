@@ -1,4 +1,4 @@
-"""``pyconsul changes``: what changed lately, as a server remembers it."""
+"""``pyconsul changes``: list the recent changes that a server has recorded."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 def _changes(flags: Flags) -> int:
     exactly(flags, 0)
-    answer = AgentClient(flags).get(
+    response = AgentClient(flags).get(
         "/v1/internal/ui/changes", failing="Error reading the changes"
     )
-    found = answer.record() or {}
+    found = response.record() or {}
     changes = cast("list[Record]", found.get("Changes") or [])
     if wants_json(flags):
         return print_json(changes)
@@ -44,16 +44,16 @@ def _changes(flags: Flags) -> int:
 
 
 def _time(text: str) -> str:
-    """Return a time of this machine, to the second."""
+    """Format a UTC timestamp in the local time zone, to the second."""
     whole = text.partition(".")[0].rstrip("Z") + "+00:00"
     return datetime.fromisoformat(whole).astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
 CHANGES = Command(
     "Usage: pyconsul changes [options]\n\n"
-    "  Prints what changed lately, the latest last: states of checks, services,\n"
-    "  nodes, keys, locks and the leader. Each server remembers this while it runs;\n"
-    "  you see what your token may read.",
+    "  Prints recent changes to checks, services, nodes, keys, locks and leadership,\n"
+    "  oldest first. Each server keeps this history in memory until it restarts. The\n"
+    "  list is filtered by your token's permissions.",
     _changes,
     (),
     server=True,

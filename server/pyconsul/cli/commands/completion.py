@@ -1,6 +1,7 @@
-"""``completion``: what makes a shell complete the words of all programs here.
+"""``pyconsul completion``: shell completion for all four programs.
 
-The scripts are click's. They ask the program itself, so that they are never older.
+click generates the scripts. They call the program for each completion, so they stay
+current after an upgrade.
 """
 
 from __future__ import annotations
@@ -28,56 +29,60 @@ _HEADS = {
 
 
 def _script(shell: str) -> str:
-    """Return what a shell reads at its start."""
-    made = get_completion_class(shell)
-    assert made is not None
+    """Return the completion script that the shell sources at startup."""
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
     parts = [_HEADS.get(shell, "")]
     for program in PROGRAMS:
         variable = f"_{program.replace('-', '_').upper()}_COMPLETE"
-        shown = made(click.Command(program), {}, program, variable)
-        parts.append(shown.source_template % shown.source_vars())
+        completion = completion_class(click.Command(program), {}, program, variable)
+        parts.append(completion.source_template % completion.source_vars())
     return "".join(parts)
 
 
 def _shell(flags: Flags) -> str:
-    """Return the shell that is named, else the user's."""
+    """Return the shell given as an argument, or else the shell in ``$SHELL``."""
     given = flags.operands or [Path(os.environ.get("SHELL", "")).name]
     if len(given) > 1 or given[0] not in SHELLS:
         raise CommandError(
-            f"Name one of the shells {', '.join(SHELLS)}, not {' '.join(given)!r}"
+            f"Unsupported shell {' '.join(given)!r}: specify one of {', '.join(SHELLS)}"
         )
     return given[0]
 
 
-def _folder(variable: str, default: str) -> Path:
+def _directory(variable: str, default: str) -> Path:
     return Path(os.environ.get(variable) or Path.home() / default)
 
 
 def _install(flags: Flags) -> int:
     shell = _shell(flags)
     if shell == "fish":
-        path = _folder("XDG_CONFIG_HOME", ".config") / "fish/conf.d/pyconsul.fish"
+        path = _directory("XDG_CONFIG_HOME", ".config") / "fish/conf.d/pyconsul.fish"
     else:
-        path = _folder("XDG_DATA_HOME", ".local/share") / f"pyconsul/completion.{shell}"
+        path = (
+            _directory("XDG_DATA_HOME", ".local/share") / f"pyconsul/completion.{shell}"
+        )
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(_script(shell), encoding="utf-8")
     line(f"Wrote {path}")
     if shell != "fish":
-        start = _folder("ZDOTDIR" if shell == "zsh" else "HOME", "") / f".{shell}rc"
-        _add(start, f'[ -r "{path}" ] && . "{path}"\n')
-    line(f"Every {shell} that starts from now on completes {', '.join(PROGRAMS)}.")
+        rc_file = (
+            _directory("ZDOTDIR" if shell == "zsh" else "HOME", "") / f".{shell}rc"
+        )
+        _add(rc_file, f'[ -r "{path}" ] && . "{path}"\n')
+    line(f"New {shell} sessions will complete {', '.join(PROGRAMS)}.")
     return 0
 
 
-def _add(start: Path, words: str) -> None:
-    """Add a line to the file that a shell reads at its start, unless it is there."""
-    with start.open("a+", encoding="utf-8", errors="surrogateescape") as file:
+def _add(rc_file: Path, new_line: str) -> None:
+    """Append a line to a shell startup file unless the file already contains it."""
+    with rc_file.open("a+", encoding="utf-8", errors="surrogateescape") as file:
         file.seek(0)
         text = file.read()
-        if words in text:
+        if new_line in text:
             return
-        file.write(words if text.endswith("\n") or not text else f"\n{words}")
-    line(f"Added a line to {start}")
+        file.write(new_line if text.endswith("\n") or not text else f"\n{new_line}")
+    line(f"Added a line to {rc_file}")
 
 
 def _show(flags: Flags) -> int:
@@ -88,16 +93,18 @@ def _show(flags: Flags) -> int:
 _SHELL = one_of(*SHELLS)
 INSTALL = Command(
     "Usage: pyconsul completion install [bash|zsh|fish]\n\n"
-    "  Makes a shell, by default yours, complete the commands, flags and values of\n"
-    f"  {', '.join(PROGRAMS)}:\n"
-    "  by a file of its own, which your .bashrc or .zshrc then reads.",
+    "  Installs shell completion of commands, flags and values for\n"
+    f"  {', '.join(PROGRAMS)}.\n"
+    "  The script is written to a separate file, which your .bashrc or .zshrc\n"
+    "  sources. The shell defaults to $SHELL.",
     _install,
     operand=_SHELL,
     client=False,
 )
 SHOW = Command(
     "Usage: pyconsul completion show [bash|zsh|fish]\n\n"
-    "  Prints what 'completion install' writes, for packages and images.",
+    "  Prints the script that 'completion install' writes, for use in packages and\n"
+    "  container images.",
     _show,
     operand=_SHELL,
     client=False,

@@ -1,7 +1,7 @@
-"""``pyconsul config``: writes, reads, lists and deletes config entries.
+"""``pyconsul config``: write, read, list and delete config entries.
 
-Entries are read from files as HCL 1 or JSON, in CamelCase or snake_case, and
-checked here before they are sent, so that errors name the key.
+Entry files are HCL 1 or JSON, with CamelCase or snake_case keys. They are validated
+before they are sent, so that errors can show the invalid key.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
 _LOADING = "Failed to load data: Failed to read file: "
-# What completes -kind; ``KINDS`` would take too long to load for every command.
+# Completions for -kind. Importing ``KINDS`` would slow down every config command.
 _KINDS = (
     "ingress-gateway",
     "mesh",
@@ -36,10 +36,14 @@ _KINDS = (
 
 
 _WRITE_FLAGS = (
-    Flag("cas", "Write only if the entry is at -modify-index.", BOOL),
+    Flag(
+        "cas",
+        "Check-and-set: write only if the entry's ModifyIndex equals -modify-index.",
+        BOOL,
+    ),
     Flag(
         "modify-index",
-        "Index of the entry's last change, for -cas; 0: there must be none.",
+        "Expected ModifyIndex for -cas. 0 means that the entry must not exist.",
         UINT,
     ),
 )
@@ -52,24 +56,24 @@ def _write(flags: Flags) -> int:
             "entry to write"
         )
     body, entry = _decoded(read_text(flags.operands[0], _LOADING))
-    name = _named(entry)
+    name = _qualified_name(entry)
     query = {"cas": str(flags.number("modify-index"))} if flags.switch("cas") else {}
     failing = f"Error writing config entry {name}"
-    answer = AgentClient(flags).put("/v1/config", query, body, failing=failing)
-    if answer.body.strip() != b"true":
+    response = AgentClient(flags).put("/v1/config", query, body, failing=failing)
+    if response.body.strip() != b"true":
         raise CommandError(f"Config entry not updated: {name}")
     line(f"Config entry written: {name}")
     return 0
 
 
-def _named(entry: ConfigEntry) -> str:
+def _qualified_name(entry: ConfigEntry) -> str:
     from pyconsul.types.config_entries import FIXED_NAMES
 
     return f"{entry.kind}/{FIXED_NAMES.get(entry.kind, entry.name)}"
 
 
 def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
-    """Return the body to send and the entry in it."""
+    """Parse an HCL or JSON config entry; return the request body and the entry."""
     import msgspec
 
     from pyconsul.config.hcl import parse_hcl
@@ -82,7 +86,7 @@ def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
     try:
         body = text.encode()
         if text.lstrip().startswith("{"):
-            # Agents read the first value of a body, and a file may have two.
+            # Reject trailing data here, because agents read only the first JSON value.
             loads(text)
         else:
             given = cast("dict[str, object]", parse_hcl(text, "config entry"))
@@ -95,9 +99,9 @@ def _decoded(text: str) -> tuple[bytes, ConfigEntry]:
 
 
 def _collapsed(fields: tuple[Field, ...], given: dict[str, object]) -> object:
-    """Undo HCL 1, where every object is a list of objects.
+    """Unwrap the single-element lists in which HCL 1 puts every object.
 
-    A list of one object is that object, unless the field is a list.
+    Fields whose declared type is a list stay lists.
     """
     by_name = {field.name.lower(): field for field in fields}
     result: dict[str, object] = {}
@@ -109,16 +113,16 @@ def _collapsed(fields: tuple[Field, ...], given: dict[str, object]) -> object:
 
 def _collapsed_value(field: Field | None, value: object) -> object:
     if field is None or field.form != "list":
-        value = _only(value)
+        value = _unwrap(value)
     if isinstance(value, list):
         return [_collapsed_value(field, item) for item in cast("list[object]", value)]
     if not isinstance(value, dict):
         return value
-    held = cast("dict[str, object]", value)
+    mapping = cast("dict[str, object]", value)
     within = field.of if field is not None and isinstance(field.of, tuple) else ()
     if field is None or field.form != "map":
-        return _collapsed(within, held)
-    members = {key: _only(member) for key, member in held.items()}
+        return _collapsed(within, mapping)
+    members = {key: _unwrap(member) for key, member in mapping.items()}
     return {
         key: _collapsed(within, cast("dict[str, object]", member))
         if isinstance(member, dict)
@@ -127,20 +131,20 @@ def _collapsed_value(field: Field | None, value: object) -> object:
     }
 
 
-def _only(value: object) -> object:
-    """Return the object of a list of one object, anything else as it is."""
+def _unwrap(value: object) -> object:
+    """Unwrap a list that contains exactly one object; return other values as is."""
     items = cast("list[object]", value) if isinstance(value, list) else []
     return items[0] if len(items) == 1 and isinstance(items[0], dict) else value  # pyright: ignore[reportUnknownVariableType]
 
 
 _KIND_FLAGS = (
-    Flag("kind", "Kind of the entries, such as service-defaults.", words(*_KINDS)),
+    Flag("kind", "Kind of config entry, such as service-defaults.", words(*_KINDS)),
 )
 
 
 _KIND_NAME_FLAGS = (
     *_KIND_FLAGS,
-    Flag("name", "Name of the entry."),
+    Flag("name", "Name of the config entry."),
 )
 
 
@@ -172,12 +176,16 @@ def _list(flags: Flags) -> int:
     if wants_json(flags):
         return print_json(found)
     for entry in found:
-        line(str(entry.get("Name") or entry["Kind"]))  # there is one "mesh"
+        line(str(entry.get("Name") or entry["Kind"]))  # The "mesh" entry has no name.
     return 0
 
 
 _DELETE_FLAGS = (
-    Flag("filename", "File with the entry, instead of kind and name.", FILE),
+    Flag(
+        "filename",
+        "File that contains the entry to delete, instead of -kind and -name.",
+        FILE,
+    ),
     *_KIND_NAME_FLAGS,
 )
 
@@ -188,7 +196,7 @@ def _delete(flags: Flags) -> int:
         raise CommandError("Must specify either -filename or -kind and -name")
     if path:
         _, entry = _decoded(read_text(path, _LOADING))
-        name = _named(entry)
+        name = _qualified_name(entry)
     else:
         name = _kind_name(flags)
     failing = f"Error deleting config entry {name}"
@@ -199,7 +207,7 @@ def _delete(flags: Flags) -> int:
 
 WRITE = Command(
     "Usage: pyconsul config write [options] FILE\n\n"
-    "  Writes the config entry in a file (HCL or JSON), or on standard input for -.\n\n"
+    "  Writes a config entry from an HCL or JSON file. Use - for standard input.\n\n"
     "      $ pyconsul config write web-defaults.hcl",
     _write,
     _WRITE_FLAGS,
@@ -226,7 +234,7 @@ LIST = Command(
 )
 DELETE = Command(
     "Usage: pyconsul config delete [options] -kind KIND -name NAME\n\n"
-    "  Deletes a config entry. One that does not exist counts as deleted.\n\n"
+    "  Deletes a config entry. It is not an error if the entry does not exist.\n\n"
     "      $ pyconsul config delete -filename=web-defaults.hcl",
     _delete,
     _DELETE_FLAGS,

@@ -1,7 +1,7 @@
-"""``debug``: what an agent is and does for some time, in an archive.
+"""``pyconsul debug``: capture an agent's state and activity into an archive.
 
-Observed: Consul 1.10.11's file names and output; profiles are Python's
-(``http/routes/debug.py``).
+File names and output match Consul 1.10.11. The profiles are Python profiles (see
+``http/routes/debug.py``).
 """
 
 from __future__ import annotations
@@ -44,16 +44,19 @@ _LOG_LEVEL = "TRACE"
 
 
 _FLAGS = (
-    Flag("archive", "Pack what was captured into one file.", BOOL, True),
+    Flag("archive", "Pack the captured files into a .tar.gz archive.", BOOL, True),
     Flag(
         "capture",
-        f"What to capture, of {', '.join(TARGETS)}; may be given repeatedly. "
-        "Without it all is captured.",
+        f"Data to capture: {', '.join(TARGETS)}. By default, everything is captured.",
         multiple=True,
     ),
-    Flag("duration", "How long to capture, at least 10s.", DURATION, 120.0),
-    Flag("interval", "How often to capture, at least 5s.", DURATION, 30.0),
-    Flag("output", "Name of the directory, or of the archive without end."),
+    Flag("duration", "Total capture time, at least 10s.", DURATION, 120.0),
+    Flag("interval", "Time between captures, at least 5s.", DURATION, 30.0),
+    Flag(
+        "output",
+        "Name of the output directory, or of the archive without its extension. "
+        "The default is consul-debug-TIMESTAMP.",
+    ),
 )
 
 
@@ -63,23 +66,23 @@ def _debug(flags: Flags) -> int:
     capture.check()
     line("==> Starting debugger and capturing static information...")
     capture.describe()
-    os.makedirs(capture.folder, mode=0o755)
+    os.makedirs(capture.directory, mode=0o755)
     try:
         capture.static()
         with contextlib.suppress(KeyboardInterrupt):
             capture.intervals()
         capture.write_index()
         if capture.archive:
-            _pack(capture.folder)
+            _pack(capture.directory)
     finally:
         if capture.archive:
-            shutil.rmtree(capture.folder, ignore_errors=True)
+            shutil.rmtree(capture.directory, ignore_errors=True)
     line(f"    Saved debug archive: {capture.output}")
     return 0
 
 
 class _Capture:
-    """One run of the command."""
+    """The settings and steps of one ``pyconsul debug`` run."""
 
     def __init__(self, client: AgentClient, flags: Flags) -> None:
         self._client = client
@@ -90,12 +93,12 @@ class _Capture:
         wanted = flags.many("capture") or list(TARGETS)
         self._targets = list(dict.fromkeys(_ALIASES.get(one, one) for one in wanted))
         self.archive = flags.switch("archive")
-        self.folder = flags.text("output") or f"consul-debug-{int(time.time())}"
-        self.output = self.folder + (_ARCHIVE if self.archive else "")
+        self.directory = flags.text("output") or f"consul-debug-{int(time.time())}"
+        self.output = self.directory + (_ARCHIVE if self.archive else "")
         self._version = ""
 
     def check(self) -> None:
-        """Refuse what cannot be captured; ask the agent who it is."""
+        """Validate the flags, read the agent's version and check that pprof works."""
         if self._duration < _MIN_DURATION_S:
             raise _invalid(f"duration must be longer than {_MIN_DURATION_S:.0f}s")
         if self._interval < _MIN_INTERVAL_S:
@@ -103,15 +106,15 @@ class _Capture:
         for target in self._targets:
             if target not in TARGETS:
                 raise _invalid(f"target not found: {target}")
-        if os.path.exists(self.folder):
-            raise _invalid(f"output directory already exists: {self.folder}")
+        if os.path.exists(self.directory):
+            raise _invalid(f"output directory already exists: {self.directory}")
         about = self._client.get(
             "/v1/agent/self",
             failing="==> Capture validation failed: error querying target agent",
         ).record()
         config = cast("dict[str, str]", (about or {}).get("Config") or {})
         self._version = config.get("Version", "")
-        if "pprof" in self._targets and not self._answers("/debug/pprof/"):
+        if "pprof" in self._targets and not self._is_available("/debug/pprof/"):
             self._targets.remove("pprof")
             line(
                 "[WARN] Unable to capture pprof. Set enable_debug to true on target "
@@ -120,7 +123,7 @@ class _Capture:
             if not self._targets:
                 raise _invalid("nothing is left to capture")
 
-    def _answers(self, path: str) -> bool:
+    def _is_available(self, path: str) -> bool:
         try:
             self._client.get(path, failing="")
         except CommandError:
@@ -128,7 +131,7 @@ class _Capture:
         return True
 
     def describe(self) -> None:
-        """Print what is going to be captured."""
+        """Print a summary of the capture settings."""
         line(f"     Agent Version: '{self._version}'")
         line(f"          Interval: '{self._interval_text}'")
         line(f"          Duration: '{self._duration_text}'")
@@ -136,15 +139,15 @@ class _Capture:
         line(f"           Capture: '{', '.join(self._targets)}'")
 
     def static(self) -> None:
-        """Write what does not change."""
+        """Capture the host, agent and cluster information once."""
         for target, (path, failing) in _STATIC.items():
             if target in self._targets:
-                answer = self._client.get(path, failing=failing)
-                indented = json.dumps(json.loads(answer.body), indent=2)
+                response = self._client.get(path, failing=failing)
+                indented = json.dumps(json.loads(response.body), indent=2)
                 self._write(f"{target}.json", indented.encode() + b"\n")
 
     def write_index(self) -> None:
-        """Write what the archive is."""
+        """Write ``index.json``, which describes the contents of the archive."""
         about = {
             "version": 1,
             "agentVersion": self._version,
@@ -155,29 +158,31 @@ class _Capture:
         self._write("index.json", json.dumps(about, indent=2).encode() + b"\n")
 
     def intervals(self) -> None:
-        """Capture what changes, until the time is over."""
+        """Capture metrics, logs and profiles at each interval until the duration
+        ends.
+        """
         if _STATIC.keys() >= set(self._targets):
             return
         count = max(int(self._duration / self._interval), 1)
         for number in range(count):
             began = time.monotonic()
             left = self._duration - number * self._interval
-            self._one(number, min(self._interval, left))
+            self._capture_interval(number, min(self._interval, left))
             if number + 1 < count:
                 time.sleep(max(0.0, began + self._interval - time.monotonic()))
 
-    def _one(self, number: int, seconds: float) -> None:
+    def _capture_interval(self, number: int, seconds: float) -> None:
         line(f"==> Beginning capture interval {_now()} ({number})")
         name = str(int(time.time()))
-        os.makedirs(os.path.join(self.folder, name), mode=0o755, exist_ok=True)
-        works: list[Callable[[], None]] = []
+        os.makedirs(os.path.join(self.directory, name), mode=0o755, exist_ok=True)
+        tasks: list[Callable[[], None]] = []
         if "metrics" in self._targets:
-            works.append(lambda: self._get("/v1/agent/metrics", name, "metrics.json"))
+            tasks.append(lambda: self._get("/v1/agent/metrics", name, "metrics.json"))
         if "logs" in self._targets:
-            works.append(lambda: self._logs(name, seconds))
+            tasks.append(lambda: self._logs(name, seconds))
         if "pprof" in self._targets:
             length = f"{seconds:g}"
-            works += [
+            tasks += [
                 lambda: self._get("/debug/pprof/heap", name, "heap.prof"),
                 lambda: self._get("/debug/pprof/goroutine", name, "goroutine.prof"),
                 lambda: self._get(
@@ -187,27 +192,27 @@ class _Capture:
                     "/debug/pprof/trace", name, "trace.out", seconds=length
                 ),
             ]
-        failures = _together(works)
+        failures = _run_concurrently(tasks)
         for failure in failures:
             line(f"==> Error capturing: {failure}")
         if not failures:
             line(f"==> Capture successful {_now()} ({number})")
 
-    def _get(self, path: str, folder: str, name: str, **query: str) -> None:
-        answer = self._client.get(path, query, failing=f"Error capturing {name}")
-        self._write(os.path.join(folder, name), answer.body)
+    def _get(self, path: str, directory: str, name: str, **query: str) -> None:
+        response = self._client.get(path, query, failing=f"Error capturing {name}")
+        self._write(os.path.join(directory, name), response.body)
 
-    def _logs(self, folder: str, seconds: float) -> None:
-        """Follow the log for some time."""
+    def _logs(self, directory: str, seconds: float) -> None:
+        """Stream the agent's log into ``consul.log`` for ``seconds``."""
         query = {"loglevel": _LOG_LEVEL}
         failing = "Error capturing logs"
         chunks: Chunks = self._client.stream(
             "/v1/agent/monitor", query, failing=failing
         )
-        # Reading waits for the next line: another thread ends it.
-        ended = threading.Timer(seconds - _GRACE_S, chunks.interrupt)
-        ended.start()
-        path = os.path.join(self.folder, folder, "consul.log")
+        # The read blocks until the next log line, so a timer thread interrupts it.
+        timer = threading.Timer(seconds - _GRACE_S, chunks.interrupt)
+        timer.start()
+        path = os.path.join(self.directory, directory, "consul.log")
         try:
             with open(path, "wb") as file:
                 for chunk in chunks:
@@ -215,25 +220,25 @@ class _Capture:
         except TransportError:
             return
         finally:
-            ended.cancel()
+            timer.cancel()
             chunks.close()
 
     def _write(self, name: str, data: bytes) -> None:
-        with open(os.path.join(self.folder, name), "wb") as file:
+        with open(os.path.join(self.directory, name), "wb") as file:
             file.write(data)
 
 
-def _together(works: list[Callable[[], None]]) -> list[str]:
-    """Run everything at once; return what failed."""
+def _run_concurrently(tasks: list[Callable[[], None]]) -> list[str]:
+    """Run the functions concurrently in threads and return their error messages."""
     failures: list[str] = []
 
-    def run(work: Callable[[], None]) -> None:
+    def run(task: Callable[[], None]) -> None:
         try:
-            work()
+            task()
         except (CommandError, TransportError, OSError) as error:
             failures.append(str(error))
 
-    threads = [threading.Thread(target=run, args=(work,)) for work in works]
+    threads = [threading.Thread(target=run, args=(task,)) for task in tasks]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -246,14 +251,14 @@ def _invalid(reason: str) -> CommandError:
 
 
 def _now() -> str:
-    """Return the time as Go prints it."""
+    """Return the current UTC time in Go's default format."""
     now = time.time_ns()
     text = datetime.fromtimestamp(now // 10**9, UTC).strftime("%Y-%m-%d %H:%M:%S")
     return f"{text}.{now % 10**9:09d}".rstrip("0").rstrip(".") + " +0000 UTC"
 
 
 def _seconds_text(seconds: float) -> str:
-    """Return a duration as Go prints it: ``2m0s``."""
+    """Format a duration as Go does, for example ``2m0s``."""
     whole, rest = divmod(seconds, 60)
     tail = f"{rest:g}s"
     if not whole:
@@ -262,16 +267,16 @@ def _seconds_text(seconds: float) -> str:
     return (f"{hours}h" if hours else "") + f"{minutes}m{tail}"
 
 
-def _pack(folder: str) -> None:
-    with tarfile.open(folder + _ARCHIVE, "w:gz") as archive:
-        archive.add(folder, os.path.basename(folder))
+def _pack(directory: str) -> None:
+    with tarfile.open(directory + _ARCHIVE, "w:gz") as archive:
+        archive.add(directory, os.path.basename(directory))
 
 
 DEBUG = Command(
     "Usage: pyconsul debug [options]\n\n"
-    "  Captures what an agent is and does for some time: its settings, members, host,\n"
-    "  metrics, log, and, with enable_debug, profiles. Secrets of the settings are\n"
-    "  left out, yet look through the archive before you give it away.",
+    "  Captures an agent's configuration, members, host information, metrics and logs\n"
+    "  for a period of time. Profiles are included if enable_debug is set. Secrets in\n"
+    "  the configuration are redacted, but review the archive before you share it.",
     _debug,
     _FLAGS,
 )

@@ -1,4 +1,4 @@
-"""``pyconsul event``: fire an event at agents."""
+"""``pyconsul event``: fire a user event."""
 
 from __future__ import annotations
 
@@ -15,9 +15,20 @@ if TYPE_CHECKING:
 
 _FLAGS = (
     Flag("name", "Name of the event."),
-    Flag("node", "Expression for the names of nodes that get it.", NODE),
-    Flag("service", "Expression for the services whose nodes get it.", SERVICE),
-    Flag("tag", "Expression for a tag of that service."),
+    Flag(
+        "node",
+        "Deliver only to nodes whose name matches this regular expression.",
+        NODE,
+    ),
+    Flag(
+        "service",
+        "Deliver only to nodes with a service that matches this regular expression.",
+        SERVICE,
+    ),
+    Flag(
+        "tag",
+        "Regular expression that a tag of the service must match. Requires -service.",
+    ),
 )
 
 
@@ -35,17 +46,17 @@ def _event(flags: Flags) -> int:
     if "tag" in query and "service" not in query:
         raise CommandError("Cannot provide tag filter without service filter.")
     client = AgentClient(flags)
-    # An agent that cannot be reached is told from an event that is refused.
+    # Query the agent first, to distinguish an unreachable agent from a rejected event.
     client.get("/v1/agent/self", failing="Error querying Consul agent")
     payload = "".join(operands).encode("utf-8", "surrogateescape")
     path = f"/v1/event/fire/{name}"
-    answer = client.put(path, query, payload, failing="Error firing event")
-    line(f"Event ID: {(answer.record() or {}).get('ID', '')}")
+    response = client.put(path, query, payload, failing="Error firing event")
+    line(f"Event ID: {(response.record() or {}).get('ID', '')}")
     return 0
 
 
 def _check_pattern(pattern: str, what: str) -> None:
-    """Refuse an expression that the agents would not understand."""
+    """Raise CommandError if a filter is not a valid Go regular expression."""
     from pyconsul_client.formats.goregex import RegexError, compile_regex
 
     try:
@@ -57,7 +68,7 @@ def _check_pattern(pattern: str, what: str) -> None:
 
 EVENT = Command(
     "Usage: pyconsul event [options] [PAYLOAD]\n\n"
-    "  Fires an event, which agents with a watch for it handle.\n\n"
+    "  Fires a user event. Agents that have a watch for the event run its handler.\n\n"
     "      $ pyconsul event -name=deploy -service=web 1.6.2",
     _event,
     _FLAGS,

@@ -1,4 +1,4 @@
-"""``pyconsul health``: the instances of services, and how they are."""
+"""``pyconsul health``: list service instances with their health status."""
 
 from __future__ import annotations
 
@@ -25,18 +25,22 @@ _COLOURS = {
     "critical": RED,
     "maintenance": YELLOW,
 }
-"""Of states, from the best to the worst."""
+"""The colour of each health status, ordered from best to worst."""
 _REASON_MAX = 80
 _FLAGS = (
-    Flag("filter", "Print instances that this expression selects."),
-    Flag("near", "Sort by the round trip from this node, or _agent.", NODE),
-    Flag("passing", "Print instances only that are well.", BOOL),
-    Flag("tag", "Print instances with this tag; repeatable.", multiple=True),
+    Flag("filter", "Print only the instances that match this filter expression."),
+    Flag(
+        "near",
+        "Sort by estimated RTT from this node. Use _agent for the agent's node.",
+        NODE,
+    ),
+    Flag("passing", "Print only the instances whose checks are all passing.", BOOL),
+    Flag("tag", "Print only the instances with this tag.", multiple=True),
 )
 
 
 class NoInstancesError(CommandError):
-    """There is none, which scripts want to notice."""
+    """No instance was found; exits with status 2 so that scripts can detect it."""
 
     exit_code = 2
 
@@ -46,8 +50,8 @@ def _health(flags: Flags) -> int:
     names = flags.operands
     all_services = not names
     if all_services:
-        answer = client.get("/v1/catalog/services", failing=_FAILING)
-        names = sorted(answer.record() or {})
+        response = client.get("/v1/catalog/services", failing=_FAILING)
+        names = sorted(response.record() or {})
     query: dict[str, str | list[str]] = {}
     for name in ("filter", "near"):
         if flags.text(name):
@@ -60,31 +64,32 @@ def _health(flags: Flags) -> int:
     missing: list[str] = []
     for name in names:
         try:
-            answer = client.get(f"/v1/health/service/{name}", query, failing=_FAILING)
+            response = client.get(f"/v1/health/service/{name}", query, failing=_FAILING)
         except CommandError:
             if name.isprintable() or not all_services:
                 raise
-            # Agents take no such address, and the others are to be seen.
+            # Agents reject such names in a URL. Still list the other services.
             print(
-                f"Left out, as its name cannot be asked for: {name!r}", file=sys.stderr
+                f"Skipped a service whose name is not valid in a URL: {name!r}",
+                file=sys.stderr,
             )
         else:
-            found += (records := answer.records())
+            found += (records := response.records())
             if not records:
                 missing.append(name)
     if found and missing and not all_services:
-        print(_none_of(missing), file=sys.stderr)
+        print(_no_instances_message(missing), file=sys.stderr)
     if wants_json(flags):
         print_json(found)
         return 0 if found else NoInstancesError.exit_code
     if not found:
-        raise NoInstancesError(_none_of(names))
+        raise NoInstancesError(_no_instances_message(names))
     head = ("Service", "ID", "Node", "Address", "Status", "Reason")
     table([head, *map(_row, found)], {4: _COLOURS})
     return 0
 
 
-def _none_of(names: list[str]) -> str:
+def _no_instances_message(names: list[str]) -> str:
     return f"Found no instances of {', '.join(names)}."
 
 
@@ -93,9 +98,9 @@ def _row(one: Record) -> list[str]:
     checks = cast("list[Record] | None", one.get("Checks")) or []
     address = str(service.get("Address") or node.get("Address"))
     port = cast("int", service.get("Port") or 0)
-    told = [(_status(check), check) for check in checks]
+    statuses = [(_status(check), check) for check in checks]
     worst = max(
-        (status for status, _ in told), key=[*_COLOURS].index, default="passing"
+        (status for status, _ in statuses), key=[*_COLOURS].index, default="passing"
     )
     return [
         str(service["Service"]),
@@ -103,7 +108,7 @@ def _row(one: Record) -> list[str]:
         str(node["Node"]),
         join_host_port(address, port) if port else address,
         worst,
-        "; ".join(_reason(check) for status, check in told if status != "passing"),
+        "; ".join(_reason(check) for status, check in statuses if status != "passing"),
     ]
 
 
@@ -115,17 +120,18 @@ def _status(check: Record) -> str:
 
 
 def _reason(check: Record) -> str:
-    """Return what a check says, in the length of a line."""
-    said = str(check.get("Output") or check.get("Notes") or "").strip()
-    text = f"{check.get('Name')}: {said}" if said else str(check.get("Name"))
+    """Return a check's name and output, shortened to one line."""
+    detail = str(check.get("Output") or check.get("Notes") or "").strip()
+    text = f"{check.get('Name')}: {detail}" if detail else str(check.get("Name"))
     text = text.partition("\n")[0]
     return text if len(text) <= _REASON_MAX else text[: _REASON_MAX - 3] + "..."
 
 
 HEALTH = Command(
     "Usage: pyconsul health [options] [SERVICE...]\n\n"
-    "  Prints the instances of services, or of all services, with their health and\n"
-    "  what their failing checks say. The exit status is 2 when there are none.\n\n"
+    "  Prints the instances of the given services, or of all services, with their\n"
+    "  health and the output of failing checks. Exits with status 2 if there are\n"
+    "  none.\n\n"
     "      $ pyconsul health web\n"
     "      $ pyconsul health -passing -tag=v2 web",
     _health,

@@ -1,4 +1,4 @@
-"""``pyconsul info``."""
+"""``pyconsul info``: print the agent's runtime statistics."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
 
 def _info(flags: Flags) -> int:
-    answer = AgentClient(flags).get("/v1/agent/self", failing="Error querying agent")
-    stats = (answer.record() or {}).get("Stats")
+    response = AgentClient(flags).get("/v1/agent/self", failing="Error querying agent")
+    stats = (response.record() or {}).get("Stats")
     sections = cast("dict[str, dict[str, str]] | None", stats) or {}
     if wants_json(flags):
         return print_json(sections)
@@ -27,7 +27,7 @@ def _info(flags: Flags) -> int:
 
 
 INFO = Command(
-    "Usage: pyconsul info [options]\n\n  Prints the counters of the agent.",
+    "Usage: pyconsul info [options]\n\n  Prints the agent's runtime statistics.",
     _info,
     listing=True,
 )

@@ -1,4 +1,4 @@
-"""``pyconsul intention``: who may connect to whom."""
+"""``pyconsul intention``: manage the rules for connections between services."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ if TYPE_CHECKING:
 _PATH = "/v1/connect/intentions"
 _EXACT = f"{_PATH}/exact"
 _IS_ENTRY = "after editing them via a service-intentions config entry"
-_REPLACE = "With -replace the intention becomes a part of that config entry."
+_REPLACE = "Use -replace to add the intention to that config entry."
 
 
-class _NoAnswerError(CommandError):
-    """There is no answer; for ``check``, 1 already says that it is "denied"."""
+class _NoResultError(CommandError):
+    """The query has no result. Exits with 2, because ``check`` uses 1 for "denied"."""
 
     exit_code = 2
 
 
-class _NoQuestionError(BadFlagError):
+class _QueryFlagError(BadFlagError):
     exit_code = 2
 
 
-def _ends(intention: Record) -> tuple[str, str]:
+def _source_and_destination(intention: Record) -> tuple[str, str]:
     return str(intention.get("SourceName")), str(intention.get("DestinationName"))
 
 
@@ -44,24 +44,26 @@ def _between(source: str, destination: str) -> dict[str, str]:
     return {"source": source, "destination": destination}
 
 
-def _shown(intention: Record) -> str:
-    """Return an intention in a line."""
+def _summary(intention: Record) -> str:
+    """Format an intention as ``source => destination (action)``."""
     permissions = cast("list[object]", intention.get("Permissions") or [])
-    said = str(intention.get("Action") or "")
+    action = str(intention.get("Action") or "")
     if permissions:
-        said = f"{len(permissions)} permission{'s' * (len(permissions) > 1)}"
-    ends = (name.removeprefix("default/") for name in _ends(intention))
-    return f"{' => '.join(ends)} ({said})"
+        action = f"{len(permissions)} permission{'s' * (len(permissions) > 1)}"
+    ends = (
+        name.removeprefix("default/") for name in _source_and_destination(intention)
+    )
+    return f"{' => '.join(ends)} ({action})"
 
 
 def _find(client: AgentClient, names: list[str], failing: str) -> Record | None:
-    """Return the intention between two names, or of an id; ``None``: none."""
+    """Fetch an intention by ID or by source and destination; ``None`` if missing."""
     if len(names) == 1:
-        answer = client.get(f"{_PATH}/{names[0]}", failing=failing, absent_ok=True)
+        response = client.get(f"{_PATH}/{names[0]}", failing=failing, absent_ok=True)
     else:
         query = _between(*names)
-        answer = client.get(_EXACT, query, failing=failing, absent_ok=True)
-    return answer.record() if answer.status != 404 else None
+        response = client.get(_EXACT, query, failing=failing, absent_ok=True)
+    return response.record() if response.status != 404 else None
 
 
 # -- create
@@ -69,13 +71,13 @@ def _find(client: AgentClient, names: list[str], failing: str) -> Record | None:
 
 def _create(flags: Flags) -> int:
     client = AgentClient(flags)
-    for given in _given(flags):
-        failing = f'Error creating intention "{_shown(given)}"'
-        held = None
+    for given in _intentions_to_create(flags):
+        failing = f'Error creating intention "{_summary(given)}"'
+        existing = None
         if flags.switch("replace"):
-            held = _find(client, [*_ends(given)], failing)
+            existing = _find(client, [*_source_and_destination(given)], failing)
         body = go_json(given, 0).encode()
-        if held is None:
+        if existing is None:
             try:
                 client.send("POST", _PATH, {}, body, failing=failing)
             except CommandError as error:
@@ -83,32 +85,34 @@ def _create(flags: Flags) -> int:
                     raise
                 if not flags.switch("replace"):
                     raise CommandError(error.message, _REPLACE) from None
-                _into_entry(client, given, failing)
-            line(f"Created: {_shown(given)}")
-        elif held.get("ID"):
-            client.put(f"{_PATH}/{held['ID']}", {}, body, failing=failing)
+                _add_to_config_entry(client, given, failing)
+            line(f"Created: {_summary(given)}")
+        elif existing.get("ID"):
+            client.put(f"{_PATH}/{existing['ID']}", {}, body, failing=failing)
         else:
-            # The metadata is that of all intentions of this destination.
-            body = go_json({**given, "Meta": held.get("Meta")}, 0).encode()
-            client.put(_EXACT, _between(*_ends(given)), body, failing=failing)
+            # All intentions of a destination share the config entry's metadata.
+            body = go_json({**given, "Meta": existing.get("Meta")}, 0).encode()
+            client.put(
+                _EXACT, _between(*_source_and_destination(given)), body, failing=failing
+            )
     return 0
 
 
-def _into_entry(client: AgentClient, given: Record, failing: str) -> None:
-    """Add an intention where a config entry has those of its destination."""
-    path = f"/v1/config/service-intentions/{_ends(given)[1]}"
+def _add_to_config_entry(client: AgentClient, given: Record, failing: str) -> None:
+    """Add an intention to its destination's ``service-intentions`` config entry."""
+    path = f"/v1/config/service-intentions/{_source_and_destination(given)[1]}"
     entry = client.get(path, failing=failing).record() or {}
     body = go_json({**given, "Meta": entry.get("Meta")}, 0).encode()
-    client.put(_EXACT, _between(*_ends(given)), body, failing=failing)
+    client.put(_EXACT, _between(*_source_and_destination(given)), body, failing=failing)
 
 
-def _given(flags: Flags) -> list[Record]:
-    """Return the intentions to write: that of the arguments, or of files."""
+def _intentions_to_create(flags: Flags) -> list[Record]:
+    """Return the intentions to create, from the arguments or from JSON files."""
     if flags.switch("allow") and flags.switch("deny"):
         raise CommandError("Only one of -allow or -deny may be specified.")
     if flags.switch("file"):
         if not flags.operands:
-            raise CommandError("Error: -file needs the names of files")
+            raise CommandError("Error: -file requires at least one file name")
         return [_loaded(path) for path in flags.operands]
     if len(flags.operands) != 2:
         raise CommandError("Error: Must specify two arguments: source and destination")
@@ -130,29 +134,31 @@ def _loaded(path: str) -> Record:
     try:
         given: object = loads(read_text(path, "Error: "))
     except JsonTextError as error:
-        raise CommandError(f'Error: "{path}" is no JSON: {error}') from None
+        raise CommandError(f'Error: "{path}" is not valid JSON: {error}') from None
     if not isinstance(given, dict):
-        raise CommandError(f'Error: "{path}" has no intention, which is an object')
+        raise CommandError(
+            f'Error: "{path}" must contain an intention as a JSON object'
+        )
     return cast("Record", given)
 
 
-# -- questions
+# -- check, match and list
 
 
 def _check(flags: Flags) -> int:
     if len(flags.operands) != 2:
-        raise _NoAnswerError(
+        raise _NoResultError(
             "Error: command requires exactly two arguments: src and dst"
         )
     query = _between(*flags.operands)
     try:
         client = AgentClient(flags)
         failing = "Error checking the connection"
-        answer = client.get(f"{_PATH}/check", query, failing=failing).record() or {}
+        response = client.get(f"{_PATH}/check", query, failing=failing).record() or {}
     except CommandError as error:
-        raise _NoAnswerError(error.message, error.advice) from None
-    line("Allowed" if answer.get("Allowed") else "Denied")
-    return 0 if answer.get("Allowed") else 1
+        raise _NoResultError(error.message, error.advice) from None
+    line("Allowed" if response.get("Allowed") else "Denied")
+    return 0 if response.get("Allowed") else 1
 
 
 def _match(flags: Flags) -> int:
@@ -165,12 +171,12 @@ def _match(flags: Flags) -> int:
     [name] = flags.operands
     query = {"by": "source" if flags.switch("source") else "destination", "name": name}
     failing = "Error matching the connection"
-    answer = AgentClient(flags).get(f"{_PATH}/match", query, failing=failing)
-    found = cast("list[Record]", (answer.record() or {}).get(name) or [])
+    response = AgentClient(flags).get(f"{_PATH}/match", query, failing=failing)
+    found = cast("list[Record]", (response.record() or {}).get(name) or [])
     if wants_json(flags):
         return print_json(found)
     for one in found:
-        line(_shown(one))
+        line(_summary(one))
     return 0
 
 
@@ -183,14 +189,14 @@ def _list(flags: Flags) -> int:
     if wants_json(flags):
         return print_json(found)
     if not found:
-        raise _NoAnswerError("There are no intentions.")
+        raise _NoResultError("There are no intentions.")
     fields = ("ID", "SourceName", "Action", "DestinationName", "Precedence")
     rows = [tuple(str(one.get(field) or "") for field in fields) for one in found]
     table([("ID", "Source", "Action", "Destination", "Precedence"), *rows])
     return 0
 
 
-# -- one intention
+# -- get and delete
 
 
 def _names(flags: Flags) -> list[str]:
@@ -213,7 +219,7 @@ def _get(flags: Flags) -> int:
         )
     if wants_json(flags):
         return print_json(found)
-    source, destination = _ends(found)
+    source, destination = _source_and_destination(found)
     shown = {
         "Source": source,
         "Destination": destination,
@@ -223,7 +229,7 @@ def _get(flags: Flags) -> int:
     }
     meta = cast("dict[str, str]", found.get("Meta") or {})
     shown |= {f"Meta[{key}]": meta[key] for key in sorted(meta)}
-    shown["Created At"] = _day(str(found.get("CreatedAt") or ""))
+    shown["Created At"] = _format_time(str(found.get("CreatedAt") or ""))
     for title, value in shown.items():
         if value:
             line(f"{title + ':':14}{value}")
@@ -233,8 +239,8 @@ def _get(flags: Flags) -> int:
     return 0
 
 
-def _day(text: str) -> str:
-    """Return a time as people write it; only intentions with an id have one."""
+def _format_time(text: str) -> str:
+    """Format a creation time for display; only intentions with an ID have one."""
     from datetime import datetime
 
     if not text:
@@ -257,16 +263,23 @@ def _delete(flags: Flags) -> int:
 CREATE = Command(
     "Usage: pyconsul intention create [options] SOURCE DESTINATION\n"
     "       pyconsul intention create [options] -file FILE...\n\n"
-    "  Allows or denies the connections of a service to another; * stands for all.\n\n"
+    "  Allows or denies connections from one service to another. * matches any\n"
+    "  service.\n\n"
     "      $ pyconsul intention create -deny web db",
     _create,
     (
-        Flag("allow", "Allow the connections, which is the default.", BOOL),
+        Flag("allow", "Allow the connections. This is the default.", BOOL),
         Flag("deny", "Deny the connections.", BOOL),
-        Flag("file", "The arguments are files with an intention each, as JSON.", BOOL),
-        Flag("meta", "Metadata; repeatable.", PAIR, multiple=True),
         Flag(
-            "replace", "Replace the intention between the two, if there is one.", BOOL
+            "file",
+            "Treat the arguments as JSON files that each contain one intention.",
+            BOOL,
+        ),
+        Flag("meta", "Metadata to set on the intention.", PAIR, multiple=True),
+        Flag(
+            "replace",
+            "Replace an existing intention with the same source and destination.",
+            BOOL,
         ),
     ),
     server=True,
@@ -275,29 +288,34 @@ CREATE = Command(
 )
 
 
-class _Question(Command):
+class _QueryCommand(Command):
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
-        """Raise the error for wrong flags, whose status is not that of an answer."""
-        raise _NoQuestionError(text, ctx, hint)
+        """Reject invalid flags with exit status 2, which cannot be read as "denied"."""
+        raise _QueryFlagError(text, ctx, hint)
 
 
-CHECK = _Question(
+CHECK = _QueryCommand(
     "Usage: pyconsul intention check [options] SOURCE DESTINATION\n\n"
-    "  Tells whether a service may connect to another. The exit status is 0 if it\n"
-    "  may, 1 if not, and 2 if that could not be found out.",
+    "  Checks whether one service is allowed to connect to another. Exits with\n"
+    "  status 0 if the connection is allowed, 1 if it is denied, and 2 on an\n"
+    "  error.",
     _check,
     server=True,
     namespaced=True,
     operand=SERVICE,
 )
-MATCH = _Question(
+MATCH = _QueryCommand(
     "Usage: pyconsul intention match [options] SERVICE\n\n"
-    "  Prints the intentions that may apply to a service. The first one that fits a\n"
-    "  connection decides.",
+    "  Prints the intentions that apply to a service, in evaluation order. The first\n"
+    "  intention that matches a connection decides.",
     _match,
     (
-        Flag("destination", "The service is connected to, which is the default.", BOOL),
-        Flag("source", "The service connects to others.", BOOL),
+        Flag(
+            "destination",
+            "Match SERVICE as the destination. This is the default.",
+            BOOL,
+        ),
+        Flag("source", "Match SERVICE as the source.", BOOL),
     ),
     server=True,
     listing=True,
@@ -316,8 +334,8 @@ GET = Command(
 )
 LIST = Command(
     "Usage: pyconsul intention list [options]\n\n"
-    "  Lists the intentions, the most precise first. The exit status is 2 if there\n"
-    "  are none.",
+    "  Lists the intentions, highest precedence first. Exits with status 2 if\n"
+    "  there are none.",
     _list,
     server=True,
     listing=True,

@@ -1,4 +1,4 @@
-"""``keyring``: the keys that encrypt gossip."""
+"""``pyconsul keyring``: manage the gossip encryption keys."""
 
 from __future__ import annotations
 
@@ -30,24 +30,31 @@ _CHANGES = {
 
 
 _FLAGS = (
-    Flag("install", "Give this key to every member."),
-    Flag("list", "List the keys, and how many members have each.", BOOL),
-    Flag("list-primary", "List the keys that members encrypt with.", BOOL),
-    Flag("local-only", "List the keys of the agent's own datacenter only.", BOOL),
-    Flag("relay-factor", "Send answers by this many members more, 0 to 5.", INT),
-    Flag("remove", "Take this key, not the primary one, from every member."),
-    Flag("use", "Make every member encrypt with this installed key."),
+    Flag("install", "Install this key on every member."),
+    Flag("list", "List the keys and the number of members that have each key.", BOOL),
+    Flag("list-primary", "List the primary keys, which members use to encrypt.", BOOL),
+    Flag("local-only", "List only the keys in the local datacenter.", BOOL),
+    Flag(
+        "relay-factor",
+        "Number of additional members that relay each response, from 0 to 5.",
+        INT,
+    ),
+    Flag(
+        "remove",
+        "Remove this key from every member. The primary key cannot be removed.",
+    ),
+    Flag("use", "Make this installed key the primary key on every member."),
 )
 
 
 def _keyring(flags: Flags) -> int:
-    wanted = [name for name in _LISTS if flags.switch(name)]
-    wanted += [name for name in _CHANGES if flags.text(name)]
-    if not wanted:
+    actions = [name for name in _LISTS if flags.switch(name)]
+    actions += [name for name in _CHANGES if flags.text(name)]
+    if not actions:
         raise WrongUsageError("")
-    if len(wanted) > 1:
+    if len(actions) > 1:
         raise CommandError("Only a single action is allowed")
-    action = wanted[0]
+    action = actions[0]
     relays = flags.number("relay-factor")
     if not 0 <= relays <= _RELAYS_MAX:
         raise CommandError(
@@ -96,8 +103,8 @@ def _show(pool: Record, field: str) -> None:
 
 KEYRING = Command(
     "Usage: pyconsul keyring [options]\n\n"
-    "  Lists the keys that encrypt gossip, or installs, uses or removes one, on every\n"
-    "  member. One action at a time.",
+    "  Lists the gossip encryption keys, or installs, activates or removes a key on\n"
+    "  every member. Specify exactly one action.",
     _keyring,
     _FLAGS,
     listing=True,

@@ -1,4 +1,4 @@
-"""``login`` and ``logout``: tokens for those for whom somebody else vouches."""
+"""``pyconsul login`` and ``logout``: obtain and delete auth method tokens."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ def _login(flags: Flags) -> int:
     bearer = read_text(source, "").strip()
     if not bearer:
         raise CommandError(f"No bearer token found in {source}")
-    asked = {
+    body = {
         "AuthMethod": flags.text("method"),
         "BearerToken": bearer,
         "Meta": flags.mapping("meta"),
     }
-    answer = AgentClient(flags).send(
+    response = AgentClient(flags).send(
         "POST",
         "/v1/acl/login",
         {},
-        json.dumps(asked).encode(),
+        json.dumps(body).encode(),
         failing="Error logging in",
     )
-    secret = str((answer.record() or {})["SecretID"])
+    secret = str((response.record() or {})["SecretID"])
     replace_file(flags.text("token-sink-file"), secret.encode())
     return 0
 
@@ -57,23 +57,35 @@ def _logout(flags: Flags) -> int:
 
 LOGIN = Command(
     "Usage: pyconsul login [options]\n\n"
-    "  Gets a token by an auth method, and writes its SecretID into a file that\n"
-    "  only you can read. 'pyconsul logout' deletes it.\n\n"
+    "  Logs in with an auth method and writes the ACL token's SecretID to a file that\n"
+    "  only you can read. 'pyconsul logout' deletes the token.\n\n"
     "      $ pyconsul login -method=ci -bearer-token-file=jwt -token-sink-file=token",
     _login,
     (
         Flag("method", "Name of the auth method."),
-        Flag("bearer-token-file", "File with what proves who you are.", FILE),
-        Flag("token-sink-file", "File for the SecretID.", FILE),
-        Flag("meta", "What the token's description tells.", PAIR, multiple=True),
-        Flag("type", "Type of the auth method; the server knows it."),
+        Flag(
+            "bearer-token-file",
+            "File that contains the credential to log in with, such as a JWT.",
+            FILE,
+        ),
+        Flag("token-sink-file", "File to write the new token's SecretID to.", FILE),
+        Flag(
+            "meta",
+            "Metadata to include in the token's description.",
+            PAIR,
+            multiple=True,
+        ),
+        Flag(
+            "type",
+            "Type of the auth method. Ignored, because the server determines the type.",
+        ),
     ),
     server=True,
     namespaced=True,
 )
 LOGOUT = Command(
     "Usage: pyconsul logout [options]\n\n"
-    "  Deletes the token of the request, which 'pyconsul login' has got.\n\n"
+    "  Deletes the request's ACL token, which must come from 'pyconsul login'.\n\n"
     "      $ pyconsul logout -token-file=token",
     _logout,
     server=True,

@@ -1,4 +1,4 @@
-"""``pyconsul maint``: take the node or a service of the agent out of use."""
+"""``pyconsul maint``: control maintenance mode for the agent's node or a service."""
 
 from __future__ import annotations
 
@@ -21,10 +21,18 @@ _SERVICE = "_service_maintenance:"
 
 
 _FLAGS = (
-    Flag("disable", "Take it back into use.", BOOL),
-    Flag("enable", "Take it out of use.", BOOL),
-    Flag("reason", "Why, for people who look.", placeholder="string"),
-    Flag("service", "ID of a service; without it, the node is meant.", SERVICE),
+    Flag("disable", "Disable maintenance mode.", BOOL),
+    Flag("enable", "Enable maintenance mode.", BOOL),
+    Flag(
+        "reason",
+        "Reason for the maintenance, shown to operators. Requires -enable.",
+        placeholder="string",
+    ),
+    Flag(
+        "service",
+        "ID of the service. Without this flag, the command applies to the node.",
+        SERVICE,
+    ),
 )
 
 
@@ -68,7 +76,7 @@ def _show(client: AgentClient, flags: Flags) -> int:
     if wants_json(flags):
         return print_json(list(checks.values()))
     if not checks:
-        hint("Neither the node nor a service of it is in maintenance.")
+        hint("Neither the node nor any of its services is in maintenance mode.")
     for identity, check in checks.items():
         if identity == _NODE:
             config = cast("Record", own.get("Config") or {})
@@ -87,8 +95,8 @@ def _block(kind: str, label: str, name: str, check: Record) -> None:
 
 MAINT = Command(
     "Usage: pyconsul maint [options]\n\n"
-    "  Takes the agent's node, or one of its services, out of use for maintenance, or\n"
-    "  back. Without -enable or -disable it prints what is in maintenance.\n\n"
+    "  Enables or disables maintenance mode for the agent's node or one of its\n"
+    "  services. Without -enable or -disable, it lists what is in maintenance mode.\n\n"
     '      $ pyconsul maint -enable -service=web -reason="new disk"',
     _maint,
     _FLAGS,

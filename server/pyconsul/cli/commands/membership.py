@@ -1,6 +1,6 @@
-"""Members of the cluster: ``members``, ``join``, ``leave``, ``force-leave``.
+"""Cluster membership commands: ``members``, ``join``, ``leave``, ``force-leave``.
 
-``reload`` and ``keygen`` (the key that members share) are here too.
+This module also contains ``reload`` and ``keygen``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from pyconsul.cli.agent_client import Record
     from pyconsul_client.commandline import Flags
 
-# Serf's numbers of the states of a member.
+# Member statuses, indexed by Serf's status number.
 _STATUSES = ("none", "alive", "leaving", "left", "failed")
 _ANY_STATUS = ".*"
 _TYPES = {"consul": "server", "node": "client"}
@@ -31,43 +31,47 @@ _KEY_BYTES = 32
 
 
 def _matching(pattern: str) -> Set[str]:
-    """Return the words for a status that the flag's expression matches."""
-    words = {*_STATUSES, "unknown"}
+    """Return the member statuses that match the ``-status`` regular expression."""
+    statuses = {*_STATUSES, "unknown"}
     if pattern == _ANY_STATUS:
-        return words
+        return statuses
     from pyconsul_client.formats.goregex import RegexError, compile_regex
 
     try:
-        return set(filter(compile_regex(pattern).search, words))
+        return set(filter(compile_regex(pattern).search, statuses))
     except RegexError as error:
         raise CommandError(f"Failed to compile status regexp: {error}") from None
 
 
 _MEMBERS_FLAGS = (
-    Flag("detailed", "Print all tags of the members.", BOOL),
-    Flag("filter", "Print members that this expression selects."),
-    Flag("segment", "Print members of this network segment."),
+    Flag("detailed", "Print all tags of each member.", BOOL),
+    Flag("filter", "Print only the members that match this filter expression."),
+    Flag("segment", "Print only the members of this network segment."),
     Flag(
         "status",
-        "Print members whose status this expression matches.",
+        "Print only the members whose status matches this regular expression.",
         default=_ANY_STATUS,
     ),
-    Flag("wan", "Print the servers of all datacenters.", BOOL),
+    Flag(
+        "wan",
+        "Print the WAN gossip pool, which contains the servers of all datacenters.",
+        BOOL,
+    ),
 )
 
 
 def _members(flags: Flags) -> int:
     wanted = _matching(flags.text("status"))
-    # A segment of all datacenters is refused by the agent, not passed over here.
+    # Send -segment even with -wan, so that the agent rejects the combination.
     query = {"wan": "1"} if flags.switch("wan") else {"segment": "_all"}
     if flags.text("segment"):
         query["segment"] = flags.text("segment")
     selects = _selection(flags.text("filter"))
-    answer = AgentClient(flags).get(
+    response = AgentClient(flags).get(
         "/v1/agent/members", query, failing="Error retrieving members"
     )
     members = [
-        one for one in answer.records() if _status(one) in wanted and selects(one)
+        one for one in response.records() if _status(one) in wanted and selects(one)
     ]
     members.sort(key=lambda m: (_tags(m).get("segment", ""), str(m["Name"])))
     if wants_json(flags):
@@ -85,7 +89,7 @@ def _members(flags: Flags) -> int:
 
 
 def _selection(expression: str) -> Callable[[Record], bool]:
-    """Return what ``-filter`` selects. Agents of Consul 1.10 would ignore it."""
+    """Compile ``-filter`` to a local predicate; Consul 1.10 agents would ignore it."""
     if not expression:
         return lambda _: True
     from pyconsul.filter import MEMBER, FilterError, compile_filter
@@ -97,7 +101,7 @@ def _selection(expression: str) -> Callable[[Record], bool]:
 
 
 def _tags(member: Record) -> dict[str, str]:
-    """Return the tags, with a word for the segment that has no name."""
+    """Return a member's tags, with ``<all>`` or ``<default>`` for an empty segment."""
     tags = dict(cast("dict[str, str] | None", member.get("Tags")) or {})
     if tags.get("segment") == "":
         tags["segment"] = "<all>" if tags.get("role") == "consul" else "<default>"
@@ -117,11 +121,11 @@ def _address(member: Record) -> str:
 def _row(member: Record) -> list[str]:
     tags = _tags(member)
     kind = _TYPES.get(tags.get("role", ""), "unknown")
-    told = [tags.get("build", "").partition(":")[0], tags.get("vsn", "")]
-    told += [tags.get("dc", ""), tags.get("segment", "")]
+    cells = [tags.get("build", "").partition(":")[0], tags.get("vsn", "")]
+    cells += [tags.get("dc", ""), tags.get("segment", "")]
     if kind == "unknown":
-        told = [""] * len(told)
-    return [str(member["Name"]), _address(member), _status(member), kind, *told]
+        cells = [""] * len(cells)
+    return [str(member["Name"]), _address(member), _status(member), kind, *cells]
 
 
 def _detailed_row(member: Record) -> list[str]:
@@ -129,7 +133,9 @@ def _detailed_row(member: Record) -> list[str]:
     return [str(member["Name"]), _address(member), _status(member), tags]
 
 
-_WAN_FLAGS = (Flag("wan", "Join the pool of all servers, of other datacenters.", BOOL),)
+_WAN_FLAGS = (
+    Flag("wan", "Join the WAN gossip pool, to federate with other datacenters.", BOOL),
+)
 
 
 def _join(flags: Flags) -> int:
@@ -160,7 +166,9 @@ def _leave(flags: Flags) -> int:
     return 0
 
 
-_FORCE_LEAVE_FLAGS = (Flag("prune", "Forget the member at once.", BOOL),)
+_FORCE_LEAVE_FLAGS = (
+    Flag("prune", "Remove the member from the member list immediately.", BOOL),
+)
 
 
 def _force_leave(flags: Flags) -> int:
@@ -187,39 +195,39 @@ def _keygen(flags: Flags) -> int:
 
 MEMBERS = Command(
     "Usage: pyconsul members [options]\n\n"
-    "  Prints the members of the cluster, as the agent knows them. The exit status is\n"
-    "  2 when the options leave none.",
+    "  Prints the cluster members that the agent knows of. Exits with status 2 if no\n"
+    "  member matches the options.",
     _members,
     _MEMBERS_FLAGS,
     listing=True,
 )
 JOIN = Command(
     "Usage: pyconsul join [options] ADDRESS...\n\n"
-    "  Makes the agent join the cluster of which there is a member at an address.",
+    "  Joins the agent to a cluster by contacting existing members at these\n"
+    "  addresses.",
     _join,
     _WAN_FLAGS,
 )
 LEAVE = Command(
     "Usage: pyconsul leave [options]\n\n"
-    "  Makes the agent leave the cluster gracefully, and end.",
+    "  Makes the agent leave the cluster gracefully and exit.",
     _leave,
 )
 FORCE_LEAVE = Command(
     "Usage: pyconsul force-leave [options] NODE\n\n"
-    "  Puts a member that has failed into the state of one that has left. If it is\n"
-    "  alive after all, it comes back.",
+    "  Changes a failed member's status to left. If the member is actually alive, it\n"
+    "  rejoins the cluster.",
     _force_leave,
     _FORCE_LEAVE_FLAGS,
     operand=NODE,
 )
 RELOAD = Command(
-    "Usage: pyconsul reload [options]\n\n"
-    "  Makes the agent read its configuration files again.",
+    "Usage: pyconsul reload [options]\n\n  Reloads the agent's configuration files.",
     _reload,
 )
 KEYGEN = Command(
     "Usage: pyconsul keygen\n\n"
-    "  Prints a new random key, with which agents can encrypt their gossip.",
+    "  Generates a random gossip encryption key and prints it in base64.",
     _keygen,
     client=False,
 )

@@ -1,4 +1,4 @@
-"""``pyconsul monitor``: follow the log of the agent."""
+"""``pyconsul monitor``: stream the agent's log."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 _FLAGS = (
-    Flag("log-json", "Print the lines as JSON.", BOOL),
+    Flag("log-json", "Print log lines as JSON.", BOOL),
     Flag(
         "log-level",
-        "Least level of the lines to print: trace, debug, info, warn or err.",
+        "Minimum log level: trace, debug, info, warn or err.",
         words("trace", "debug", "info", "warn", "err"),
         default="INFO",
         placeholder="string",
@@ -39,7 +39,7 @@ def _monitor(flags: Flags) -> int:
             write(chunk)
             sys.stdout.flush()
     except TransportError:
-        pass  # An agent that crashes tells no more than one that ends.
+        pass  # A crash and a clean exit of the agent get the same message.
     except KeyboardInterrupt:
         return 0
     raise CommandError(
@@ -50,7 +50,7 @@ def _monitor(flags: Flags) -> int:
 
 MONITOR = Command(
     "Usage: pyconsul monitor [options]\n\n"
-    "  Prints the log of the agent as it is written, until it is interrupted.",
+    "  Streams the agent's log until the command is interrupted.",
     _monitor,
     _FLAGS,
 )

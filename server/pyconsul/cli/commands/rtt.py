@@ -1,4 +1,4 @@
-"""``rtt``: the estimated round trip between two nodes."""
+"""``pyconsul rtt``: estimate the round-trip time between two nodes."""
 
 from __future__ import annotations
 
@@ -24,10 +24,14 @@ _FAILING = "Error getting coordinates"
 
 
 _FLAGS = (
-    Flag("wan", "Use the WAN; nodes are servers, as <node name>.<datacenter>.", BOOL),
+    Flag(
+        "wan",
+        "Use WAN coordinates. Nodes must be servers, written as NODE.DATACENTER.",
+        BOOL,
+    ),
     Flag(
         "p99",
-        "Show what pings took, too: median and 99th percentile; means -wan.",
+        "Also show the median and 99th percentile of measured pings. Implies -wan.",
         BOOL,
     ),
 )
@@ -46,12 +50,12 @@ def _rtt(flags: Flags) -> int:
     if len(names) == 1:
         names = [*names, _own_name(client, wan)]
     found = _servers(client) if wan else _nodes(client)
-    # Consul names the first, whichever of the two is unknown on the WAN.
+    # On the WAN, Consul's error shows the first node even if the second is unknown.
     unknown = wan and not all(name.lower() in found for name in names)
-    places = [_place({} if unknown else found, name) for name in names]
+    positions = [_coordinates_of({} if unknown else found, name) for name in names]
     from pyconsul.types.coordinates import distance
 
-    seconds = distance(places[0], places[1], "wan" if wan else "")
+    seconds = distance(positions[0], positions[1], "wan" if wan else "")
     if seconds == float("inf"):
         what = "network area" if wan else "network segment"
         raise CommandError(f"The nodes have no {what} in common")
@@ -66,12 +70,12 @@ def _rtt(flags: Flags) -> int:
 
 
 def _measured(client: AgentClient, names: list[str]) -> str:
-    ends = {"from": names[0], "to": names[1]}
+    query = {"from": names[0], "to": names[1]}
     failing = "Error getting round trips"
-    found = client.get("/v1/coordinate/round-trip", ends, failing=failing).record()
+    found = client.get("/v1/coordinate/round-trip", query, failing=failing).record()
     found = found or {}
     if not found.get("Samples"):
-        return "No round trips measured yet; servers of Consul keep none"
+        return "No round trips measured yet; Consul servers do not record them"
     median, p99 = (cast("float", found[key]) * 1000 for key in ("Median", "P99"))
     return (
         f"Measured by {found['MeasuredBy']}: median {median:.3f} ms, "
@@ -79,61 +83,61 @@ def _measured(client: AgentClient, names: list[str]) -> str:
     )
 
 
-def _place(found: dict[str, Segments], name: str) -> Segments:
-    place = found.get(name.lower())
-    if place is None:
+def _coordinates_of(found: dict[str, Segments], name: str) -> Segments:
+    position = found.get(name.lower())
+    if position is None:
         raise CommandError(f'Could not find a coordinate for node "{name}"')
-    return place
+    return position
 
 
 def _own_name(client: AgentClient, wan: bool) -> str:
     failing = "Unable to look up agent info"
-    answer = client.get("/v1/agent/self", failing=failing).record() or {}
-    config = cast("Record | None", answer.get("Config")) or {}
+    response = client.get("/v1/agent/self", failing=failing).record() or {}
+    config = cast("Record | None", response.get("Config")) or {}
     name = str(config.get("NodeName"))
     return f"{name}.{config.get('Datacenter')}" if wan else name
 
 
 def _nodes(client: AgentClient) -> dict[str, Segments]:
-    answer = client.get("/v1/coordinate/nodes", failing=_FAILING)
-    return _by_name(answer.records(), "")
+    response = client.get("/v1/coordinate/nodes", failing=_FAILING)
+    return _by_name(response.records(), "")
 
 
 def _servers(client: AgentClient) -> dict[str, Segments]:
-    answer = client.get("/v1/coordinate/datacenters", failing=_FAILING)
+    response = client.get("/v1/coordinate/datacenters", failing=_FAILING)
     found: dict[str, Segments] = {}
-    for area in answer.records():
+    for area in response.records():
         servers = cast("list[Record] | None", area.get("Coordinates")) or []
-        for name, places in _by_name(servers, f".{area.get('Datacenter')}").items():
-            # Network areas are measured apart, like segments.
-            found.setdefault(name, {})[str(area.get("AreaID"))] = places[""]
+        for name, positions in _by_name(servers, f".{area.get('Datacenter')}").items():
+            # Each network area has separate coordinates, like a segment.
+            found.setdefault(name, {})[str(area.get("AreaID"))] = positions[""]
     return found
 
 
 def _by_name(records: Iterable[Record], suffix: str) -> dict[str, Segments]:
-    """Return coordinates by node name (lower case), then segment."""
+    """Index coordinates by lowercase node name and then by segment."""
     from pyconsul.types.coordinates import Coord, Coordinate
 
     found: dict[str, Segments] = {}
     for record in records:
-        held = cast("Record | None", record.get("Coord"))
-        if held is None:
+        raw = cast("Record | None", record.get("Coord"))
+        if raw is None:
             continue
         coord = Coord(
-            vec=cast("list[float]", held["Vec"]),
-            adjustment=cast("float", held["Adjustment"]),
-            height=cast("float", held["Height"]),
+            vec=cast("list[float]", raw["Vec"]),
+            adjustment=cast("float", raw["Adjustment"]),
+            height=cast("float", raw["Height"]),
         )
         node, segment = str(record["Node"]), str(record.get("Segment") or "")
-        place = Coordinate(node=node, segment=segment, coord=coord)
-        found.setdefault((node + suffix).lower(), {})[segment] = place
+        position = Coordinate(node=node, segment=segment, coord=coord)
+        found.setdefault((node + suffix).lower(), {})[segment] = position
     return found
 
 
 RTT = Command(
     "Usage: pyconsul rtt [options] node1 [node2]\n\n"
-    "  Estimates the round trip between two nodes from their network coordinates.\n"
-    "  Without a second node it is the agent's own.\n\n"
+    "  Estimates the round-trip time (RTT) between two nodes from their network\n"
+    "  coordinates. node2 defaults to the agent's node.\n\n"
     "      $ pyconsul rtt n1 n2\n"
     "      $ pyconsul rtt -p99 s1.dc1 s1.dc2",
     _rtt,

@@ -1,7 +1,7 @@
 """``pyconsul services register`` and ``services deregister``.
 
-Files are read as the agent reads its configuration: JSON or HCL with ``service``
-or ``services``, where only the services count.
+Files are parsed like agent configuration files (JSON or HCL). Only their ``service``
+and ``services`` keys are used.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 
 
 _NO_FILE = (
-    "Arguments are files. Without one, 'register -name=NAME' and 'deregister -id=ID' "
-    "name the service."
+    "Arguments must be files. To specify a service without a file, use 'register "
+    "-name=NAME' or 'deregister -id=ID'."
 )
 _REGISTER_FLAGS = (
-    Flag("address", "Address of the service, if not that of the node."),
-    Flag("id", "ID, if not the name."),
-    Flag("kind", "Kind, such as connect-proxy."),
-    Flag("meta", "Metadata; repeatable.", PAIR, multiple=True),
+    Flag("address", "Address of the service. The default is the node's address."),
+    Flag("id", "ID of the service instance. The default is the service name."),
+    Flag("kind", "Kind of service, such as connect-proxy."),
+    Flag("meta", "Metadata to set on the service.", PAIR, multiple=True),
     Flag("name", "Name of the service."),
     Flag("port", "Port of the service.", INT),
-    Flag("socket", "Unix socket of the service.", placeholder="path"),
-    Flag("tag", "Tag; repeatable.", multiple=True),
+    Flag("socket", "Path of the service's Unix socket.", placeholder="path"),
+    Flag("tag", "Tag to add to the service.", multiple=True),
     Flag(
         "tagged-address",
-        "Address by another name, NAME=ADDRESS[:PORT]; repeatable.",
+        "Tagged address of the service, as NAME=ADDRESS[:PORT].",
         PAIR,
         multiple=True,
     ),
@@ -70,7 +70,7 @@ def _register(flags: Flags) -> int:
 
 
 def _from_flags(flags: Flags) -> Record:
-    """Return the body of a registration."""
+    """Build the registration request body from the flags."""
     body: Record = {
         "Name": flags.text("name"),
         "ID": flags.text("id"),
@@ -89,7 +89,7 @@ def _from_flags(flags: Flags) -> Record:
 
 
 def _tagged_address(name: str, text: str) -> Record:
-    """Read ``ADDRESS[:PORT]``; an IPv6 address with a port is in brackets."""
+    """Parse ``ADDRESS[:PORT]``; an IPv6 address with a port must be in brackets."""
     try:
         address, port = partition_host_port(text)
     except ValueError as error:
@@ -125,7 +125,7 @@ def _from_files(files: list[str]) -> list[ServiceDefinition]:
 
 
 def _for_api(service: ServiceDefinition) -> ServiceDefinition:
-    """Return a service whose checks have their id where the API looks for it."""
+    """Return a copy of the service with check IDs moved to the API's ``CheckID``."""
     from msgspec.structs import replace
 
     checks, connect = service.checks, service.connect
@@ -161,7 +161,7 @@ def _deregister(flags: Flags) -> int:
     for one in found:
         failing = f'Error deregistering service "{one}"'
         path = f"/v1/agent/service/deregister/{one}"
-        # Absent is as good as removed, for scripts that clean up.
+        # A missing service is not an error, so that cleanup scripts are idempotent.
         client.put(path, {}, failing=failing, absent_ok=True)
         line(f"Deregistered service: {one}")
     return 0
@@ -169,8 +169,8 @@ def _deregister(flags: Flags) -> int:
 
 REGISTER = Command(
     "Usage: pyconsul services register [options] [FILE...]\n\n"
-    "  Adds services to the agent: those in the files (JSON or HCL, as in the agent's\n"
-    "  configuration), or the one that the flags describe.\n\n"
+    "  Registers services with the agent, either from JSON or HCL files in the\n"
+    "  agent's configuration format, or from the flags.\n\n"
     "      $ pyconsul services register web.hcl\n"
     "      $ pyconsul services register -name=web -port=8080 -tag=v2",
     _register,
@@ -181,7 +181,7 @@ REGISTER = Command(
 )
 DEREGISTER = Command(
     "Usage: pyconsul services deregister [options] [FILE...]\n\n"
-    "  Removes services from the agent: those in the files, or the one with -id.",
+    "  Deregisters the services defined in the files, or the service given by -id.",
     _deregister,
     _DEREGISTER_FLAGS,
     server=True,

@@ -1,4 +1,4 @@
-"""``snapshot``: the whole state saved, restored and looked into."""
+"""``pyconsul snapshot``: save, restore, inspect and decode cluster snapshots."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
 _PATH = "/v1/snapshot"
-_PIECE = 1 << 20
+_CHUNK_SIZE = 1 << 20
 _GAP = 6
 _PARTS = ("version", "dc", "node", "status")
 
 
 def _reason(error: OSError, path: str) -> str:
-    """Return Go's words for a file that cannot be opened."""
+    """Format a failure to open a file as Go does: ``open PATH: reason``."""
     return f"open {path}: {(error.strerror or str(error)).lower()}"
 
 
@@ -42,7 +42,7 @@ def _reason(error: OSError, path: str) -> str:
 _SAVE_FLAGS = (
     Flag(
         "append-filename",
-        "What to add to the name of the file, of version, dc, node and status.",
+        "Comma-separated values to append to the file name: version, dc, node, status.",
     ),
 )
 
@@ -50,7 +50,7 @@ _SAVE_FLAGS = (
 def _save(flags: Flags) -> int:
     (path,) = exactly(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
-    path = _target(_extended(client, path, flags.text("append-filename")))
+    path = _target(_with_suffixes(client, path, flags.text("append-filename")))
     failing = "Error saving snapshot"
     query = {"stale": ""} if flags.switch("stale") else {}
     chunks = client.stream(_PATH, query, failing=failing)
@@ -76,7 +76,7 @@ def _save(flags: Flags) -> int:
 
 
 def _target(path: str) -> str:
-    """Return the file to replace; what is no file, as a device, is left alone."""
+    """Resolve a symlinked output path; reject anything but a regular file."""
     if os.path.islink(path):
         path = os.path.realpath(path)
     if os.path.exists(path) and not os.path.isfile(path):
@@ -84,24 +84,24 @@ def _target(path: str) -> str:
     return path
 
 
-def _extended(client: AgentClient, path: str, wanted: str) -> str:
-    """Return the path with what is ``wanted`` of the agent in its name."""
+def _with_suffixes(client: AgentClient, path: str, wanted: str) -> str:
+    """Add the agent details listed in ``-append-filename`` to the file name."""
     words = [word for word in wanted.split(",") if word]
     if not words:
         return path
     for word in words:
         if word not in _PARTS:
             raise CommandError(f"Error: unknown value for -append-filename: {word}")
-    answer = client.get("/v1/agent/self", failing="Error querying agent")
-    about = answer.record() or {}
+    response = client.get("/v1/agent/self", failing="Error querying agent")
+    about = response.record() or {}
     config = cast("dict[str, str]", about.get("Config") or {})
     stats = cast("dict[str, dict[str, str]]", about.get("Stats") or {})
-    leads = stats.get("consul", {}).get("leader") == "true"
+    is_leader = stats.get("consul", {}).get("leader") == "true"
     values = {
         "version": config.get("Version", ""),
         "dc": config.get("Datacenter", ""),
         "node": config.get("NodeName", ""),
-        "status": "leader" if leads else "follower",
+        "status": "leader" if is_leader else "follower",
     }
     stem, extension = os.path.splitext(path)
     return "-".join([stem, *(values[word] for word in words)]) + extension
@@ -142,9 +142,11 @@ def _opened(path: str) -> BinaryIO:
 
 
 _INSPECT_FLAGS = (
-    Flag("kvdetails", "Print which keys take how much.", BOOL),
-    Flag("kvdepth", "How many parts of a key to tell apart.", INT, 2),
-    Flag("kvfilter", "Print keys that begin with this only.", KEY),
+    Flag("kvdetails", "Print the space used by each KV prefix.", BOOL),
+    Flag(
+        "kvdepth", "Number of key path segments to group by, with -kvdetails.", INT, 2
+    ),
+    Flag("kvfilter", "Include only the keys with this prefix, with -kvdetails.", KEY),
 )
 
 
@@ -159,7 +161,7 @@ def _inspect(flags: Flags) -> int:
     )
     with _opened(path) as file:
         if os.path.basename(path) == "state.bin":
-            meta = _meta_beside(path)
+            meta = _read_sibling_meta(path)
             _add(summary, file)
         else:
             meta = _unpacked(file, summary)
@@ -184,33 +186,33 @@ def _unpacked(file: BinaryIO, summary: Summary) -> SnapshotMeta:
     return meta
 
 
-def _meta_beside(path: str) -> SnapshotMeta:
+def _read_sibling_meta(path: str) -> SnapshotMeta:
     import msgspec
 
     from pyconsul.state.snapshot_archive import SnapshotMeta
 
-    beside = os.path.join(os.path.dirname(path), "meta.json")
+    meta_path = os.path.join(os.path.dirname(path), "meta.json")
     try:
-        with open(beside, "rb") as file:
-            return msgspec.json.decode(file.read(_PIECE), type=SnapshotMeta)
+        with open(meta_path, "rb") as file:
+            return msgspec.json.decode(file.read(_CHUNK_SIZE), type=SnapshotMeta)
     except OSError as error:
         raise CommandError(
-            f"Error reading metadata: {_reason(error, beside)}"
+            f"Error reading metadata: {_reason(error, meta_path)}"
         ) from None
     except msgspec.DecodeError as error:
         raise CommandError(f"Error decoding metadata: {error}") from None
 
 
-def _pieces(state: BinaryIO) -> Iterator[bytes]:
-    while piece := state.read(_PIECE):
-        yield piece
+def _read_chunks(state: BinaryIO) -> Iterator[bytes]:
+    while block := state.read(_CHUNK_SIZE):
+        yield block
 
 
 def _add(summary: Summary, state: BinaryIO) -> None:
     from pyconsul.types.gomsgpack import MsgpackError
 
     try:
-        summary.add_all(_pieces(state))
+        summary.add_all(_read_chunks(state))
     except MsgpackError as error:
         raise CommandError(f"Error extracting snapshot data: {error}") from None
 
@@ -239,7 +241,7 @@ def _decode(flags: Flags) -> int:
 
 
 def _print_records(state: BinaryIO) -> None:
-    """Print the header and every record as a line of JSON."""
+    """Print the snapshot header and each record as one line of JSON."""
     import json
 
     from pyconsul.state.snapshot_inspect import plain, records
@@ -250,7 +252,9 @@ def _print_records(state: BinaryIO) -> None:
         line(json.dumps(about, separators=(",", ":"), ensure_ascii=False))
 
     try:
-        for record in records(_pieces(state), lambda head: one("SnapshotHeader", head)):
+        for record in records(
+            _read_chunks(state), lambda head: one("SnapshotHeader", head)
+        ):
             one(record.name, plain(record))
     except MsgpackError as error:
         raise CommandError(f"Error extracting snapshot data: {error}") from None
@@ -269,13 +273,13 @@ def _about(meta: SnapshotMeta) -> Record:
 def _print_pretty(meta: SnapshotMeta, summary: Summary) -> None:
     _columns([(name, str(value)) for name, value in _about(meta).items()])
     line("")
-    _shares("Type", summary.types, summary.total)
+    _print_sizes("Type", summary.types, summary.total)
     if summary.keys:
         line("")
-        _shares("Key Name", summary.keys, summary.total_keys)
+        _print_sizes("Key Name", summary.keys, summary.total_keys)
 
 
-def _shares(what: str, shares: dict[str, Share], total: int) -> None:
+def _print_sizes(what: str, shares: dict[str, Share], total: int) -> None:
     from pyconsul.state.snapshot_inspect import by_size
 
     rows = [(what, "Count", "Size"), ("----", "----", "----")]
@@ -288,7 +292,7 @@ def _shares(what: str, shares: dict[str, Share], total: int) -> None:
 
 
 def _columns(rows: Sequence[tuple[str, ...]]) -> None:
-    """Print rows one blank in, with columns six blanks apart."""
+    """Print rows indented by one space, with six spaces between columns."""
     widths = [max(map(len, column)) + _GAP for column in zip(*rows, strict=True)]
     for row in rows:
         padded = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
@@ -296,7 +300,7 @@ def _columns(rows: Sequence[tuple[str, ...]]) -> None:
 
 
 def size_text(size: int) -> str:
-    """Return a number of bytes as ``150B``, ``4.9KB``, ``1.0MB``, ``2.5GB``."""
+    """Format a byte count, for example ``150B``, ``4.9KB`` or ``2.5GB``."""
     for unit, bytes_ in (("GB", 1 << 30), ("MB", 1 << 20), ("KB", 1 << 10)):
         if size >= bytes_:
             return f"{size / bytes_:.1f}{unit}"
@@ -324,9 +328,9 @@ def _print_json(meta: SnapshotMeta, summary: Summary) -> int:
 
 SAVE = Command(
     "Usage: pyconsul snapshot save [options] FILE\n\n"
-    "  Saves the whole state of the servers in a file: keys, catalog, sessions,\n"
-    "  queries, ACLs. What is secret in them is in the file as well. With -stale any\n"
-    "  server may answer, even without a leader.",
+    "  Saves a snapshot of the server state: KV, catalog, sessions, prepared queries\n"
+    "  and ACLs. The file contains secrets. With -stale, any server can provide the\n"
+    "  snapshot, even if the cluster has no leader.",
     _save,
     _SAVE_FLAGS,
     server=True,
@@ -334,16 +338,16 @@ SAVE = Command(
 )
 RESTORE = Command(
     "Usage: pyconsul snapshot restore [options] FILE\n\n"
-    "  Replaces the whole state of the servers by what a file has that was saved\n"
-    "  before. A damaged file changes nothing.",
+    "  Replaces the entire server state with a snapshot. If the file is corrupt, the\n"
+    "  state is not changed.",
     _restore,
     server=True,
     operand=FILE,
 )
 INSPECT = Command(
     "Usage: pyconsul snapshot inspect [options] FILE\n\n"
-    "  Prints what a saved file holds, and how large it is. A state.bin of a server's\n"
-    "  snapshots can be given as well.",
+    "  Prints a snapshot's metadata and the count and size of its records. FILE can\n"
+    "  also be a state.bin from a server's snapshot directory.",
     _inspect,
     _INSPECT_FLAGS,
     client=False,
@@ -352,8 +356,8 @@ INSPECT = Command(
 )
 DECODE = Command(
     "Usage: pyconsul snapshot decode [options] FILE\n\n"
-    "  Prints every record of a saved file as a line of JSON, secrets as well. A\n"
-    "  state.bin of a server's snapshots can be given, too.",
+    "  Prints each record of a snapshot as one line of JSON, including secrets. FILE\n"
+    "  can also be a state.bin from a server's snapshot directory.",
     _decode,
     client=False,
     operand=FILE,

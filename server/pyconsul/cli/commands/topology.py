@@ -1,4 +1,4 @@
-"""``pyconsul topology``: who calls whom, or where nodes are, as text or a picture."""
+"""``pyconsul topology``: show service dependencies or node RTTs as text or SVG."""
 
 from __future__ import annotations
 
@@ -23,19 +23,25 @@ if TYPE_CHECKING:
 
 _FAILING = "Error reading the catalog"
 _FLAGS = (
-    Flag("nodes", "Show how far the nodes are from this one, not services.", BOOL),
-    Flag("svg", "Print a picture, in the colours of who looks at it.", BOOL),
+    Flag(
+        "nodes",
+        "Show the estimated RTT from this node to each node, instead of services.",
+        BOOL,
+    ),
+    Flag(
+        "svg", "Print an SVG image that follows the viewer's light or dark theme.", BOOL
+    ),
 )
 
 
 def _topology(flags: Flags) -> int:
     if len(flags.operands) > 1:
-        raise WrongUsageError("Give one service, or none for all")
+        raise WrongUsageError("Specify at most one service")
     client = AgentClient(flags)
     nodes = client.get("/v1/internal/ui/nodes", failing=_FAILING).records()
     if flags.switch("nodes"):
         if flags.operands:
-            raise WrongUsageError("-nodes shows all nodes: leave the service out")
+            raise WrongUsageError("-nodes cannot be combined with a service name")
         return _nodes(client, flags, nodes)
     return _services(client, flags, nodes)
 
@@ -54,12 +60,12 @@ def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int
         if name not in found:
             raise CommandError(f'No instance of "{name}" is registered')
         called = {
-            one: [to for to in some if name in (one, to)]
-            for one, some in called.items()
-            if name in (one, *some)
+            one: [to for to in upstreams if name in (one, to)]
+            for one, upstreams in called.items()
+            if name in (one, *upstreams)
         }
     spots: dict[str, Spot] = {}
-    for name in {*called, *(to for some in called.values() for to in some)}:
+    for name in {*called, *(to for upstreams in called.values() for to in upstreams)}:
         spots[name] = Spot("critical", "no instances")
     for name, one in found.items():
         if name in spots or not flags.operands or name == flags.operands[0]:
@@ -90,7 +96,7 @@ def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int
 
 
 def _rows(nodes: Sequence[Record]) -> list[Row]:
-    """Return instances as the pages of the web UI know them."""
+    """Convert the nodes' service instances to the rows that the UI models use."""
     from pyconsul.types.messages import Row
     from pyconsul.types.records import CheckServiceNode, Node, NodeService
 
@@ -112,7 +118,7 @@ def _rows(nodes: Sequence[Record]) -> list[Row]:
 
 
 def _checks(node: Record) -> list[HealthCheck]:
-    """Return the checks of a node and of what is on it."""
+    """Return the health checks of a node and of its services."""
     from pyconsul.types.records import HealthCheck
 
     return [
@@ -127,21 +133,24 @@ def _checks(node: Record) -> list[HealthCheck]:
 
 
 def _denied(client: AgentClient, called: Calls) -> frozenset[tuple[str, str]]:
-    """Return the calls that an intention denies; the default is not known here."""
+    """Return the (source, destination) pairs that an explicit intention denies.
+
+    The default intention policy is not taken into account.
+    """
     path = "/v1/connect/intentions"
     try:
         rules = client.get(path, failing="Error reading the intentions").records()
-    except CommandError:  # the mesh is off, or the token may not see them
+    except CommandError:  # The mesh is disabled, or the token cannot read intentions.
         return frozenset()
 
     def is_denied(name: str, one: str) -> bool:
-        for rule in rules:  # the most precise first
+        for rule in rules:  # Sorted by precedence, highest first.
             source, target = rule["SourceName"], rule["DestinationName"]
             if source in (name, "*") and target in (one, "*"):
                 return rule.get("Action") == "deny"
         return False
 
-    pairs = ((name, one) for name, some in called.items() for one in some)
+    pairs = ((name, one) for name, upstreams in called.items() for one in upstreams)
     return frozenset(pair for pair in pairs if is_denied(*pair))
 
 
@@ -158,12 +167,12 @@ def _nodes(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
     listed = client.get("/v1/coordinate/nodes", failing=_FAILING).records()
     at: dict[str, Coord] = {}
     for one in listed:
-        place = cast("Record", one["Coord"])
+        raw = cast("Record", one["Coord"])
         at[str(one["Node"])] = Coord(
-            vec=cast("list[float]", place["Vec"]),
-            error=cast(float, place["Error"]),
-            adjustment=cast(float, place["Adjustment"]),
-            height=cast(float, place["Height"]),
+            vec=cast("list[float]", raw["Vec"]),
+            error=cast(float, raw["Error"]),
+            adjustment=cast(float, raw["Adjustment"]),
+            height=cast(float, raw["Height"]),
         )
     own = client.get("/v1/agent/self", failing=_FAILING).record() or {}
     start = str(cast("Record", own.get("Config") or {}).get("NodeName") or "")
@@ -180,21 +189,21 @@ def _nodes(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
         }
         found = atlas(at, states, metas, start)
         if found is None:
-            raise CommandError("A map needs the coordinates of two nodes at least")
+            raise CommandError("A map requires the coordinates of at least two nodes")
         line(nodes_svg(found))
         return 0
-    away = {
+    rtts = {
         name: round_trip(at[start], at[name]) if start in at and name in at else None
         for name in states
     }
-    names = sorted(states, key=lambda name: (away[name] is None, away[name] or 0, name))
+    names = sorted(states, key=lambda name: (rtts[name] is None, rtts[name] or 0, name))
     if wants_json(flags):
         return print_json(
-            [{"Node": n, "State": states[n], "Seconds": away[n]} for n in names]
+            [{"Node": n, "State": states[n], "Seconds": rtts[n]} for n in names]
         )
-    rows = [("Node", "State", f"There and back from {start}")]
+    rows = [("Node", "State", f"RTT from {start}")]
     for name in names:
-        seconds = away[name]
+        seconds = rtts[name]
         rows.append((name, states[name], "-" if seconds is None else ms(seconds)))
     table(rows)
     return 0
@@ -202,8 +211,9 @@ def _nodes(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
 
 TOPOLOGY = Command(
     "Usage: pyconsul topology [options] [SERVICE]\n\n"
-    "  Shows who calls whom, as the sidecars declare it, with the state of each\n"
-    "  service and the calls that an intention denies; or around one SERVICE.\n\n"
+    "  Shows the upstreams that sidecar proxies declare, the health of each service,\n"
+    "  and the connections that intentions deny. With SERVICE, it shows only that\n"
+    "  service's upstreams and downstreams.\n\n"
     "      $ pyconsul topology -svg > services.svg",
     _topology,
     _FLAGS,

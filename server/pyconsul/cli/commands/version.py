@@ -1,4 +1,4 @@
-"""``pyconsul version``."""
+"""``pyconsul version``: print the Consul and pyconsul versions."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
-# The member protocols of Consul 1.10: spoken without being told, and understood.
-_SPOKEN, _LOWEST, _HIGHEST = 2, 2, 3
+# Consul 1.10's default, lowest and highest agent protocol versions.
+_DEFAULT, _LOWEST, _HIGHEST = 2, 2, 3
 
 
 def _version(flags: Flags) -> int:
     if wants_json(flags):
-        rpc = {"Default": _SPOKEN, "Min": _LOWEST, "Max": _HIGHEST}
-        told = {"Version": CONSUL_VERSION, "Revision": "", "Prerelease": ""}
-        return print_json({**told, "RPC": rpc, "Pyconsul": __version__}, 3)
+        rpc = {"Default": _DEFAULT, "Min": _LOWEST, "Max": _HIGHEST}
+        versions = {"Version": CONSUL_VERSION, "Revision": "", "Prerelease": ""}
+        return print_json({**versions, "RPC": rpc, "Pyconsul": __version__}, 3)
     line(f"Consul v{CONSUL_VERSION}")
     line(
-        f"Protocol {_SPOKEN} spoken by default, understands {_LOWEST} to "
-        f"{_HIGHEST} (agent will automatically use protocol >{_SPOKEN} when "
+        f"Protocol {_DEFAULT} spoken by default, understands {_LOWEST} to "
+        f"{_HIGHEST} (agent will automatically use protocol >{_DEFAULT} when "
         "speaking to compatible agents)"
     )
-    # Scripts compare the output as a whole: it ends with an empty line.
+    # Scripts compare the whole output, which ends with an empty line in Consul.
     line(f"pyconsul v{__version__}" if sys.stdout.isatty() else "")
     return 0
 
 
 VERSION = Command(
     "Usage: pyconsul version [options]\n\n"
-    "  Prints the release of Consul whose formats this program speaks. A\n"
-    "  terminal and -format=json show its own release, too.",
+    "  Prints the Consul version that pyconsul is compatible with. On a terminal, or\n"
+    "  with -format=json, it also prints pyconsul's own version.",
     _version,
     client=False,
     listing=True,

@@ -1,1 +1,1 @@
-"""``pyconsul acl``."""
+"""The ``pyconsul acl`` commands."""

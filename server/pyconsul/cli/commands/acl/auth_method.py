@@ -1,4 +1,4 @@
-"""``acl auth-method``: who vouches for those who log in."""
+"""``pyconsul acl auth-method``: create, read, update and delete auth methods."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
 _WIDTH, _LISTED_WIDTH = 15, 14
-_META = Flag("meta", "Show indexes, too.", BOOL)
+_META = Flag("meta", "Also show the Raft indexes.", BOOL)
 _NAME = Flag("name", "Name of the auth method.")
 _KUBERNETES = {
     "kubernetes-host": "Host",
@@ -26,18 +26,27 @@ _KUBERNETES = {
     "kubernetes-service-account-jwt": "ServiceAccountJWT",
 }
 _CONTENT = (
-    Flag("description", "Who logs in by it."),
-    Flag("display-name", "What people read instead of the name."),
-    Flag("max-token-ttl", "How long tokens from logins are valid.", DURATION),
+    Flag("description", "Description of the auth method."),
+    Flag("display-name", "Name to display in user interfaces."),
+    Flag("max-token-ttl", "Lifetime of the tokens that logins create.", DURATION),
     Flag(
         "token-locality",
-        "Where tokens from logins are valid: local or global.",
+        "Scope of the tokens that logins create: local or global.",
         words("local", "global"),
     ),
-    Flag("config", "Settings of the type as JSON: text, @FILE, or - for stdin."),
-    Flag("kubernetes-host", "Address of the API of Kubernetes."),
-    Flag("kubernetes-ca-cert", "Who signs its certificate, as PEM or @FILE."),
-    Flag("kubernetes-service-account-jwt", "Token that may ask it to review others."),
+    Flag(
+        "config",
+        "Type-specific configuration: a JSON string, @FILE, or - for standard input.",
+    ),
+    Flag("kubernetes-host", "Address of the Kubernetes API server."),
+    Flag(
+        "kubernetes-ca-cert",
+        "CA certificate of the Kubernetes API server, as PEM or @FILE.",
+    ),
+    Flag(
+        "kubernetes-service-account-jwt",
+        "Service account JWT that can call the Kubernetes TokenReview API.",
+    ),
     _META,
 )
 
@@ -64,7 +73,7 @@ def _fields(method: Record, with_meta: bool, indent: str = "") -> None:
         meta(method, width, indent)
 
 
-def _config(flags: Flags, held: object, kind: object) -> object:
+def _config(flags: Flags, current: object, kind: object) -> object:
     if flags.text("config"):
         from pyconsul.config.json_text import JsonTextError, loads
 
@@ -76,8 +85,8 @@ def _config(flags: Flags, held: object, kind: object) -> object:
                 f"Error parsing JSON configuration file: {error}"
             ) from None
     if kind != "kubernetes":
-        return held
-    config = dict(cast("Record | None", held) or {})
+        return current
+    config = dict(cast("Record | None", current) or {})
     for flag, name in _KUBERNETES.items():
         if flags.text(flag):
             config[name] = argument(flags.text(flag), f"Error loading -{flag}: ")
@@ -86,19 +95,20 @@ def _config(flags: Flags, held: object, kind: object) -> object:
     return config
 
 
-def _write(flags: Flags, held: Record, failing: str, at: str = "") -> int:
+def _write(flags: Flags, current: Record, failing: str, at: str = "") -> int:
     method: Record = {
         "Name": flags.text("name"),
-        "Type": held["Type"],
-        "Description": flags.text("description") or held.get("Description", ""),
-        "DisplayName": flags.text("display-name") or held.get("DisplayName", ""),
-        "TokenLocality": flags.text("token-locality") or held.get("TokenLocality", ""),
-        "Config": _config(flags, held.get("Config"), held["Type"]),
+        "Type": current["Type"],
+        "Description": flags.text("description") or current.get("Description", ""),
+        "DisplayName": flags.text("display-name") or current.get("DisplayName", ""),
+        "TokenLocality": flags.text("token-locality")
+        or current.get("TokenLocality", ""),
+        "Config": _config(flags, current.get("Config"), current["Type"]),
     }
     if flags.seconds("max-token-ttl"):
         method["MaxTokenTTL"] = f"{flags.seconds('max-token-ttl'):.9f}s"
-    elif held.get("MaxTokenTTL"):
-        method["MaxTokenTTL"] = held["MaxTokenTTL"]
+    elif current.get("MaxTokenTTL"):
+        method["MaxTokenTTL"] = current["MaxTokenTTL"]
     written = METHOD.write(AgentClient(flags), method, failing, at)
     return show(flags, written, _pretty)
 
@@ -107,8 +117,8 @@ def _create(flags: Flags) -> int:
     for flag in ("type", "name"):
         if not flags.text(flag):
             raise BadFlagError(f"Missing required '-{flag}' flag", flags)
-    held: Record = {"Type": flags.text("type")}
-    return _write(flags, held, "Failed to create new auth method")
+    current: Record = {"Type": flags.text("type")}
+    return _write(flags, current, "Failed to create new auth method")
 
 
 def _update(flags: Flags) -> int:
@@ -117,20 +127,20 @@ def _update(flags: Flags) -> int:
         raise CommandError(
             "Cannot update an auth method without specifying the -name parameter"
         )
-    held = METHOD.read(AgentClient(flags), name)
+    current = METHOD.read(AgentClient(flags), name)
     if flags.switch("no-merge"):
-        held = {"Type": held["Type"]}
-    return _write(flags, held, f'Error updating auth method "{name}"', name)
+        current = {"Type": current["Type"]}
+    return _write(flags, current, f'Error updating auth method "{name}"', name)
 
 
-def _named(flags: Flags) -> str:
+def _required_name(flags: Flags) -> str:
     if not flags.text("name"):
         raise CommandError("Must specify the -name parameter")
     return flags.text("name")
 
 
 def _read(flags: Flags) -> int:
-    name = _named(flags)
+    name = _required_name(flags)
     return show(flags, METHOD.read(AgentClient(flags), name), _pretty)
 
 
@@ -147,25 +157,29 @@ def _list(flags: Flags) -> int:
 
 
 def _delete(flags: Flags) -> int:
-    name = _named(flags)
+    name = _required_name(flags)
     return METHOD.delete(AgentClient(flags), name)
 
 
 CREATE = Command(
     "Usage: pyconsul acl auth-method create [options] -name NAME -type TYPE\n\n"
-    "  Lets those log in for whom somebody else vouches.\n\n"
+    "  Creates an auth method, which exchanges external credentials for ACL tokens.\n\n"
     "      $ pyconsul acl auth-method create -name=ci -type=jwt -config=@ci.json",
     _create,
-    (_NAME, Flag("type", "Who vouches: jwt or kubernetes."), *_CONTENT),
+    (_NAME, Flag("type", "Type of the auth method: jwt or kubernetes."), *_CONTENT),
     server=True,
     namespaced=True,
     listing=True,
 )
 UPDATE = Command(
     "Usage: pyconsul acl auth-method update [options] -name NAME\n\n"
-    "  Changes what is given of an auth method.",
+    "  Updates the specified fields of an auth method.",
     _update,
-    (_NAME, *_CONTENT, Flag("no-merge", "Empty what is not given.", BOOL)),
+    (
+        _NAME,
+        *_CONTENT,
+        Flag("no-merge", "Clear the fields that are not specified.", BOOL),
+    ),
     server=True,
     namespaced=True,
     listing=True,
@@ -189,7 +203,7 @@ LIST = Command(
 )
 DELETE = Command(
     "Usage: pyconsul acl auth-method delete [options] -name NAME\n\n"
-    "  Deletes an auth method, with its binding rules and the tokens from its logins.",
+    "  Deletes an auth method, its binding rules and the tokens that it created.",
     _delete,
     (_NAME,),
     server=True,

@@ -1,4 +1,4 @@
-"""``acl binding-rule``: what those may do who log in."""
+"""``pyconsul acl binding-rule``: manage the rules that map logins to permissions."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
 _WIDTH = 14
-_META = Flag("meta", "Show indexes, too.", BOOL)
-_ID = Flag("id", "ID of the rule, or how it begins.")
+_META = Flag("meta", "Also show the Raft indexes.", BOOL)
+_ID = Flag("id", "ID of the binding rule, or a unique prefix of the ID.")
 _FIELDS = {
     "description": "Description",
     "bind-type": "BindType",
@@ -25,10 +25,21 @@ _FIELDS = {
     "selector": "Selector",
 }
 _CONTENT = (
-    Flag("description", "Whom the rule is for."),
-    Flag("bind-type", "What they get.", words("service", "role", "node")),
-    Flag("bind-name", "Its name, in which ${value.x} is what is known of them."),
-    Flag("selector", "Whom it is for, as an expression; all if not given."),
+    Flag("description", "Description of the binding rule."),
+    Flag(
+        "bind-type",
+        "What to bind to the token: service, node or role. New rules default to "
+        "service.",
+        words("service", "role", "node"),
+    ),
+    Flag(
+        "bind-name",
+        "Name of the service, node or role. ${value.x} inserts an identity attribute.",
+    ),
+    Flag(
+        "selector",
+        "Expression that a login's identity must match. By default, all logins match.",
+    ),
     _META,
 )
 
@@ -46,9 +57,10 @@ def _fields(rule: Record, with_meta: bool, indent: str = "") -> None:
         meta(rule, _WIDTH, indent)
 
 
-def _record(flags: Flags, held: Record) -> Record:
+def _record(flags: Flags, current: Record) -> Record:
     rule = {
-        name: flags.text(flag) or held.get(name, "") for flag, name in _FIELDS.items()
+        name: flags.text(flag) or current.get(name, "")
+        for flag, name in _FIELDS.items()
     }
     for flag in ("bind-name", "bind-type"):
         if not rule[_FIELDS[flag]]:
@@ -59,34 +71,34 @@ def _record(flags: Flags, held: Record) -> Record:
 def _create(flags: Flags) -> int:
     if not flags.text("method"):
         raise BadFlagError("Missing required '-method' flag", flags)
-    # Without -bind-type it is a service, as in Consul.
+    # -bind-type defaults to "service", as in Consul.
     rule = _record(flags, {"BindType": "service"})
     rule["AuthMethod"] = flags.text("method")
     failing = "Failed to create new binding rule"
     return show(flags, RULE.write(AgentClient(flags), rule, failing), _pretty)
 
 
-def _wanted(flags: Flags, missing: str = "Must specify the -id parameter") -> str:
+def _resolve_id(flags: Flags, missing: str = "Must specify the -id parameter") -> str:
     if not flags.text("id"):
         raise CommandError(missing)
     return RULE.find(AgentClient(flags), flags.text("id"))
 
 
 def _update(flags: Flags) -> int:
-    wanted = _wanted(
+    rule_id = _resolve_id(
         flags, "Cannot update a binding rule without specifying the -id parameter"
     )
     client = AgentClient(flags)
-    held = RULE.read(client, wanted)
-    rule = _record(flags, {} if flags.switch("no-merge") else held)
-    rule |= {"ID": wanted, "AuthMethod": held["AuthMethod"]}
-    failing = f'Error updating binding rule "{wanted}"'
-    return show(flags, RULE.write(client, rule, failing, wanted), _pretty)
+    current = RULE.read(client, rule_id)
+    rule = _record(flags, {} if flags.switch("no-merge") else current)
+    rule |= {"ID": rule_id, "AuthMethod": current["AuthMethod"]}
+    failing = f'Error updating binding rule "{rule_id}"'
+    return show(flags, RULE.write(client, rule, failing, rule_id), _pretty)
 
 
 def _read(flags: Flags) -> int:
-    wanted = _wanted(flags)
-    return show(flags, RULE.read(AgentClient(flags), wanted), _pretty)
+    rule_id = _resolve_id(flags)
+    return show(flags, RULE.read(AgentClient(flags), rule_id), _pretty)
 
 
 def _list(flags: Flags) -> int:
@@ -104,13 +116,14 @@ def _list(flags: Flags) -> int:
 
 
 def _delete(flags: Flags) -> int:
-    wanted = _wanted(flags)
-    return RULE.delete(AgentClient(flags), wanted)
+    rule_id = _resolve_id(flags)
+    return RULE.delete(AgentClient(flags), rule_id)
 
 
 CREATE = Command(
     "Usage: pyconsul acl binding-rule create [options] -method NAME\n\n"
-    "  Says what those may do who log in by an auth method.\n\n"
+    "  Creates a binding rule, which grants a role or an identity to matching\n"
+    "  logins.\n\n"
     "      $ pyconsul acl binding-rule create -method=ci \\\n"
     "          -bind-type=role -bind-name=deploy",
     _create,
@@ -121,9 +134,14 @@ CREATE = Command(
 )
 UPDATE = Command(
     "Usage: pyconsul acl binding-rule update [options] -id ID\n\n"
-    "  Changes what is given of a binding rule, for later logins.",
+    "  Updates the specified fields of a binding rule. Only later logins are\n"
+    "  affected.",
     _update,
-    (_ID, *_CONTENT, Flag("no-merge", "Empty what is not given.", BOOL)),
+    (
+        _ID,
+        *_CONTENT,
+        Flag("no-merge", "Clear the fields that are not specified.", BOOL),
+    ),
     server=True,
     namespaced=True,
     listing=True,
@@ -140,14 +158,14 @@ READ = Command(
 LIST = Command(
     "Usage: pyconsul acl binding-rule list [options]\n\n  Prints the binding rules.",
     _list,
-    (Flag("method", "Print the rules of this auth method only."), _META),
+    (Flag("method", "Print only the rules of this auth method."), _META),
     server=True,
     namespaced=True,
     listing=True,
 )
 DELETE = Command(
     "Usage: pyconsul acl binding-rule delete [options] -id ID\n\n"
-    "  Deletes a binding rule; tokens that it gave something keep that.",
+    "  Deletes a binding rule. Existing tokens keep the permissions that it granted.",
     _delete,
     (_ID,),
     server=True,

@@ -1,4 +1,4 @@
-"""What the groups of ``acl`` share: finding records, their links, how they look."""
+"""Helpers shared by the ``acl`` commands: record lookup, links and formatting."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ if TYPE_CHECKING:
 
 ID_LENGTH = 36
 
-META = Flag("meta", "Show hash and indexes, too.", BOOL)
+META = Flag("meta", "Also show the hash and the Raft indexes.", BOOL)
 POLICIES = (
-    Flag("policy-id", "ID of a policy to have, or how it begins.", multiple=True),
-    Flag("policy-name", "Name of a policy to have.", multiple=True),
+    Flag("policy-id", "ID or unique ID prefix of a policy to attach.", multiple=True),
+    Flag("policy-name", "Name of a policy to attach.", multiple=True),
 )
 IDENTITIES = (
     Flag(
         "service-identity",
-        "Have what this service needs, as NAME or NAME:DC1,DC2.",
+        "Service identity to attach, as NAME or NAME:DC1,DC2.",
         multiple=True,
     ),
     Flag(
         "node-identity",
-        "Have what the agent of this node needs, as NAME:DC.",
+        "Node identity to attach, as NAME:DC.",
         multiple=True,
     ),
 )
 
 
 class Kind:
-    """One kind of record, and where the API has it."""
+    """A type of ACL record (such as policy or role) and its HTTP API paths."""
 
     def __init__(self, what: str, path: str, listing: str, key: str = "ID") -> None:
         self.what = what
@@ -49,7 +49,7 @@ class Kind:
         self.key = key
 
     def find(self, client: AgentClient, given: str) -> str:
-        """Return the whole ID of the one record whose ID begins so."""
+        """Expand an ID prefix to the full ID of the only record that matches it."""
         if len(given) == ID_LENGTH:
             return given
         failing = f"Error determining {self.what} ID"
@@ -64,7 +64,7 @@ class Kind:
         return found[0]
 
     def named(self, client: AgentClient, name: str) -> str:
-        """Return the ID of the record with a name."""
+        """Return the ID of the record with this name, ignoring case."""
         failing = f"Error determining {self.what} ID"
         for one in self._all(client, failing):
             if str(one.get("Name")).lower() == name.lower():
@@ -72,7 +72,7 @@ class Kind:
         raise CommandError(f"{failing}: No such {self.what} with name {name}")
 
     def chosen(self, client: AgentClient, flags: Flags) -> str:
-        """Return the ID of the record that ``-id`` or ``-name`` says."""
+        """Return the ID of the record selected by ``-id`` or ``-name``."""
         if flags.text("id"):
             return self.find(client, flags.text("id"))
         return self.named(client, flags.text("name"))
@@ -83,11 +83,11 @@ class Kind:
     def read(
         self, client: AgentClient, wanted: str, *, by_name: bool = False
     ) -> Record:
-        """Return the record with this ID, or name."""
+        """Fetch a record by its ID, or by its name if ``by_name`` is set."""
         failing = f'Error reading {self.what} "{wanted}"'
         path = f"{self.path}/name/{wanted}" if by_name else f"{self.path}/{wanted}"
-        answer = client.get(path, failing=failing, absent_ok=True)
-        found = None if answer.status == 404 else answer.record()
+        response = client.get(path, failing=failing, absent_ok=True)
+        found = None if response.status == 404 else response.record()
         if not found:
             key = "name" if by_name or self.key == "Name" else "ID"
             what = self.what.capitalize()
@@ -97,7 +97,7 @@ class Kind:
     def write(
         self, client: AgentClient, record: Record, failing: str, at: str = ""
     ) -> Record:
-        """Write a record, a new one unless ``at`` says which; return how it is."""
+        """Create a record, or update the record with ID ``at``; return the result."""
         import json
 
         body = json.dumps(record).encode()
@@ -105,7 +105,7 @@ class Kind:
         return client.put(path, {}, body, failing=failing).record() or {}
 
     def delete(self, client: AgentClient, wanted: str) -> int:
-        """Delete a record."""
+        """Delete a record, print a confirmation and return the exit status."""
         failing = f'Error deleting {self.what} "{wanted}"'
         client.delete(f"{self.path}/{wanted}", {}, failing=failing)
         line(f'{self.what.capitalize()} "{wanted}" deleted successfully')
@@ -120,7 +120,7 @@ TOKEN = Kind("token", "/v1/acl/token", "/v1/acl/tokens", "AccessorID")
 
 
 def argument(given: str, failing: str) -> str:
-    """Return what an argument stands for: ``@file``, ``-`` for stdin, or itself."""
+    """Return an argument's value: a literal, ``@file`` contents, or stdin for ``-``."""
     try:
         return decoded(read_data(given))
     except CommandError as error:
@@ -130,11 +130,11 @@ def argument(given: str, failing: str) -> str:
         raise CommandError(f"{failing}{error}") from None
 
 
-# -- what a record refers to
+# -- links and identities
 
 
 def links(client: AgentClient, flags: Flags, kind: Kind) -> list[Record]:
-    """Return the links to policies or roles that the flags ask for."""
+    """Build the policy or role links given by the ``-*-name`` and ``-*-id`` flags."""
     names: list[Record] = [{"Name": one} for one in flags.many(f"{kind.what}-name")]
     ids: list[Record] = [
         {"ID": kind.find(client, one)} for one in flags.many(f"{kind.what}-id")
@@ -143,7 +143,7 @@ def links(client: AgentClient, flags: Flags, kind: Kind) -> list[Record]:
 
 
 def services(flags: Flags) -> list[Record]:
-    """Return the service identities that the flags ask for."""
+    """Parse the ``-service-identity`` flags into service identities."""
     found: list[Record] = []
     for one in flags.many("service-identity"):
         name, colon, datacenters = one.partition(":")
@@ -164,7 +164,7 @@ def services(flags: Flags) -> list[Record]:
 
 
 def nodes(flags: Flags) -> list[Record]:
-    """Return the node identities that the flags ask for."""
+    """Parse the ``-node-identity`` flags into node identities."""
     found: list[Record] = []
     for one in flags.many("node-identity"):
         name, _, datacenter = one.partition(":")
@@ -174,24 +174,26 @@ def nodes(flags: Flags) -> list[Record]:
     return found
 
 
-def merged(held: object, more: list[Record]) -> list[Record]:
-    """Return what a record has with what is given, which replaces its like."""
-    known = cast("list[Record] | None", held) or []
-    return [one for one in known if not any(_alike(one, new) for new in more)] + more
+def merged(current: object, more: list[Record]) -> list[Record]:
+    """Append ``more`` to a list of links or identities, replacing duplicates."""
+    known = cast("list[Record] | None", current) or []
+    return [
+        one for one in known if not any(_same_target(one, new) for new in more)
+    ] + more
 
 
-def _alike(one: Record, other: Record) -> bool:
+def _same_target(one: Record, other: Record) -> bool:
     keys = ("ID", "Name", "ServiceName")
     return one == other or any(
         key in one and key in other and one[key] == other[key] for key in keys
     )
 
 
-# -- how records look
+# -- output
 
 
 def show(flags: Flags, record: Record, pretty: Callable[[Record, bool], None]) -> int:
-    """Print one record."""
+    """Print one record in the format selected by ``-format``."""
     if wants_json(flags):
         return print_json(record)
     pretty(record, flags.switch("meta"))
@@ -199,14 +201,14 @@ def show(flags: Flags, record: Record, pretty: Callable[[Record, bool], None]) -
 
 
 def field(label: str, value: object, width: int, indent: str = "") -> None:
-    """Print one field of a record; values stand in a column."""
+    """Print a ``label: value`` line, padding the label to ``width`` columns."""
     if isinstance(value, bool):
         value = str(value).lower()
     line(f"{indent}{label + ':':<{width}}{value or ''}")
 
 
 def meta(record: Record, width: int, indent: str = "") -> None:
-    """Print what ``-meta`` asks for."""
+    """Print a record's hash and Raft indexes, as requested by ``-meta``."""
     if "Hash" in record:
         from base64 import b64decode
 
@@ -248,13 +250,13 @@ def _node(identity: Record) -> str:
 
 
 def end_list(records: list[Record]) -> None:
-    """End a list as Consul does, with an empty line unless it has nothing."""
+    """Print the empty line that Consul prints after a non-empty list."""
     if records:
         line("")
 
 
 def rules(text: object) -> None:
-    """Print rules as they were written."""
+    """Print ACL rules verbatim under a ``Rules:`` heading."""
     line("Rules:")
     for one in str(text or "").split("\n"):
         line(one)

@@ -1,4 +1,4 @@
-"""``acl``: the first token, tokens of the agent, why a right is missing, old rules."""
+"""``pyconsul acl``: bootstrap, set-agent-token, explain and translate-rules."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _TYPES = {
 
 def _bootstrap(flags: Flags) -> int:
     failing = "Failed ACL bootstrapping"
-    answer = AgentClient(flags).put("/v1/acl/bootstrap", {}, failing=failing)
-    return show(flags, answer.record() or {}, pretty)
+    response = AgentClient(flags).put("/v1/acl/bootstrap", {}, failing=failing)
+    return show(flags, response.record() or {}, pretty)
 
 
 def _operands(flags: Flags, *names: str) -> list[str]:
@@ -50,7 +50,7 @@ def _operands(flags: Flags, *names: str) -> list[str]:
 def _set_agent_token(flags: Flags) -> int:
     kind, token = _operands(flags, "TYPE", "TOKEN")
     if kind not in _TYPES:
-        raise CommandError("Unknown token type", f"There are {', '.join(_TYPES)}.")
+        raise CommandError("Unknown token type", f"Valid types: {', '.join(_TYPES)}.")
     failing = f'Failed to set ACL token "{kind}"'
     body = json.dumps({"Token": token}).encode()
     path = f"/v1/agent/token/{_TYPES[kind]}"
@@ -71,34 +71,37 @@ def _translate_rules(flags: Flags) -> int:
 
 
 def _explain(flags: Flags) -> int:
-    (asked,) = _operands(flags, "RIGHT")
-    resource, _, rest = asked.partition(":")
+    (permission,) = _operands(flags, "PERMISSION")
+    resource, _, rest = permission.partition(":")
     access, _, name = rest.partition(":")
     if not access:
-        raise CommandError(f'"{asked}" is no right: give RESOURCE:ACCESS:NAME')
+        raise CommandError(
+            f'"{permission}" is not a permission: use RESOURCE:ACCESS:NAME'
+        )
     query = {"resource": resource, "access": access, "segment": name}
-    failing = "Error explaining the right"
+    failing = "Error explaining the permission"
     client = AgentClient(flags)
     found = client.get("/v1/acl/explain", query, failing=failing).record() or {}
     if wants_json(flags):
         return print_json(found)
-    line(f"{'Allowed' if found.get('Allow') else 'Refused'}: {asked}")
+    line(f"{'Allowed' if found.get('Allow') else 'Refused'}: {permission}")
     parts = cast("list[str]", found.get("DecidedBy") or [])
     for part in parts:
         line(f"  by {part}")
     if found.get("Rule"):
         line(f"  which says {found['Rule']}")
     elif not parts:
-        line("  by the default policy, as no rule of the token is about it")
+        line("  by the default policy, because no rule of the token matches")
     if found.get("Needs"):
-        where = "replace that by" if found.get("Replaces") else "add to a policy"
+        where = "replace that rule with" if found.get("Replaces") else "add to a policy"
         line(f"To allow it, {where}: {found['Needs']}")
     return 0
 
 
 BOOTSTRAP = Command(
     "Usage: pyconsul acl bootstrap [options]\n\n"
-    "  Makes the first token, which may do everything. It can be had once.",
+    "  Creates the bootstrap token, a management token with all permissions. A\n"
+    "  cluster can be bootstrapped only once.",
     _bootstrap,
     (META,),
     server=True,
@@ -106,8 +109,8 @@ BOOTSTRAP = Command(
 )
 EXPLAIN = Command(
     "Usage: pyconsul acl explain [options] RESOURCE:ACCESS:NAME\n\n"
-    "  Tells whether the token of the request may do something, what decided that,\n"
-    "  and which rule would change it.\n\n"
+    "  Shows whether the request's token has a permission, which rule decided\n"
+    "  that, and which rule would grant the permission.\n\n"
     "      $ pyconsul acl explain -token-file=shop.token key:write:shop/colour",
     _explain,
     server=True,
@@ -115,21 +118,29 @@ EXPLAIN = Command(
 )
 SET_AGENT_TOKEN = Command(
     "Usage: pyconsul acl set-agent-token [options] TYPE TOKEN\n\n"
-    "  Gives the agent a token to use: default for requests without one, agent\n"
-    "  for its own, recovery (or master) to steer it while no server answers,\n"
-    "  replication to copy from the primary datacenter.",
+    "  Sets one of the agent's ACL tokens. TYPE is one of:\n\n"
+    "    default      used for requests that carry no token\n"
+    "    agent        used for the agent's own requests\n"
+    "    recovery     manages the agent while no server is reachable (also: master)\n"
+    "    replication  used to replicate from the primary datacenter",
     _set_agent_token,
     operand=words(*_TYPES),
     server=True,
 )
 TRANSLATE_RULES = Command(
     "Usage: pyconsul acl translate-rules [options] TRANSLATE\n\n"
-    "  Prints rules of before Consul 1.4 in today's form. TRANSLATE is the text,\n"
-    "  @FILE, or - for standard input.",
+    "  Translates legacy ACL rules (before Consul 1.4) to the current syntax.\n"
+    "  TRANSLATE is the rules as a string, @FILE, or - for standard input.",
     _translate_rules,
     (
-        Flag("token-accessor", "TRANSLATE is the AccessorID of a token.", BOOL),
-        Flag("token-secret", "TRANSLATE is the SecretID of a token.", BOOL),
+        Flag(
+            "token-accessor",
+            "Treat TRANSLATE as the AccessorID of a legacy token.",
+            BOOL,
+        ),
+        Flag(
+            "token-secret", "Treat TRANSLATE as the SecretID of a legacy token.", BOOL
+        ),
     ),
     server=True,
 )

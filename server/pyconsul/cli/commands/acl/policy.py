@@ -1,4 +1,4 @@
-"""``acl policy``: rules that tokens and roles have in common."""
+"""``pyconsul acl policy``: create, read, update and delete ACL policies."""
 
 from __future__ import annotations
 
@@ -19,14 +19,26 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
 _WIDTH = 14
-_ID = Flag("id", "ID of the policy, or how it begins.")
+_ID = Flag("id", "ID of the policy, or a unique prefix of the ID.")
 _NAME = Flag("name", "Name of the policy.")
 _CONTENT = (
-    Flag("description", "What the policy is for."),
-    Flag("rules", "The rules: text, @FILE, or - for standard input."),
-    Flag("valid-datacenter", "Count in this datacenter only.", multiple=True),
-    Flag("from-token", "Take the rules of this token of before Consul 1.4."),
-    Flag("token-secret", "-from-token is a SecretID, not an AccessorID.", BOOL),
+    Flag("description", "Description of the policy."),
+    Flag("rules", "ACL rules: a string, @FILE, or - for standard input."),
+    Flag(
+        "valid-datacenter",
+        "Datacenter in which the policy is valid. By default, it is valid in all.",
+        multiple=True,
+    ),
+    Flag(
+        "from-token",
+        "AccessorID of a legacy token (before Consul 1.4) whose rules to "
+        "translate and use.",
+    ),
+    Flag(
+        "token-secret",
+        "Treat -from-token as a SecretID instead of an AccessorID.",
+        BOOL,
+    ),
     META,
 )
 
@@ -60,38 +72,38 @@ def _rules(client: AgentClient, flags: Flags) -> str:
 
 
 def _warn_of_unknown(text: str) -> None:
-    """Say what agents will ignore, as a rule misspelt would only be missed later."""
+    """Warn about unknown rule names, which agents would silently ignore."""
     from pyconsul.acl.rules import unknown
     from pyconsul_client.formats.hcl import HclError
 
     try:
         names = unknown(text)
-    except HclError:  # the agent says what is wrong
+    except HclError:  # The agent reports syntax errors.
         return
     for name in names:
-        sys.stderr.write(f'Warning: "{name}" is no rule that is known, and ignored\n')
+        sys.stderr.write(f'Warning: unknown rule "{name}" is ignored\n')
 
 
 def old_rules(client: AgentClient, token: str, by_secret: bool) -> str:
-    """Return the rules that a token of before Consul 1.4 has itself."""
+    """Return the rules embedded in a legacy token (before Consul 1.4)."""
     failing = "Error reading token"
     if by_secret:
         listed = client.get(TOKEN.listing, failing=failing).records()
         ids = [str(one["AccessorID"]) for one in listed if one.get("SecretID") == token]
         if not ids:
-            raise CommandError(f"{failing}: there is none with this SecretID")
+            raise CommandError(f"{failing}: no token has this SecretID")
         token = ids[0]
     token = TOKEN.find(client, token)
     found = client.get(f"{TOKEN.path}/{token}", failing=failing).record() or {}
     if not found.get("Rules"):
         raise CommandError(
-            f'{failing}: "{token}" has no rules of its own, but policies'
+            f'{failing}: "{token}" is not a legacy token: it has no embedded rules'
         )
     return str(found["Rules"])
 
 
 def translated(text: str) -> str:
-    """Return rules of before Consul 1.4 in today's form."""
+    """Translate legacy ACL rules (before Consul 1.4) to the current syntax."""
     from pyconsul.acl.legacy_rules import translate
     from pyconsul.types.errors import ConsulError
 
@@ -111,40 +123,44 @@ def _create(flags: Flags) -> int:
         "Datacenters": flags.many("valid-datacenter"),
         "Rules": _rules(client, flags),
     }
-    made = POLICY.write(client, policy, "Failed to create new policy")
-    return show(flags, made, _pretty)
+    created = POLICY.write(client, policy, "Failed to create new policy")
+    return show(flags, created, _pretty)
 
 
-def _check_chosen(flags: Flags) -> None:
+def _require_id_or_name(flags: Flags) -> None:
     if not flags.text("id") and not flags.text("name"):
         raise CommandError("Must specify either the -id or -name parameters")
 
 
 def _update(flags: Flags) -> int:
-    _check_chosen(flags)
+    _require_id_or_name(flags)
     client = AgentClient(flags)
-    wanted = POLICY.chosen(client, flags)
-    held: Record = {}
+    policy_id = POLICY.chosen(client, flags)
+    current: Record = {}
     if not flags.switch("no-merge"):
-        failing = f'Error reading policy "{wanted}"'
-        held = client.get(f"{POLICY.path}/{wanted}", failing=failing).record() or {}
+        failing = f'Error reading policy "{policy_id}"'
+        current = (
+            client.get(f"{POLICY.path}/{policy_id}", failing=failing).record() or {}
+        )
     policy: Record = {
-        "ID": wanted,
-        "Name": flags.text("name") or held.get("Name", ""),
-        "Description": flags.text("description") or held.get("Description", ""),
-        "Datacenters": flags.many("valid-datacenter") or held.get("Datacenters"),
-        "Rules": _rules(client, flags) or held.get("Rules", ""),
+        "ID": policy_id,
+        "Name": flags.text("name") or current.get("Name", ""),
+        "Description": flags.text("description") or current.get("Description", ""),
+        "Datacenters": flags.many("valid-datacenter") or current.get("Datacenters"),
+        "Rules": _rules(client, flags) or current.get("Rules", ""),
     }
-    changed = POLICY.write(client, policy, f'Error updating policy "{wanted}"', wanted)
+    changed = POLICY.write(
+        client, policy, f'Error updating policy "{policy_id}"', policy_id
+    )
     return show(flags, changed, _pretty)
 
 
 def _read(flags: Flags) -> int:
-    _check_chosen(flags)
+    _require_id_or_name(flags)
     client = AgentClient(flags)
-    wanted = POLICY.chosen(client, flags)
-    failing = f'Error reading policy "{wanted}"'
-    found = client.get(f"{POLICY.path}/{wanted}", failing=failing).record() or {}
+    policy_id = POLICY.chosen(client, flags)
+    failing = f'Error reading policy "{policy_id}"'
+    found = client.get(f"{POLICY.path}/{policy_id}", failing=failing).record() or {}
     return show(flags, found, _pretty)
 
 
@@ -162,14 +178,14 @@ def _list(flags: Flags) -> int:
 
 
 def _delete(flags: Flags) -> int:
-    _check_chosen(flags)
+    _require_id_or_name(flags)
     client = AgentClient(flags)
     return POLICY.delete(client, POLICY.chosen(client, flags))
 
 
 CREATE = Command(
     "Usage: pyconsul acl policy create [options] -name NAME\n\n"
-    "  Makes a policy, which tokens and roles can have.\n\n"
+    "  Creates an ACL policy, which can be attached to tokens and roles.\n\n"
     "      $ pyconsul acl policy create -name=shop -rules=@shop.hcl",
     _create,
     (_NAME, *_CONTENT),
@@ -179,14 +195,15 @@ CREATE = Command(
 )
 UPDATE = Command(
     "Usage: pyconsul acl policy update [options] -id ID\n\n"
-    "  Changes what is given of a policy, at once for all tokens that have it.\n\n"
+    "  Updates the specified fields of a policy. The change applies immediately to\n"
+    "  all tokens that use the policy.\n\n"
     "      $ pyconsul acl policy update -name=shop -rules=@shop.hcl",
     _update,
     (
         _ID,
-        Flag("name", "Name of the policy; with -id its new one."),
+        Flag("name", "Name of the policy, or its new name if -id is given."),
         *_CONTENT,
-        Flag("no-merge", "Empty what is not given.", BOOL),
+        Flag("no-merge", "Clear the fields that are not specified.", BOOL),
     ),
     server=True,
     namespaced=True,
@@ -212,7 +229,7 @@ LIST = Command(
 )
 DELETE = Command(
     "Usage: pyconsul acl policy delete [options] -name NAME\n\n"
-    "  Deletes a policy; tokens and roles that have it lose it.",
+    "  Deletes a policy and detaches it from all tokens and roles.",
     _delete,
     (_ID, _NAME),
     server=True,

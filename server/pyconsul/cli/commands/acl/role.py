@@ -1,4 +1,4 @@
-"""``acl role``: policies and identities under one name."""
+"""``pyconsul acl role``: create, read, update and delete ACL roles."""
 
 from __future__ import annotations
 
@@ -31,9 +31,14 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
 _WIDTH = 14
-_ID = Flag("id", "ID of the role, or how it begins.")
+_ID = Flag("id", "ID of the role, or a unique prefix of the ID.")
 _NAME = Flag("name", "Name of the role.")
-_CONTENT = (Flag("description", "What the role is for."), *POLICIES, *IDENTITIES, META)
+_CONTENT = (
+    Flag("description", "Description of the role."),
+    *POLICIES,
+    *IDENTITIES,
+    META,
+)
 
 
 def _pretty(role: Record, with_meta: bool) -> None:
@@ -67,12 +72,12 @@ def _create(flags: Flags) -> int:
         "NodeIdentities": nodes(flags),
         "Policies": links(client, flags, POLICY),
     }
-    made = ROLE.write(client, role, "Failed to create new role")
-    return show(flags, made, _pretty)
+    created = ROLE.write(client, role, "Failed to create new role")
+    return show(flags, created, _pretty)
 
 
-def _found(client: AgentClient, flags: Flags) -> Record:
-    """Return the role that ``-id`` or ``-name`` says."""
+def _selected_role(client: AgentClient, flags: Flags) -> Record:
+    """Fetch the role selected by ``-id`` or ``-name``."""
     if flags.text("id"):
         return ROLE.read(client, ROLE.find(client, flags.text("id")))
     return ROLE.read(client, flags.text("name"), by_name=True)
@@ -82,26 +87,26 @@ def _update(flags: Flags) -> int:
     if not flags.text("id"):
         raise CommandError("Cannot update a role without specifying the -id parameter")
     client = AgentClient(flags)
-    held = _found(client, flags)
-    wanted = str(held["ID"])
+    current = _selected_role(client, flags)
+    role_id = str(current["ID"])
     if flags.switch("no-merge"):
-        held = {}
+        current = {}
     role: Record = {
-        "ID": wanted,
-        "Name": flags.text("name") or held.get("Name", ""),
-        "Description": flags.text("description") or held.get("Description", ""),
-        "Policies": merged(held.get("Policies"), links(client, flags, POLICY)),
-        "ServiceIdentities": merged(held.get("ServiceIdentities"), services(flags)),
-        "NodeIdentities": merged(held.get("NodeIdentities"), nodes(flags)),
+        "ID": role_id,
+        "Name": flags.text("name") or current.get("Name", ""),
+        "Description": flags.text("description") or current.get("Description", ""),
+        "Policies": merged(current.get("Policies"), links(client, flags, POLICY)),
+        "ServiceIdentities": merged(current.get("ServiceIdentities"), services(flags)),
+        "NodeIdentities": merged(current.get("NodeIdentities"), nodes(flags)),
     }
-    changed = ROLE.write(client, role, f'Error updating role "{wanted}"', wanted)
+    changed = ROLE.write(client, role, f'Error updating role "{role_id}"', role_id)
     return show(flags, changed, _pretty)
 
 
 def _read(flags: Flags) -> int:
     if not flags.text("id") and not flags.text("name"):
         raise CommandError("Must specify either the -id or -name parameters")
-    return show(flags, _found(AgentClient(flags), flags), _pretty)
+    return show(flags, _selected_role(AgentClient(flags), flags), _pretty)
 
 
 def _list(flags: Flags) -> int:
@@ -126,7 +131,7 @@ def _delete(flags: Flags) -> int:
 
 CREATE = Command(
     "Usage: pyconsul acl role create [options] -name NAME\n\n"
-    "  Makes a role of policies and identities, which tokens can have.\n\n"
+    "  Creates a role: a set of policies and identities that tokens can share.\n\n"
     "      $ pyconsul acl role create -name=web -policy-name=shop",
     _create,
     (_NAME, *_CONTENT),
@@ -136,13 +141,18 @@ CREATE = Command(
 )
 UPDATE = Command(
     "Usage: pyconsul acl role update [options] -id ID\n\n"
-    "  Changes what is given of a role; policies and identities are added.",
+    "  Updates the specified fields of a role. Policies and identities are added\n"
+    "  to the existing ones.",
     _update,
     (
         _ID,
         Flag("name", "New name of the role."),
         *_CONTENT,
-        Flag("no-merge", "Take away what is not given.", BOOL),
+        Flag(
+            "no-merge",
+            "Clear the fields, policies and identities that are not specified.",
+            BOOL,
+        ),
     ),
     server=True,
     namespaced=True,
@@ -166,7 +176,7 @@ LIST = Command(
 )
 DELETE = Command(
     "Usage: pyconsul acl role delete [options] -name NAME\n\n"
-    "  Deletes a role; tokens that have it lose it.",
+    "  Deletes a role and detaches it from all tokens.",
     _delete,
     (_ID, _NAME),
     server=True,

@@ -1,4 +1,4 @@
-"""``acl token``: secrets, and what they allow."""
+"""``pyconsul acl token``: create, clone, read, update and delete ACL tokens."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
 
 _WIDTH = 18
 _ANONYMOUS = "00000000-0000-0000-0000-000000000002"
-_ID = Flag("id", "AccessorID of the token, or how it begins.")
-_RIGHTS = (
+_ID = Flag("id", "AccessorID of the token, or a unique prefix of it.")
+_PERMISSION_FLAGS = (
     *POLICIES,
-    Flag("role-id", "ID of a role to have, or how it begins.", multiple=True),
-    Flag("role-name", "Name of a role to have.", multiple=True),
+    Flag("role-id", "ID or unique ID prefix of a role to attach.", multiple=True),
+    Flag("role-name", "Name of a role to attach.", multiple=True),
     *IDENTITIES,
 )
 
 
 def pretty(token: Record, with_meta: bool) -> None:
-    """Print a token for people."""
+    """Print a token in the human-readable format."""
     _fields(token, with_meta)
     if token.get("Rules"):
         rules(token["Rules"])
@@ -69,15 +69,15 @@ def _fields(token: Record, with_meta: bool, *, listed: bool = False) -> None:
 
 
 def _time(value: object) -> str:
-    """Return a time of the API as Go prints it, ``2026-01-02 03:04:05.6 +0000 UTC``."""
+    """Format an API timestamp as Go does: ``2026-01-02 03:04:05.6 +0000 UTC``."""
     text = str(value or "")
     if not text.endswith("Z"):
         return text
     return f"{text[:-1].replace('T', ' ')} +0000 UTC"
 
 
-def _read_one(client: AgentClient, wanted: str, failing: str) -> Record:
-    return client.get(f"{TOKEN.path}/{wanted}", failing=failing).record() or {}
+def _read_one(client: AgentClient, accessor_id: str, failing: str) -> Record:
+    return client.get(f"{TOKEN.path}/{accessor_id}", failing=failing).record() or {}
 
 
 def _create(flags: Flags) -> int:
@@ -102,16 +102,16 @@ def _create(flags: Flags) -> int:
     }
     if flags.seconds("expires-ttl"):
         token["ExpirationTTL"] = f"{flags.seconds('expires-ttl'):.9f}s"
-    made = TOKEN.write(client, token, "Failed to create new token")
-    return show(flags, made, pretty)
+    created = TOKEN.write(client, token, "Failed to create new token")
+    return show(flags, created, pretty)
 
 
 def _update(flags: Flags) -> int:
     if not flags.text("id"):
         raise CommandError("Cannot update a token without specifying the -id parameter")
     client = AgentClient(flags)
-    wanted = _find(client, flags.text("id"))
-    token = _read_one(client, wanted, "Error when retrieving current token")
+    accessor_id = _find(client, flags.text("id"))
+    token = _read_one(client, accessor_id, "Error when retrieving current token")
     if flags.switch("upgrade-legacy"):
         if not token.get("Rules"):
             raise CommandError("Can't use -upgrade-legacy on a non-legacy token")
@@ -125,35 +125,35 @@ def _update(flags: Flags) -> int:
         ("merge-node-identities", "NodeIdentities", nodes(flags)),
     ):
         token[name] = merged(token.get(name), more) if flags.switch(switch) else more
-    failing = f"Failed to update token {wanted}"
-    return show(flags, TOKEN.write(client, token, failing, wanted), pretty)
+    failing = f"Failed to update token {accessor_id}"
+    return show(flags, TOKEN.write(client, token, failing, accessor_id), pretty)
 
 
 def _find(client: AgentClient, given: str) -> str:
-    """Return the whole ID of a token; ``anonymous`` is one for short."""
+    """Expand an ID prefix, or the alias ``anonymous``, to a full accessor ID."""
     return TOKEN.find(client, _ANONYMOUS if given == "anonymous" else given)
 
 
 def _read(flags: Flags) -> int:
     client, given = AgentClient(flags), flags.text("id")
     if flags.switch("self"):
-        wanted, failing = "self", "Error reading token"
+        accessor_id, failing = "self", "Error reading token"
     elif not given:
         raise CommandError("Must specify the -id parameter")
     else:
-        wanted = _find(client, given)
-        failing = f'Error reading token "{wanted}"'
-    return show(flags, _read_one(client, wanted, failing), pretty)
+        accessor_id = _find(client, given)
+        failing = f'Error reading token "{accessor_id}"'
+    return show(flags, _read_one(client, accessor_id, failing), pretty)
 
 
 def _clone(flags: Flags) -> int:
     if not flags.text("id"):
         raise CommandError("Cannot clone a token without specifying the -id parameter")
     client = AgentClient(flags)
-    wanted = _find(client, flags.text("id"))
-    said: Record = {"Description": flags.text("description")}
-    made = TOKEN.write(client, said, "Error cloning token", f"{wanted}/clone")
-    return show(flags, made, pretty)
+    accessor_id = _find(client, flags.text("id"))
+    body: Record = {"Description": flags.text("description")}
+    created = TOKEN.write(client, body, "Error cloning token", f"{accessor_id}/clone")
+    return show(flags, created, pretty)
 
 
 def _list(flags: Flags) -> int:
@@ -176,16 +176,26 @@ def _delete(flags: Flags) -> int:
 
 CREATE = Command(
     "Usage: pyconsul acl token create [options]\n\n"
-    "  Makes a token and prints it. Its SecretID is what requests carry.\n\n"
+    "  Creates an ACL token and prints it. Requests authenticate with its SecretID.\n\n"
     "      $ pyconsul acl token create -description=shop -policy-name=shop",
     _create,
     (
-        Flag("accessor", "AccessorID of the token, a UUID; made if not given."),
-        Flag("secret", "SecretID of the token, a UUID; made if not given."),
-        Flag("description", "Who has the token."),
-        Flag("expires-ttl", "How long it is valid, 1m to 24h.", DURATION),
-        Flag("local", "Be valid in this datacenter only.", BOOL),
-        *_RIGHTS,
+        Flag(
+            "accessor", "AccessorID of the token, a UUID. By default, one is generated."
+        ),
+        Flag("secret", "SecretID of the token, a UUID. By default, one is generated."),
+        Flag("description", "Description of the token."),
+        Flag(
+            "expires-ttl",
+            "Lifetime of the token, from 1m to 24h. By default, it does not expire.",
+            DURATION,
+        ),
+        Flag(
+            "local",
+            "Create a local token, which is valid only in this datacenter.",
+            BOOL,
+        ),
+        *_PERMISSION_FLAGS,
         META,
     ),
     server=True,
@@ -194,20 +204,21 @@ CREATE = Command(
 )
 UPDATE = Command(
     "Usage: pyconsul acl token update [options] -id ID\n\n"
-    "  Replaces what a token may do; -merge-... adds to it instead.\n\n"
+    "  Replaces a token's policies, roles and identities. Use the -merge-* flags\n"
+    "  to add to them instead.\n\n"
     "      $ pyconsul acl token update -id=abcd -merge-policies -policy-name=shop",
     _update,
     (
         _ID,
-        Flag("description", "Who has the token."),
-        *_RIGHTS,
-        Flag("merge-policies", "Keep the policies it has.", BOOL),
-        Flag("merge-roles", "Keep the roles it has.", BOOL),
-        Flag("merge-service-identities", "Keep its service identities.", BOOL),
-        Flag("merge-node-identities", "Keep its node identities.", BOOL),
+        Flag("description", "Description of the token."),
+        *_PERMISSION_FLAGS,
+        Flag("merge-policies", "Keep the existing policies.", BOOL),
+        Flag("merge-roles", "Keep the existing roles.", BOOL),
+        Flag("merge-service-identities", "Keep the existing service identities.", BOOL),
+        Flag("merge-node-identities", "Keep the existing node identities.", BOOL),
         Flag(
             "upgrade-legacy",
-            "Replace the rules of a token of before Consul 1.4 by policies.",
+            "Replace the rules of a legacy token (before Consul 1.4) with policies.",
             BOOL,
         ),
         META,
@@ -218,19 +229,19 @@ UPDATE = Command(
 )
 READ = Command(
     "Usage: pyconsul acl token read [options] -id ID\n\n"
-    "  Prints a token: that of the request with -self, anybody's with\n"
-    "  -id=anonymous.",
+    "  Prints a token. Use -self for the request's own token, or -id=anonymous for\n"
+    "  the anonymous token.",
     _read,
-    (_ID, Flag("self", "The token that the request carries.", BOOL), META),
+    (_ID, Flag("self", "Read the token that authenticates this request.", BOOL), META),
     server=True,
     namespaced=True,
     listing=True,
 )
 CLONE = Command(
     "Usage: pyconsul acl token clone [options] -id ID\n\n"
-    "  Makes another token that may do the same.",
+    "  Creates a new token with the same permissions as an existing token.",
     _clone,
-    (_ID, Flag("description", "Who has the new token."), META),
+    (_ID, Flag("description", "Description of the new token."), META),
     server=True,
     namespaced=True,
     listing=True,
@@ -245,7 +256,7 @@ LIST = Command(
 )
 DELETE = Command(
     "Usage: pyconsul acl token delete [options] -id ID\n\n"
-    "  Deletes a token; requests with it are refused from then on.",
+    "  Deletes a token. Later requests that use it are denied.",
     _delete,
     (_ID,),
     server=True,

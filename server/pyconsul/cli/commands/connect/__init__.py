@@ -1,1 +1,1 @@
-"""``pyconsul connect``."""
+"""The ``pyconsul connect`` (service mesh) commands."""

@@ -1,4 +1,4 @@
-"""``pyconsul connect expose`` and ``connect ca``: gateways and the authority."""
+"""``pyconsul connect expose`` (ingress gateways) and ``connect ca`` (the mesh CA)."""
 
 from __future__ import annotations
 
@@ -41,20 +41,20 @@ def _expose(flags: Flags) -> int:
 
 
 def _listen(client: AgentClient, gateway: str, service: str, flags: Flags) -> None:
-    """Have the gateway listen for the service; nobody else's change gets lost."""
+    """Add the service to the ingress gateway's listener, using check-and-set."""
     failing = "Error fetching existing ingress gateway configuration"
     path = f"/v1/config/ingress-gateway/{gateway}"
-    answer = client.get(path, failing=failing, absent_ok=True)
+    response = client.get(path, failing=failing, absent_ok=True)
     entry: Record = {"Kind": "ingress-gateway", "Name": gateway}
-    if answer.status == 200:
-        entry = answer.record() or entry
+    if response.status == 200:
+        entry = response.record() or entry
     index = entry.get("ModifyIndex", 0)
     entry["Listeners"] = _with_service(entry, service, flags)
     failing = "Error writing ingress config entry"
     query = {"cas": str(index)}
     body = json.dumps(entry).encode()
     if client.put("/v1/config", query, body, failing=failing).body.strip() != b"true":
-        raise CommandError(f"{failing}: somebody else has just changed it; try again")
+        raise CommandError(f"{failing}: the entry was modified concurrently; try again")
     line(f'Successfully updated config entry for ingress service "{gateway}"')
 
 
@@ -84,11 +84,11 @@ def _with_service(entry: Record, service: str, flags: Flags) -> list[Record]:
 
 
 def _allow(client: AgentClient, gateway: str, service: str) -> None:
-    """Let the gateway connect to the service, unless it may already."""
+    """Create an intention from the gateway to the service, unless one allows it."""
     names = {"source": gateway, "destination": service}
     failing = "Error querying for intention"
-    answer = client.get(_INTENTION, names, failing=failing, absent_ok=True)
-    found: Record = (answer.record() if answer.status == 200 else None) or {}
+    response = client.get(_INTENTION, names, failing=failing, absent_ok=True)
+    found: Record = (response.record() if response.status == 200 else None) or {}
     if found and found.get("Action") != "deny":
         line(f'Intention already exists for "{gateway}" -> "{service}"')
         return
@@ -98,7 +98,7 @@ def _allow(client: AgentClient, gateway: str, service: str) -> None:
     line(f'Successfully set up intention for "{gateway}" -> "{service}"')
 
 
-# -- the authority
+# -- CA configuration
 
 
 def _get_config(flags: Flags) -> int:
@@ -119,7 +119,7 @@ def _set_config(flags: Flags) -> int:
     except JsonTextError as error:
         raise CommandError(f"Error parsing config file: {error}") from None
     if not isinstance(config, dict):
-        raise CommandError("Error parsing config file: it has to be a JSON object")
+        raise CommandError("Error parsing config file: it must be a JSON object")
     if flags.switch("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
     body = json.dumps(config).encode()
@@ -131,7 +131,7 @@ def _set_config(flags: Flags) -> int:
 
 
 def _warn(config: Record) -> None:
-    """Tell of names that are accepted, as Consul does, and count for nothing."""
+    """Warn about unknown CA settings, which are accepted and ignored as in Consul."""
     settings = config.get("Config")
     if isinstance(settings, dict):
         from pyconsul.mesh.settings import unknown
@@ -142,44 +142,50 @@ def _warn(config: Record) -> None:
 
 EXPOSE = Command(
     "Usage: pyconsul connect expose [options]\n\n"
-    "  Makes a service reachable through an ingress gateway: adds it to the gateway's\n"
-    "  listener of a port, and allows the gateway to connect to it.\n\n"
+    "  Exposes a service through an ingress gateway. It adds the service to the\n"
+    "  gateway's listener on a port and creates an intention that allows the\n"
+    "  traffic.\n\n"
     "      $ pyconsul connect expose -ingress-gateway=edge -service=web -port=8080",
     _expose,
     (
         Flag(
-            "host", "Host name of requests for the service; repeatable.", multiple=True
+            "host", "Host name that the gateway routes to the service.", multiple=True
         ),
-        Flag("ingress-gateway", "Name of the gateway's service.", SERVICE),
+        Flag("ingress-gateway", "Service name of the ingress gateway.", SERVICE),
         Flag("port", "Port that the gateway listens on.", UINT),
         Flag(
             "protocol",
-            "What the service speaks.",
+            "Protocol of the service: tcp, http, http2 or grpc.",
             words("tcp", "http", "http2", "grpc"),
             default="tcp",
         ),
-        Flag("service", "Name of the service.", SERVICE),
+        Flag("service", "Name of the service to expose.", SERVICE),
     ),
     server=True,
     namespaced=True,
 )
 CA_GET_CONFIG = Command(
     "Usage: pyconsul connect ca get-config [options]\n\n"
-    "  Prints the settings of the mesh's certificate authority as JSON.",
+    "  Prints the service mesh's CA configuration as JSON.",
     _get_config,
     server=True,
 )
 CA_SET_CONFIG = Command(
     "Usage: pyconsul connect ca set-config [options] -config-file FILE\n\n"
-    "  Replaces the settings of the mesh's certificate authority. Another key makes\n"
-    "  another root, which all proxies take without a lost connection.\n\n"
+    "  Replaces the service mesh's CA configuration. Changing the key rotates the\n"
+    "  root certificate; proxies switch to the new root without dropping\n"
+    "  connections.\n\n"
     "      $ pyconsul connect ca set-config -config-file=ca.json",
     _set_config,
     (
-        Flag("config-file", "File with the settings, as get-config prints them.", FILE),
+        Flag(
+            "config-file",
+            "JSON file with the configuration, in the format that get-config prints.",
+            FILE,
+        ),
         Flag(
             "force-without-cross-signing",
-            "Change the root even if the old one cannot vouch for the new one.",
+            "Rotate the root even if the old CA cannot cross-sign the new root.",
             BOOL,
         ),
     ),

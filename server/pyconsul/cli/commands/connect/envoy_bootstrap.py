@@ -1,4 +1,4 @@
-"""What Envoy reads at its start: where its agent is, and what it measures."""
+"""Generate Envoy's bootstrap configuration: the xDS connection and metrics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _ROUTER = "extensions.filters.http.router.v3.Router"
 _ADMIN = "self_admin"
 _ADS: Record = {"ads": {}, "resource_api_version": "V3"}
 
-# Names of clusters are [HASH~][SUBSET.]SERVICE.NAMESPACE.DC.KIND.TRUSTDOMAIN.
+# Cluster names have the form [HASH~][SUBSET.]SERVICE.NAMESPACE.DC.KIND.TRUSTDOMAIN.
 _PARTS = (
     ("custom_hash", r"((?:([^.]+)~)?(?:[^.]+\.)?[^.]+\.[^.]+\.[^.]+\.[^.]+\.[^.]+"),
     ("service_subset", r"((?:[^.]+~)?(?:([^.]+)\.)?[^.]+\.[^.]+\.[^.]+\.[^.]+\.[^.]+"),
@@ -43,7 +43,9 @@ _KEEPALIVE: Record = {
     "keepalive_time": 10,
     "keepalive_interval": 5,
 }
-"""Envoy only listens to its agent: it would never find out that the line is dead."""
+"""TCP keepalive settings; Envoy only reads from xDS and would miss a dead
+connection.
+"""
 
 
 _RUNTIME: Record = {
@@ -55,15 +57,15 @@ _RUNTIME: Record = {
         {"name": "admin", "admin_layer": {}},
     ]
 }
-"""So that ``/x/../admin`` is ``/admin`` for intentions and routes, too."""
+"""Enables path normalization, so intentions and routes see ``/x/../a`` as ``/a``."""
 
 
 Place = tuple[str, int] | str
-"""A host and its port, or the path of a socket."""
+"""A ``(host, port)`` pair, or the path of a Unix socket."""
 
 
 class Start:
-    """All that the bootstrap is made of."""
+    """The inputs from which Envoy's bootstrap configuration is generated."""
 
     def __init__(
         self,
@@ -87,19 +89,19 @@ class Start:
         self.admin_log = admin_log
         self.version = version
         self.config = config
-        """The proxy's free-form settings."""
+        """The free-form ``Proxy.Config`` map of the proxy's registration."""
         self.agent_tls: Record | None = None
-        """How Envoy secures connections to the agent."""
+        """Envoy's TLS transport socket for the agent connection, if TLS is used."""
         self.ready: tuple[str, int] | None = None
-        """Where an ingress gateway says that it is ready."""
+        """The address of an ingress gateway's ``/ready`` listener."""
         self.old_tags = True
         self.scrape_path = "/metrics"
         self.backend_port = 0
-        """Of what answers for Prometheus instead of Envoy."""
+        """A local port that serves Prometheus scrapes instead of Envoy, or 0."""
 
 
 def bootstrap(start: Start) -> Record:
-    """Return the configuration; raises ``CommandError`` for a setting that is wrong."""
+    """Return Envoy's bootstrap configuration; raise CommandError if it is invalid."""
     config = start.config
     agent: Record = {
         "name": "local_agent",
@@ -108,13 +110,13 @@ def bootstrap(start: Start) -> Record:
         "type": "STATIC",
         "http2_protocol_options": {},
         "upstream_connection_options": {"tcp_keepalive": _KEEPALIVE},
-        "loadAssignment": _only("local_agent", start.agent),
+        "loadAssignment": _single_endpoint("local_agent", start.agent),
     }
     if start.agent_tls is not None:
         agent["transport_socket"] = start.agent_tls
-    clusters = [agent, *_given(config, "envoy_extra_static_clusters_json")]
-    listeners = _given(config, "envoy_extra_static_listeners_json")
-    own = list(_own_listeners(start))
+    clusters = [agent, *_json_objects(config, "envoy_extra_static_clusters_json")]
+    listeners = _json_objects(config, "envoy_extra_static_listeners_json")
+    own = list(_static_listeners(start))
     if own:
         clusters.append(_cluster(_ADMIN, start.admin))
     if start.backend_port:
@@ -136,13 +138,16 @@ def bootstrap(start: Start) -> Record:
         },
         "static_resources": static,
     }
-    if sinks := [*_sinks(config), *_given(config, "envoy_extra_stats_sinks_json")]:
+    if sinks := [
+        *_sinks(config),
+        *_json_objects(config, "envoy_extra_stats_sinks_json"),
+    ]:
         found["stats_sinks"] = sinks
-    stats = _given(config, "envoy_stats_config_json")
+    stats = _json_objects(config, "envoy_stats_config_json")
     found["stats_config"] = stats[0] if stats else _statistics(start)
     if interval := _text(config, "envoy_stats_flush_interval"):
         found["stats_flush_interval"] = interval
-    if tracing := _given(config, "envoy_tracing_json"):
+    if tracing := _json_objects(config, "envoy_tracing_json"):
         found["tracing"] = tracing[0]
     found["layered_runtime"] = _RUNTIME
     found["dynamic_resources"] = {
@@ -161,35 +166,35 @@ def bootstrap(start: Start) -> Record:
 
 
 def host_port(text: str, what: str) -> tuple[str, int]:
-    """Return an address; raises ``CommandError``."""
+    """Parse ``HOST:PORT``; raise CommandError, prefixed with ``what``, if invalid."""
     host, _, port = text.removeprefix("http://").rpartition(":")
     if not port.isdecimal():
-        raise CommandError(f'{what}: "{text}" is no address such as 127.0.0.1:9102')
+        raise CommandError(f'{what}: "{text}" is not an address such as 127.0.0.1:9102')
     host = host.strip("[]")
     return ("127.0.0.1" if host in ("", "localhost") else host), int(port)
 
 
-# -- what Envoy listens for itself
+# -- static listeners for metrics and readiness
 
 
-def _own_listeners(start: Start) -> Iterator[Record]:
+def _static_listeners(start: Start) -> Iterator[Record]:
     config = start.config
-    if place := _text(config, "envoy_prometheus_bind_addr"):
+    if endpoint_address := _text(config, "envoy_prometheus_bind_addr"):
         to: Record = {"cluster": _ADMIN, "prefix_rewrite": "/stats/prometheus"}
         if start.backend_port:
             to = {"cluster": "prometheus_backend", "prefix_rewrite": start.scrape_path}
         yield _listener(
             "envoy_prometheus_metrics_listener",
             "envoy_prometheus_metrics",
-            host_port(place, "envoy_prometheus_bind_addr"),
+            host_port(endpoint_address, "envoy_prometheus_bind_addr"),
             {"match": {"path": start.scrape_path}, "route": to},
         )
-    if place := _text(config, "envoy_stats_bind_addr"):
+    if endpoint_address := _text(config, "envoy_stats_bind_addr"):
         to = {"cluster": _ADMIN, "prefix_rewrite": "/stats"}
         yield _listener(
             "envoy_metrics_listener",
             "envoy_metrics",
-            host_port(place, "envoy_stats_bind_addr"),
+            host_port(endpoint_address, "envoy_stats_bind_addr"),
             {"match": {"prefix": "/stats"}, "route": to},
         )
     if start.ready is not None:
@@ -199,13 +204,13 @@ def _own_listeners(start: Start) -> Iterator[Record]:
 
 
 def _listener(
-    name: str, statistics: str, place: tuple[str, int], route: Record
+    name: str, statistics: str, endpoint_address: tuple[str, int], route: Record
 ) -> Record:
     missing: Record = {"match": {"prefix": "/"}, "direct_response": {"status": 404}}
     hosts = [{"name": _ADMIN, "domains": ["*"], "routes": [route, missing]}]
     router = {
         "name": "envoy.filters.http.router",
-        # Without a type Envoy ends at once.
+        # Envoy exits at startup if the filter has no type.
         "typedConfig": {"@type": _TYPES + _ROUTER},
     }
     manager: Record = {
@@ -221,35 +226,35 @@ def _listener(
     }
     return {
         "name": name,
-        "address": _address(place),
+        "address": _address(endpoint_address),
         "filter_chains": [{"filters": [only]}],
     }
 
 
-def _cluster(name: str, place: tuple[str, int]) -> Record:
+def _cluster(name: str, endpoint_address: tuple[str, int]) -> Record:
     return {
         "name": name,
         "ignore_health_on_host_removal": False,
         "connect_timeout": "5s",
         "type": "STATIC",
         "http_protocol_options": {},
-        "loadAssignment": _only(name, place),
+        "loadAssignment": _single_endpoint(name, endpoint_address),
     }
 
 
-def _only(name: str, place: Place) -> Record:
-    endpoint: Record = {"endpoint": {"address": _address(place)}}
+def _single_endpoint(name: str, endpoint_address: Place) -> Record:
+    endpoint: Record = {"endpoint": {"address": _address(endpoint_address)}}
     return {"clusterName": name, "endpoints": [{"lbEndpoints": [endpoint]}]}
 
 
-def _address(place: Place) -> Record:
-    if isinstance(place, str):
-        return {"pipe": {"path": place}}
-    host, port = place
+def _address(endpoint_address: Place) -> Record:
+    if isinstance(endpoint_address, str):
+        return {"pipe": {"path": endpoint_address}}
+    host, port = endpoint_address
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-# -- what it measures
+# -- metrics
 
 
 def _statistics(start: Start) -> Record:
@@ -286,18 +291,21 @@ def _sinks(config: Record) -> Iterator[Record]:
         ("envoy_statsd_url", "statsd", "StatsdSink"),
         ("envoy_dogstatsd_url", "dog_statsd", "DogStatsdSink"),
     ):
-        # The address may be one that only the machine knows, as in udp://$HOST_IP:9125.
+        # Expand host-specific variables, as in udp://$HOST_IP:9125.
         url = os.path.expandvars(_text(config, key))
         if not url:
             continue
         scheme, _, rest = url.partition("://")
         if scheme == "unix" and key == "envoy_dogstatsd_url":
-            place = _address(rest)
+            endpoint_address = _address(rest)
         elif scheme == "udp":
-            place = _address(host_port(rest, key))
+            endpoint_address = _address(host_port(rest, key))
         else:
             raise CommandError(f'{key}: "{url}" does not begin with udp://')
-        typed = {"@type": f"{_TYPES}config.metrics.v3.{message}", "address": place}
+        typed = {
+            "@type": f"{_TYPES}config.metrics.v3.{message}",
+            "address": endpoint_address,
+        }
         yield {"name": f"envoy.stat_sinks.{name}", "typedConfig": typed}
 
 
@@ -306,8 +314,8 @@ def _text(config: Record, name: str) -> str:
     return found if isinstance(found, str) else ""
 
 
-def _given(config: Record, name: str) -> list[Record]:
-    """Return objects that somebody wrote as JSON, with commas between them."""
+def _json_objects(config: Record, name: str) -> list[Record]:
+    """Parse a setting that contains comma-separated JSON objects."""
     text = _text(config, name).strip().rstrip(",")
     if not text:
         return []
@@ -317,5 +325,5 @@ def _given(config: Record, name: str) -> list[Record]:
         raise CommandError(f"{name}: {error}") from None
     listed: list[object] = found if isinstance(found, list) else []  # pyright: ignore[reportUnknownVariableType]
     if not all(isinstance(one, dict) for one in listed):
-        raise CommandError(f"{name}: want JSON objects")
+        raise CommandError(f"{name}: expected JSON objects")
     return listed  # pyright: ignore[reportReturnType]

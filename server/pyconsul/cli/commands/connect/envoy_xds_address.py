@@ -1,4 +1,4 @@
-"""Where an Envoy finds its agent, and how it knows that it is the right one."""
+"""Determine the address and TLS settings of the agent's xDS server for Envoy."""
 
 from __future__ import annotations
 
@@ -21,37 +21,39 @@ if TYPE_CHECKING:
     from .envoy_bootstrap import Place
 
 _GRPC_PORT = 8502
-_LOOK_S = 2
+_PROBE_TIMEOUT_S = 2
 _CA_MAX = 1 << 20
 _CONTEXT = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
 
 
 class AgentPlace:
-    """An address; with TLS, also whom to believe there."""
+    """The address of the agent's xDS server and the settings to verify it over TLS."""
 
     def __init__(self, address: Place, options: Options, ca: str) -> None:
         self.address = address
         self._options = options
         self._ca = ca
-        """PEM; without it there is no TLS, or nothing is compared."""
+        """CA certificates as PEM; empty if TLS or verification is disabled."""
         self.tls = False
 
     @property
     def _name(self) -> str:
-        """What the certificate has to be for; on this machine, anything trusted."""
+        """The name that the agent's certificate must have; empty for a local agent."""
         at = self.address
         host = "" if isinstance(at, str) else at[0]
-        here = not host or host.startswith("127.") or host == "::1"
-        return self._options.server_name or ("" if here else host)
+        is_local = not host or host.startswith("127.") or host == "::1"
+        return self._options.server_name or ("" if is_local else host)
 
     def transport(self) -> Record | None:
-        """Return the settings of TLS for Envoy."""
+        """Return Envoy's TLS transport socket configuration, or ``None`` without
+        TLS.
+        """
         if not self.tls:
             return None
         options, name = self._options, self._name
         common: Record = {
             "alpn_protocols": ["h2"],
-            # Where it connects, Envoy ends at 1.2 by itself.
+            # As a client, Envoy uses at most TLS 1.2 by default.
             "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
         }
         if self._ca:
@@ -62,7 +64,7 @@ class AgentPlace:
                 trusted["match_typed_subject_alt_names"] = [wanted]
             common["validation_context"] = trusted
         if options.client_cert:
-            # Envoy reads the key itself: it stands in nothing that is printed.
+            # Pass file names, so that the key never appears in the printed bootstrap.
             common["tls_certificates"] = [
                 {
                     "certificate_chain": _file(options.client_cert),
@@ -78,22 +80,23 @@ class AgentPlace:
         return {"name": "envoy.transport_sockets.tls", "typed_config": typed}
 
     def look(self) -> None:
-        """Say so if no agent answers there; Envoy would try in silence, for ever."""
+        """Warn if the xDS server is unreachable, because Envoy would retry silently."""
         from pyconsul_client.system.terminal import hint
 
         try:
-            with _connection(self.address) as one:
+            with _connection(self.address) as sock:
                 if self.tls:
-                    self._greet(one)
+                    self._handshake(sock)
         except OSError as error:
             at = self.address
             where = at if isinstance(at, str) else f"{at[0]}:{at[1]}"
             hint(
-                f"No agent answers Envoys at {where} ({error.strerror or error}); it"
-                " needs ports.grpc and pyconsul-suite[mesh]. Envoy goes on trying."
+                f"Cannot reach the agent's xDS server at {where} "
+                f"({error.strerror or error}). The agent needs ports.grpc and "
+                "pyconsul-suite[mesh]. Envoy will keep retrying."
             )
 
-    def _greet(self, one: socket.socket) -> None:
+    def _handshake(self, sock: socket.socket) -> None:
         import ssl
 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -105,36 +108,36 @@ class AgentPlace:
             context.verify_mode = ssl.CERT_NONE
         if self._options.client_cert:
             context.load_cert_chain(self._options.client_cert, self._options.client_key)
-        context.wrap_socket(one, server_hostname=name or None).close()
+        context.wrap_socket(sock, server_hostname=name or None).close()
 
 
 def _connection(at: Place) -> socket.socket:
     import socket
 
     if not isinstance(at, str):
-        return socket.create_connection(at, timeout=_LOOK_S)
-    one = socket.socket(socket.AF_UNIX)
-    one.settimeout(_LOOK_S)
+        return socket.create_connection(at, timeout=_PROBE_TIMEOUT_S)
+    sock = socket.socket(socket.AF_UNIX)
+    sock.settimeout(_PROBE_TIMEOUT_S)
     try:
-        one.connect(at)
+        sock.connect(at)
     except OSError:
-        one.close()
+        sock.close()
         raise
-    return one
+    return sock
 
 
-def agent_place(ask: Callable[[], Record], flags: Flags) -> AgentPlace:
-    """Return where Envoys find the agent: as given, else by the ports it names."""
+def agent_place(fetch_ports: Callable[[], Record], flags: Flags) -> AgentPlace:
+    """Return the xDS address from the flags, the environment or the agent's ports."""
     options = from_flags(flags, os.environ)
     given = flags.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR", "")
     scheme, separator, rest = given.rpartition("://")
     if separator and scheme not in ("http", "https", "unix"):
         raise CommandError(
-            f'-grpc-addr: "{given}" begins with none of http://, https://, unix://'
+            f'-grpc-addr: the scheme of "{given}" must be http://, https:// or unix://'
         )
     file = flags.text("grpc-ca-file") or os.environ.get("CONSUL_GRPC_CACERT", "")
     path = flags.text("grpc-ca-path") or os.environ.get("CONSUL_GRPC_CAPATH", "")
-    # An agent of Consul 1.10 has TLS here when its HTTPS is on.
+    # A Consul 1.10 agent uses TLS on its gRPC port whenever HTTPS is enabled.
     secured = scheme == "https" or (
         scheme != "http" and bool(file or path or options.tls)
     )
@@ -144,12 +147,12 @@ def agent_place(ask: Callable[[], Record], flags: Flags) -> AgentPlace:
     elif given:
         address = host_port(rest, "-grpc-addr")
     else:
-        ports = ask()
+        ports = fetch_ports()
         plain, tls = _port(ports, "GRPCPort", _GRPC_PORT), _port(ports, "GRPCTLSPort")
         if max(plain, tls) <= 0:
             raise CommandError(
-                "The agent has no port for Envoys: set ports.grpc, or -grpc-port=8502;"
-                " it needs pyconsul-suite[mesh]"
+                "The agent has no gRPC port for Envoy: set ports.grpc or "
+                "-grpc-port=8502, and install pyconsul-suite[mesh]"
             )
         if tls > 0:
             secured = secured or plain <= 0
@@ -163,22 +166,22 @@ def agent_place(ask: Callable[[], Record], flags: Flags) -> AgentPlace:
     if not (file or path):
         file, path = options.ca_file, options.ca_path
     if options.tls and not (file or path):
-        # The agent has just answered by HTTPS: the system's authorities know it.
+        # The HTTPS request to the agent succeeded, so the system CAs trust it.
         import ssl
 
         file = ssl.get_default_verify_paths().cafile or ""
-    ca = _authorities(file, path) if options.verify else ""
+    ca = _read_ca(file, path) if options.verify else ""
     if options.verify and not ca:
         raise CommandError(
-            "The agent's gRPC port has TLS: name the authority of its certificate with"
-            " -grpc-ca-file"
+            "The agent's gRPC port uses TLS: specify its CA certificate with "
+            "-grpc-ca-file"
         )
-    place = AgentPlace(address, options, ca)
-    place.tls = True
-    return place
+    target = AgentPlace(address, options, ca)
+    target.tls = True
+    return target
 
 
-def _authorities(file: str, path: str) -> str:
+def _read_ca(file: str, path: str) -> str:
     try:
         if not file:
             return authorities(path) if path else ""

@@ -1,4 +1,4 @@
-"""``pyconsul connect proxy``: the built-in proxy of the mesh."""
+"""``pyconsul connect proxy``: run the built-in service mesh proxy."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR")
 
 
 def _read_upstream(text: str) -> tuple[str, str, int]:
-    """Return name, host and port of ``name:[host:]port``."""
-    name, colon, place = text.partition(":")
-    host, _, port = place.rpartition(":")
+    """Parse ``name:[host:]port`` into the service name, host and port."""
+    name, colon, bind = text.partition(":")
+    host, _, port = bind.rpartition(":")
     is_port = port.isascii() and port.isdecimal() and 0 < int(port) < 65536
     if not (name and colon and is_port):
         raise ValueError(f'Upstream value should be name:addr in "{text}"')
@@ -63,45 +63,45 @@ def _proxy(flags: Flags) -> int:
 
 
 def _plan(flags: Flags) -> Plan | str:
-    """Return what the flags say, or the id of the proxy that the agent knows."""
+    """Return the proxy configuration from the flags, or a registered proxy's ID."""
     sidecar_for = flags.text("sidecar-for") or os.environ.get("CONNECT_SIDECAR_FOR", "")
     proxy_id = flags.text("proxy-id") or os.environ.get("CONNECT_PROXY_ID", "")
     if flags.text("service"):
-        return _by_flags(flags)
+        return _plan_from_flags(flags)
     if sidecar_for:
         try:
             proxy_id = sidecar_of(AgentClient(flags), sidecar_for)
         except CommandError as error:
-            raise _unprepared(error.message, error.advice) from None
+            raise _config_error(error.message, error.advice) from None
     if not proxy_id:
-        raise _unprepared(
+        raise _config_error(
             "-service or -proxy-id must be specified so that proxy can configure"
             " itself."
         )
-    _say("Configuration mode", "Agent API")
+    _print_setting("Configuration mode", "Agent API")
     if sidecar_for:
-        _say("Sidecar for ID", sidecar_for)
-    _say("Proxy ID", proxy_id)
+        _print_setting("Sidecar for ID", sidecar_for)
+    _print_setting("Proxy ID", proxy_id)
     return proxy_id
 
 
-def _by_flags(flags: Flags) -> Plan:
+def _plan_from_flags(flags: Flags) -> Plan:
     from pyconsul.proxy.config import LOOPBACK, Plan, Public, UpstreamListener
     from pyconsul_client.formats.host_port import split_host_port
 
     service = flags.text("service")
-    _say("Configuration mode", "Flags")
-    _say("Service", service)
+    _print_setting("Configuration mode", "Flags")
+    _print_setting("Service", service)
     entrances: list[UpstreamListener] = []
     for name, host, port in cast("list[tuple[str, str, int]]", flags.value("upstream")):
-        _say("Upstream", f"{name} => {host}:{port}")
+        _print_setting("Upstream", f"{name} => {host}:{port}")
         entrances.append(
             UpstreamListener(host=host or LOOPBACK, port=port, service=name)
         )
     public, listen, address = None, flags.text("listen"), flags.text("service-addr")
     if listen:
         if not address:
-            raise _unprepared(
+            raise _config_error(
                 "-service-addr must be specified with -listen so the proxy knows the"
                 " backend service address."
             )
@@ -109,47 +109,80 @@ def _by_flags(flags: Flags) -> Plan:
             host, port = split_host_port(listen)
             local_host, local_port = split_host_port(address)
         except ValueError as error:
-            raise _unprepared(str(error)) from None
+            raise _config_error(str(error)) from None
         public = Public(
-            # No host is every address for Consul: who wants that says 0.0.0.0.
+            # Consul binds all addresses if the host is empty; here that requires
+            # 0.0.0.0.
             host=host or LOOPBACK,
             port=port,
             service_host=local_host or LOOPBACK,
             service_port=local_port,
         )
-    _say("Public listener", f"{listen} => {address}" if public else "Disabled")
+    _print_setting(
+        "Public listener", f"{listen} => {address}" if public else "Disabled"
+    )
     return Plan(service=service, public=public, entrances=tuple(entrances))
 
 
-def _say(label: str, value: str) -> None:
+def _print_setting(label: str, value: str) -> None:
     line(f"{label:>22}: {value}")
 
 
-def _unprepared(text: str, advice: str = "") -> CommandError:
+def _config_error(text: str, advice: str = "") -> CommandError:
     return CommandError(f"==> Error preparing configuration: {text}", advice)
 
 
 PROXY = Command(
     "Usage: pyconsul connect proxy [options]\n\n"
-    "  Runs the built-in proxy of the mesh. It takes connections by mutual TLS for a\n"
-    "  service, if the intentions allow them, and leads the service to others.\n\n"
+    "  Runs the built-in service mesh proxy. It accepts the mTLS connections to a\n"
+    "  service that intentions allow, and connects the service to its upstreams.\n\n"
     "      $ pyconsul connect proxy -sidecar-for web",
     _proxy,
     (
-        Flag("listen", "HOST:PORT to take connections at, with -service."),
-        Flag("log-json", "Log JSON.", BOOL),
-        Flag("log-level", "Least level of what is logged.", words(*_LEVELS), "INFO"),
-        Flag("metrics-addr", "HOST:PORT to serve /metrics at, for Prometheus."),
-        Flag("pprof-addr", "Taken, as Consul takes it; this proxy has no profiles."),
-        Flag("proxy-id", "ID of the proxy, as the agent knows it.", SERVICE),
-        Flag("register", "Register the proxy; with -service and -listen.", BOOL),
-        Flag("register-id", "What the ID of the registered proxy ends in."),
-        Flag("service", "Name of the service, for a proxy told by flags.", SERVICE),
-        Flag("service-addr", "HOST:PORT of the service itself, with -listen."),
-        Flag("sidecar-for", "ID of the service whose sidecar to be.", SERVICE),
+        Flag(
+            "listen",
+            "Address for inbound mTLS connections, as HOST:PORT. Use with -service.",
+        ),
+        Flag("log-json", "Write logs as JSON.", BOOL),
+        Flag(
+            "log-level",
+            "Minimum log level: TRACE, DEBUG, INFO, WARN or ERR.",
+            words(*_LEVELS),
+            "INFO",
+        ),
+        Flag(
+            "metrics-addr",
+            "Address at which to serve Prometheus /metrics, as HOST:PORT.",
+        ),
+        Flag("pprof-addr", "Ignored; accepted for compatibility with Consul."),
+        Flag(
+            "proxy-id",
+            "Service ID of a proxy that is registered with the agent.",
+            SERVICE,
+        ),
+        Flag(
+            "register",
+            "Register the proxy with the agent. Requires -service and -listen.",
+            BOOL,
+        ),
+        Flag("register-id", "Suffix for the service ID of the registered proxy."),
+        Flag(
+            "service",
+            "Name of the proxied service, if the proxy is configured by flags.",
+            SERVICE,
+        ),
+        Flag(
+            "service-addr",
+            "Address of the local service, as HOST:PORT. Required with -listen.",
+        ),
+        Flag(
+            "sidecar-for",
+            "ID of the service instance whose sidecar proxy to run.",
+            SERVICE,
+        ),
         Flag(
             "upstream",
-            "NAME:[HOST:]PORT at which to lead to a service. May be repeated.",
+            "Upstream service and its local listen address, as NAME:[HOST:]PORT.",
             _UPSTREAM,
             multiple=True,
         ),

@@ -1,4 +1,4 @@
-"""Proxies registered with the agent, found by what people know of them."""
+"""Look up the sidecar proxies and gateways that are registered with the agent."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ if TYPE_CHECKING:
 
 
 def inner(record: Record, name: str) -> Record:
-    """Return an object within an object, an empty one if it is not there."""
+    """Return the nested JSON object ``record[name]``, or ``{}`` if there is none."""
     found = record.get(name)
     return found if isinstance(found, dict) else {}  # pyright: ignore[reportUnknownVariableType]
 
 
 def text(record: Record, name: str) -> str:
-    """Return a text of an object, ``""`` if it is not there."""
+    """Return the string ``record[name]``, or ``""`` if there is none."""
     found = record.get(name)
     return found if isinstance(found, str) else ""
 
 
 def services(client: AgentClient) -> dict[str, Record]:
-    """Return the agent's services by id."""
+    """Return the agent's services, keyed by service ID."""
     failing = "failed looking up sidecar proxy info"
     listed = client.get("/v1/agent/services", failing=failing).record() or {}
     return {name: inner(listed, name) for name in listed}
 
 
 def sidecar_of(client: AgentClient, service: str) -> str:
-    """Return the id of the sidecar of a service's instance."""
+    """Return the ID of the only sidecar proxy of the given service instance."""
     found = [
         name
         for name, one in services(client).items()
@@ -48,7 +48,7 @@ def sidecar_of(client: AgentClient, service: str) -> str:
 
 
 def gateway_of(client: AgentClient, kind: str) -> str:
-    """Return the id of the agent's only gateway of a kind."""
+    """Return the ID of the agent's only gateway of the given kind."""
     found = [name for name, one in services(client).items() if one.get("Kind") == kind]
     if not found:
         raise CommandError(f"No {kind} services registered with this agent")
@@ -61,5 +61,5 @@ def gateway_of(client: AgentClient, kind: str) -> str:
 
 
 def proxy(client: AgentClient, proxy_id: str, failing: str) -> Record:
-    """Return a proxy as it is to work."""
+    """Fetch a proxy's service definition and configuration from the agent."""
     return client.get(f"/v1/agent/service/{proxy_id}", failing=failing).record() or {}

@@ -1,7 +1,7 @@
-"""``pyconsul connect redirect-traffic``: connections go through a transparent proxy.
+"""``pyconsul connect redirect-traffic``: route TCP through a transparent proxy.
 
-The rules are for the kernel's firewall, which ``iptables`` sets. There is no command to
-take them away: they live as long as the network namespace.
+The command installs ``iptables`` NAT rules. No command removes them; they last as long
+as the network namespace.
 """
 
 from __future__ import annotations
@@ -25,26 +25,26 @@ _IN, _IN_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
 _OUT, _OUT_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
 _OUTBOUND_PORT = 15001
 _OPPOSITE = {"-N": "-X", "-A": "-D", "-I": "-D"}
-"""What takes back a rule or a chain."""
+"""The iptables option that undoes each option that adds a chain or rule."""
 _FAILING = "Failed to create configuration to apply traffic redirection rules"
 
 
 class Redirection:
-    """Which connections go to the proxy."""
+    """The proxy ports to redirect traffic to, and the traffic to exclude."""
 
     def __init__(self, user: str, inbound: int, outbound: int) -> None:
         self.user = user
-        """Whose connections are the proxy's own."""
+        """The UID that the proxy runs as; its connections are not redirected."""
         self.inbound = inbound
         self.outbound = outbound
         self.inbound_ports: list[str] = []
-        """Ports and networks that stay as they are, and users."""
+        """Excluded from redirection, like the three lists that follow."""
         self.outbound_ports: list[str] = []
         self.networks: list[str] = []
         self.users: list[str] = []
 
     def rules(self) -> list[list[str]]:
-        """Return the arguments of ``iptables -t nat``, in their order."""
+        """Return the ``iptables -t nat`` arguments of each rule, in order."""
         to_proxy = ["-p", "tcp", "-j", "REDIRECT", "--to-port"]
         found = [["-N", name] for name in (_IN, _IN_REDIRECT, _OUT, _OUT_REDIRECT)]
         found += [
@@ -74,7 +74,7 @@ class Redirection:
 
 def _redirect(flags: Flags) -> int:
     exactly(flags, 0)
-    redirection = _wanted(flags)
+    redirection = _from_flags(flags)
     redirection.inbound_ports += flags.many("exclude-inbound-port")
     redirection.outbound_ports += flags.many("exclude-outbound-port")
     redirection.networks += flags.many("exclude-outbound-cidr")
@@ -85,7 +85,7 @@ def _redirect(flags: Flags) -> int:
     return 0
 
 
-def _wanted(flags: Flags) -> Redirection:
+def _from_flags(flags: Flags) -> Redirection:
     user, proxy_id = flags.text("proxy-uid"), flags.text("proxy-id")
     inbound, outbound = (
         flags.number("proxy-inbound-port"),
@@ -103,11 +103,11 @@ def _wanted(flags: Flags) -> Redirection:
     if not proxy_id:
         return Redirection(user, inbound, outbound or _OUTBOUND_PORT)
     failing = f"{_FAILING}: failed to fetch proxy service from Consul Agent"
-    return _of_proxy(user, proxy(AgentClient(flags), proxy_id, failing))
+    return _from_registration(user, proxy(AgentClient(flags), proxy_id, failing))
 
 
-def _of_proxy(user: str, found: Record) -> Redirection:
-    """Return what a registered proxy needs; its own pages stay reachable."""
+def _from_registration(user: str, found: Record) -> Redirection:
+    """Build a registered proxy's redirection, excluding metrics and exposed ports."""
     if found.get("Kind") != "connect-proxy":
         raise CommandError(
             f"{_FAILING}: service {text(found, 'Service')} is not a proxy service"
@@ -115,19 +115,19 @@ def _of_proxy(user: str, found: Record) -> Redirection:
     settings = inner(found, "Proxy")
     config = inner(settings, "Config")
     outbound = inner(settings, "TransparentProxy").get("OutboundListenerPort")
-    made = Redirection(
+    result = Redirection(
         user,
         _number(config.get("bind_port")) or _number(found.get("Port")),
         _number(outbound) or _OUTBOUND_PORT,
     )
     for key in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr"):
         if port := text(config, key).rpartition(":")[2]:
-            made.inbound_ports.append(port)
+            result.inbound_ports.append(port)
     paths = cast("list[Record]", inner(settings, "Expose").get("Paths") or [])
     for path in paths:
         if port := _number(path.get("ListenerPort")):
-            made.inbound_ports.append(str(port))
-    return made
+            result.inbound_ports.append(str(port))
+    return result
 
 
 def _number(value: object) -> int:
@@ -135,16 +135,16 @@ def _number(value: object) -> int:
 
 
 def _check(redirection: Redirection) -> None:
-    """Refuse what would be taken for something else, before the first rule is set."""
+    """Validate the ports, UIDs and networks before any rule is installed."""
     import ipaddress
 
     own = str(redirection.inbound), str(redirection.outbound)
     for port in (*own, *redirection.inbound_ports, *redirection.outbound_ports):
         if not port.isdecimal() or not 0 < int(port) < 65536:
-            raise CommandError(f'{_FAILING}: "{port}" is no port')
+            raise CommandError(f'{_FAILING}: "{port}" is not a valid port')
     for user in (redirection.user, *redirection.users):
         if not user.isdecimal():
-            raise CommandError(f'{_FAILING}: "{user}" is no number of a user')
+            raise CommandError(f'{_FAILING}: "{user}" is not a numeric user ID')
     for network in redirection.networks:
         try:
             ipaddress.IPv4Network(network, strict=False)
@@ -153,7 +153,7 @@ def _check(redirection: Redirection) -> None:
 
 
 def _apply(rules: list[list[str]], namespace: str) -> None:
-    """Set the rules, all or none: half of them would cut the machine off."""
+    """Install all rules or roll back, because a partial set would block traffic."""
     before = ["nsenter", f"--net={namespace}", "--"] if namespace else []
     table = [*before, "iptables", "-t", "nat"]
     for at, rule in enumerate(rules):
@@ -163,53 +163,70 @@ def _apply(rules: list[list[str]], namespace: str) -> None:
             raise CommandError(f"Error applying traffic redirection rules: {problem}")
 
 
-def _run(words: list[str]) -> str:
-    """Run a command; return what went wrong."""
+def _run(argv: list[str]) -> str:
+    """Run a command; return an error message, or ``""`` on success."""
     import subprocess
 
     try:
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)
     except OSError as error:
-        return f"{words[0]}: {error.strerror}"
+        return f"{argv[0]}: {error.strerror}"
     if not done.returncode:
         return ""
     return (
-        f"failed to run command: {' '.join(words)}, err: exit status"
+        f"failed to run command: {' '.join(argv)}, err: exit status"
         f" {done.returncode}, output: {done.stderr.strip()}"
     )
 
 
 REDIRECT_TRAFFIC = Command(
     "Usage: pyconsul connect redirect-traffic [options]\n\n"
-    "  Has the kernel send all TCP connections of this network namespace through a\n"
-    "  transparent proxy. It needs iptables, and the right to use it.\n\n"
+    "  Installs iptables rules that redirect all TCP connections in this network\n"
+    "  namespace through a transparent proxy. It requires permission to run\n"
+    "  iptables.\n\n"
     "      $ pyconsul connect redirect-traffic -proxy-uid=1234 -proxy-id=web-proxy",
     _redirect,
     (
         Flag(
             "exclude-inbound-port",
-            "Port that is reached without the proxy; repeatable.",
+            "Inbound port to exclude from redirection.",
             multiple=True,
         ),
         Flag(
             "exclude-outbound-cidr",
-            "Network that is reached without it; repeatable.",
+            "Destination network to exclude from redirection, in CIDR notation.",
             multiple=True,
         ),
         Flag(
             "exclude-outbound-port",
-            "Port of others that is reached without it; repeatable.",
+            "Destination port to exclude from redirection.",
             multiple=True,
         ),
-        Flag("exclude-uid", "User whose connections stay; repeatable.", multiple=True),
-        Flag("netns", "Network namespace to set the rules in, by its path.", TEXT),
-        Flag("proxy-id", "The proxy; its registration has the ports."),
-        Flag("proxy-inbound-port", "Port where the proxy takes connections.", UINT),
         Flag(
-            "proxy-outbound-port",
-            "Port where it takes the application's own, else 15001.",
+            "exclude-uid",
+            "Numeric ID of a user whose outbound connections are not redirected.",
+            multiple=True,
+        ),
+        Flag(
+            "netns",
+            "Path of the network namespace in which to install the rules.",
+            TEXT,
+        ),
+        Flag(
+            "proxy-id",
+            "Service ID of the proxy. The ports are read from its registration.",
+        ),
+        Flag(
+            "proxy-inbound-port",
+            "Port on which the proxy accepts inbound connections.",
             UINT,
         ),
-        Flag("proxy-uid", "User that the proxy runs as, by number."),
+        Flag(
+            "proxy-outbound-port",
+            "Port on which the proxy accepts outbound connections. The default is "
+            "15001.",
+            UINT,
+        ),
+        Flag("proxy-uid", "Numeric ID of the user that the proxy runs as."),
     ),
 )

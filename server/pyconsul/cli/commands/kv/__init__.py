@@ -1,1 +1,1 @@
-"""``pyconsul kv``."""
+"""The ``pyconsul kv`` commands."""

@@ -1,4 +1,4 @@
-"""``pyconsul kv get``: the command with the start-up budget."""
+"""``pyconsul kv get``. Keep the imports light: its startup time is benchmarked."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ _FIELD_WIDTH = 17
 
 _FLAGS = (
     Flag("base64", "Print values in base64.", BOOL),
-    Flag("detailed", "Print all there is to know of a key.", BOOL),
-    Flag("keys", "Print names only, up to the separator.", BOOL),
-    Flag("recurse", "Print all keys that begin with the prefix given.", BOOL),
+    Flag("detailed", "Also print the key's indexes, flags and session.", BOOL),
+    Flag("keys", "Print only the key names under the prefix, up to -separator.", BOOL),
+    Flag("recurse", "Print all keys under the prefix, with their values.", BOOL),
     Flag(
         "separator",
-        "What -keys stops at; with an empty one it prints full names.",
+        "Separator at which -keys truncates names. Use an empty string for full names.",
         default="/",
         placeholder="string",
     ),
@@ -42,16 +42,16 @@ def _get(flags: Flags) -> int:
         raise CommandError("Error! Missing KEY argument")
     client = AgentClient(flags)
     if flags.switch("keys"):
-        return _names(client, key, flags)
+        return _list_keys(client, key, flags)
     if flags.switch("recurse"):
-        return _tree(client, key, flags)
-    return _one(client, key, flags)
+        return _get_prefix(client, key, flags)
+    return _get_key(client, key, flags)
 
 
-def _names(client: AgentClient, prefix: str, flags: Flags) -> int:
+def _list_keys(client: AgentClient, prefix: str, flags: Flags) -> int:
     query = {"keys": "", "separator": flags.text("separator")}
-    answer = client.get(f"/v1/kv/{prefix}", query, failing=FAILING, terse=True)
-    names = answer.texts() if answer.status == 200 else []
+    response = client.get(f"/v1/kv/{prefix}", query, failing=FAILING, terse=True)
+    names = response.texts() if response.status == 200 else []
     if wants_json(flags):
         return print_json(names)
     if not names:
@@ -61,11 +61,11 @@ def _names(client: AgentClient, prefix: str, flags: Flags) -> int:
     return 0
 
 
-def _tree(client: AgentClient, prefix: str, flags: Flags) -> int:
-    answer = client.get(
+def _get_prefix(client: AgentClient, prefix: str, flags: Flags) -> int:
+    response = client.get(
         f"/v1/kv/{prefix}", {"recurse": ""}, failing=FAILING, terse=True
     )
-    entries = answer.records() if answer.status == 200 else []
+    entries = response.records() if response.status == 200 else []
     if wants_json(flags):
         return print_json(entries)
     if not entries:
@@ -82,23 +82,27 @@ def _tree(client: AgentClient, prefix: str, flags: Flags) -> int:
     return 0
 
 
-def _one(client: AgentClient, key: str, flags: Flags) -> int:
+def _get_key(client: AgentClient, key: str, flags: Flags) -> int:
     base64, detailed = flags.switch("base64"), flags.switch("detailed")
-    query = {} if detailed or wants_json(flags) else {"raw": ""}  # raw spares the JSON
-    answer = client.get(f"/v1/kv/{key}", query, failing=FAILING, terse=True)
-    if answer.status == 404:
-        advice = f"'kv get -recurse {key}' prints the keys below." * key.endswith("/")
+    # ?raw avoids JSON decoding.
+    query = {} if detailed or wants_json(flags) else {"raw": ""}
+    response = client.get(f"/v1/kv/{key}", query, failing=FAILING, terse=True)
+    if response.status == 404:
+        advice = (
+            f"Use 'kv get -recurse {key}' to print the keys under this prefix."
+            * key.endswith("/")
+        )
         raise CommandError(f"Error! No key exists at: {key}", advice)
     if wants_json(flags):
-        return print_json(answer.records()[0])
+        return print_json(response.records()[0])
     if detailed:
-        _show(answer.records()[0], base64)
+        _show(response.records()[0], base64)
     elif base64:
         from binascii import b2a_base64
 
-        write(b2a_base64(answer.body))
+        write(b2a_base64(response.body))
     else:
-        write(answer.body + b"\n")
+        write(response.body + b"\n")
     return 0
 
 
@@ -111,7 +115,7 @@ def _show(entry: Record, base64: bool) -> None:
             line(f"{name:<{_FIELD_WIDTH}}{entry[name]}")
     value = _value(entry, base64)
     if any(mark in value for mark in (b"\t", b"\v", b"\f")):
-        # Tabs in the value make cells, as everything goes through one table.
+        # Consul prints through a tabwriter, so tabs in the value become columns.
         text = value.decode("utf-8", "surrogateescape")
         line(in_columns(f"CreateIndex\t\nValue\t{text}").partition("\n")[2])
         return
@@ -128,8 +132,8 @@ def _value(entry: Record, base64: bool) -> bytes:
 
 GET = Command(
     "Usage: pyconsul kv get [options] [KEY_OR_PREFIX]\n\n"
-    "  Prints the value of a key, followed by a newline. With -recurse or -keys the\n"
-    "  operand is a prefix, and all keys that begin with it are printed.\n\n"
+    "  Prints the value of a key, followed by a newline. With -recurse or -keys, the\n"
+    "  argument is a prefix, and all keys that begin with it are printed.\n\n"
     "      $ pyconsul kv get config/db\n"
     "      $ pyconsul kv get -recurse config/",
     _get,

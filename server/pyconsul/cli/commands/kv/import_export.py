@@ -1,4 +1,4 @@
-"""``pyconsul kv export`` and ``kv import``: trees of keys as text."""
+"""``pyconsul kv export`` and ``kv import``: dump and load KV trees."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def _export(flags: Flags) -> int:
     if len(operands) > 1:
         raise CommandError(f"Too many arguments (expected 1, got {len(operands)})")
     prefix = (operands[0] if operands else "").removeprefix("/")
-    answer = AgentClient(flags).get(
+    response = AgentClient(flags).get(
         f"/v1/kv/{prefix}", {"recurse": ""}, failing=FAILING, terse=True
     )
-    entries = answer.records() if answer.status == 200 else []
+    entries = response.records() if response.status == 200 else []
     exported = [
         {
             "key": entry["Key"],
@@ -36,7 +36,9 @@ def _export(flags: Flags) -> int:
     return print_json(exported, "\t")
 
 
-_IMPORT_FLAGS = (Flag("prefix", "Put this and a slash before every key.", KEY),)
+_IMPORT_FLAGS = (
+    Flag("prefix", "Prefix to add to every key, followed by a slash.", KEY),
+)
 
 
 def _import(flags: Flags) -> int:
@@ -69,9 +71,9 @@ def _import(flags: Flags) -> int:
 
 
 def _joined(prefix: str, key: str) -> str:
-    """Join as paths are: without empty, ``.`` and ``..`` elements.
+    """Join a prefix and a key like a path, resolving empty, ``.`` and ``..`` parts.
 
-    Without a prefix the key stays as it is, so that an export can be imported.
+    Without a prefix, the key is unchanged, so that an export can be imported exactly.
     """
     if not prefix:
         return key
@@ -86,7 +88,7 @@ def _joined(prefix: str, key: str) -> str:
 
 EXPORT = Command(
     "Usage: pyconsul kv export [options] [PREFIX]\n\n"
-    "  Prints all keys that begin with the prefix as JSON, values in base64.",
+    "  Prints all keys under the prefix as JSON, with base64-encoded values.",
     _export,
     server=True,
     namespaced=True,
@@ -94,9 +96,9 @@ EXPORT = Command(
 )
 IMPORT = Command(
     "Usage: pyconsul kv import [options] DATA\n\n"
-    "  Writes the keys of an export, or of a plain map in JSON or YAML, whose inner\n"
-    "  maps are folders. DATA is the text, @ and the name of a file, or - for what\n"
-    "  comes from standard input.\n\n"
+    "  Imports keys from the output of 'kv export', or from a JSON or YAML map in\n"
+    "  which nested maps become key prefixes. DATA is a string, @FILE, or - for\n"
+    "  standard input.\n\n"
     "      $ pyconsul kv import @backup.json\n"
     "      $ pyconsul kv import -prefix=app @settings.yaml",
     _import,

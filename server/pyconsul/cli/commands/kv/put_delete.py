@@ -17,13 +17,29 @@ if TYPE_CHECKING:
 
 
 _PUT_FLAGS = (
-    Flag("acquire", "Acquire the key for -session, if nobody holds it.", BOOL),
-    Flag("base64", "DATA is in base64.", BOOL),
-    Flag("cas", "Write only if the key is still at -modify-index.", BOOL),
-    Flag("flags", "Number to keep with the key.", UINT),
-    Flag("modify-index", "Index for -cas; 0 means that there is no such key.", UINT),
-    Flag("release", "Release the key, which -session holds.", BOOL),
-    Flag("session", "Session that acquires or releases the key."),
+    Flag(
+        "acquire",
+        "Acquire a lock on the key for -session, unless another session holds it.",
+        BOOL,
+    ),
+    Flag("base64", "Decode DATA from base64.", BOOL),
+    Flag(
+        "cas",
+        "Check-and-set: write only if the key's ModifyIndex equals -modify-index.",
+        BOOL,
+    ),
+    Flag(
+        "flags",
+        "Unsigned integer to store with the key, for use by applications.",
+        UINT,
+    ),
+    Flag(
+        "modify-index",
+        "Expected ModifyIndex for -cas. 0 means that the key must not exist.",
+        UINT,
+    ),
+    Flag("release", "Release the lock that -session holds on the key.", BOOL),
+    Flag("session", "ID of the session for -acquire or -release."),
 )
 
 
@@ -57,34 +73,34 @@ def _put(flags: Flags) -> int:
     if flags.switch("cas"):
         query["cas"] = str(index)
         done = f"Success! Data written to: {key}"
-        refused = f"Did not write to {key}: CAS failed"
+        failure = f"Did not write to {key}: CAS failed"
         if not index:
-            refused = (
+            failure = (
                 f"Did not write to {key}: CAS performed with index=0 "
                 "and key already exists."
             )
     elif acquire:
         query["acquire"] = session
-        done, refused = f"Success! Lock acquired on: {key}", "Did not acquire lock"
+        done, failure = f"Success! Lock acquired on: {key}", "Did not acquire lock"
     elif release:
         query["release"] = session
-        done, refused = f"Success! Lock released on: {key}", "Did not release lock"
+        done, failure = f"Success! Lock released on: {key}", "Did not release lock"
     else:
         done = f"Success! Data written to: {key}"
-        refused = f"Failed writing data: {key} was not written"
+        failure = f"Failed writing data: {key} was not written"
     client = AgentClient(flags)
     failing = "Error! Failed writing data"
     if flags.switch("cas"):
         failing = f"Error! Did not write to {key}"
-    answer = client.put(f"/v1/kv/{key}", query, value, failing=failing)
-    if answer.body.strip() != b"true":
-        raise CommandError(f"Error! {refused}")
+    response = client.put(f"/v1/kv/{key}", query, value, failing=failing)
+    if response.body.strip() != b"true":
+        raise CommandError(f"Error! {failure}")
     line(done)
     return 0
 
 
 def read_data(operand: str) -> bytes:
-    """Return what an operand stands for: ``@file``, ``-`` for stdin, or itself."""
+    """Return an argument's bytes: a literal, ``@file`` contents, or stdin for ``-``."""
     if operand.startswith("@"):
         return read_file(operand[1:], "Error! Failed to read file: ")
     if operand == "-":
@@ -105,9 +121,15 @@ def _data(operand: str, base64: bool) -> bytes:
 
 
 _DELETE_FLAGS = (
-    Flag("cas", "Delete only if the key is still at -modify-index.", BOOL),
-    Flag("modify-index", "Index for -cas, above 0.", UINT),
-    Flag("recurse", "Delete all keys that begin with the prefix given.", BOOL),
+    Flag(
+        "cas",
+        "Check-and-set: delete only if the key's ModifyIndex equals -modify-index.",
+        BOOL,
+    ),
+    Flag(
+        "modify-index", "Expected ModifyIndex for -cas. Must be greater than 0.", UINT
+    ),
+    Flag("recurse", "Delete all keys under the prefix.", BOOL),
 )
 
 
@@ -134,8 +156,8 @@ def _delete(flags: Flags) -> int:
     failing = f"Error deleting key {key}"
     if recurse or cas:
         failing = f"Error! Did not delete {'prefix' if recurse else 'key'} {key}"
-    answer = AgentClient(flags).delete(f"/v1/kv/{key}", query, failing=failing)
-    if answer.body.strip() != b"true":
+    response = AgentClient(flags).delete(f"/v1/kv/{key}", query, failing=failing)
+    if response.body.strip() != b"true":
         raise CommandError(f"{failing}: CAS failed")
     what = "keys with prefix" if recurse else "key"
     line(f"Success! Deleted {what}: {key}")
@@ -144,8 +166,8 @@ def _delete(flags: Flags) -> int:
 
 PUT = Command(
     "Usage: pyconsul kv put [options] KEY [DATA]\n\n"
-    "  Writes a key. DATA is the value, @ and the name of a file, or - for what comes\n"
-    "  from standard input; without it the value is empty.\n\n"
+    "  Writes a key. DATA is the value, @FILE, or - for standard input. Without DATA,\n"
+    "  the value is empty.\n\n"
     "      $ pyconsul kv put config/db/port 5432\n"
     "      $ pyconsul kv put -cas -modify-index=123 config/db/port 5433",
     _put,
@@ -156,8 +178,8 @@ PUT = Command(
 )
 DELETE = Command(
     "Usage: pyconsul kv delete [options] KEY_OR_PREFIX\n\n"
-    "  Deletes a key, or with -recurse all keys that begin with the prefix. It is no\n"
-    "  error if there is none.",
+    "  Deletes a key, or all keys under a prefix with -recurse. It is not an error if\n"
+    "  no key exists.",
     _delete,
     _DELETE_FLAGS,
     server=True,

@@ -1,1 +1,1 @@
-"""``pyconsul operator``."""
+"""The ``pyconsul operator`` commands."""

@@ -1,4 +1,4 @@
-"""``operator area``: pairs of datacenters that are joined without the WAN."""
+"""``pyconsul operator area``: federate pairs of datacenters without WAN gossip."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 _AREAS = "/v1/operator/area"
 _NONE = "(none)"
 
-_PEER = Flag("peer-datacenter", "Name of the other datacenter.", DATACENTER)
-_TLS = Flag("use-tls", "Use TLS between the servers of the area.", explained(BOOL))
-_WHICH = (Flag("id", "ID of the area."), _PEER)
+_PEER = Flag("peer-datacenter", "Name of the peer datacenter.", DATACENTER)
+_TLS = Flag("use-tls", "Use TLS between the area's servers.", explained(BOOL))
+_SELECTOR_FLAGS = (Flag("id", "ID of the area."), _PEER)
 
 
 def _all(client: AgentClient) -> list[Record]:
     return client.get(_AREAS, failing="Error listing areas").records()
 
 
-def _chosen(client: AgentClient, flags: Flags) -> Record:
-    """Return the area that ``-id`` or ``-peer-datacenter`` names."""
+def _selected_area(client: AgentClient, flags: Flags) -> Record:
+    """Return the network area selected by ``-id`` or ``-peer-datacenter``."""
     area_id, peer = flags.text("id"), flags.text("peer-datacenter")
     if bool(area_id) == bool(peer):
-        raise CommandError("Give either -id or -peer-datacenter")
+        raise CommandError("Specify either -id or -peer-datacenter")
     for area in _all(client):
         if area_id == area["ID"] or peer == area["PeerDatacenter"]:
             return area
@@ -51,8 +51,8 @@ def _create(flags: Flags) -> int:
     }
     body = json.dumps(area).encode()
     failing = "Error creating area"
-    answer = AgentClient(flags).send("POST", _AREAS, {}, body, failing=failing)
-    area_id = (answer.record() or {}).get("ID")
+    response = AgentClient(flags).send("POST", _AREAS, {}, body, failing=failing)
+    area_id = (response.record() or {}).get("ID")
     line(f'Created area "{area_id}" with peer datacenter "{peer}"!')
     return 0
 
@@ -79,7 +79,7 @@ def _join(flags: Flags) -> int:
     if not flags.operands:
         raise CommandError("At least one address to join must be given")
     client = AgentClient(flags)
-    path = f"{_AREAS}/{_chosen(client, flags)['ID']}/join"
+    path = f"{_AREAS}/{_selected_area(client, flags)['ID']}/join"
     body = json.dumps(flags.operands).encode()
     found = client.put(path, {}, body, failing="Error joining area").records()
     rows = [("Address", "Joined", "Error")]
@@ -96,7 +96,7 @@ def _join(flags: Flags) -> int:
 def _members(flags: Flags) -> int:
     client = AgentClient(flags)
     chosen = flags.text("id") or flags.text("peer-datacenter")
-    areas = [_chosen(client, flags)] if chosen else _all(client)
+    areas = [_selected_area(client, flags)] if chosen else _all(client)
     members: list[Record] = []
     for area in areas:
         path = f"{_AREAS}/{area['ID']}/members"
@@ -113,7 +113,7 @@ def _row(member: Record) -> tuple[str, ...]:
     from pyconsul.types.durations import format_duration
     from pyconsul_client.formats.host_port import join_host_port
 
-    trip = cast("int", member["RTT"])
+    rtt = cast("int", member["RTT"])
     return (
         str(member["Area"]),
         str(member["Name"]),
@@ -122,15 +122,15 @@ def _row(member: Record) -> tuple[str, ...]:
         str(member["Build"]),
         str(member["Protocol"]),
         str(member["Datacenter"]),
-        "unknown" if trip < 0 else format_duration(trip),
+        "unknown" if rtt < 0 else format_duration(rtt),
     )
 
 
 def _update(flags: Flags) -> int:
     if "use-tls" not in flags.given:
-        raise CommandError("Give -use-tls=true or -use-tls=false")
+        raise CommandError("Specify -use-tls=true or -use-tls=false")
     client = AgentClient(flags)
-    area_id = _chosen(client, flags)["ID"]
+    area_id = _selected_area(client, flags)["ID"]
     body = json.dumps({"UseTLS": flags.switch("use-tls")}).encode()
     client.put(f"{_AREAS}/{area_id}", {}, body, failing="Error updating area")
     line(f'Updated area "{area_id}"')
@@ -139,7 +139,7 @@ def _update(flags: Flags) -> int:
 
 def _delete(flags: Flags) -> int:
     client = AgentClient(flags)
-    area_id = _chosen(client, flags)["ID"]
+    area_id = _selected_area(client, flags)["ID"]
     client.delete(f"{_AREAS}/{area_id}", {}, failing="Error deleting area")
     line(f'Deleted area "{area_id}"!')
     return 0
@@ -147,15 +147,15 @@ def _delete(flags: Flags) -> int:
 
 CREATE = Command(
     "Usage: pyconsul operator area create [options]\n\n"
-    "  Creates a network area with another datacenter, which has to create one,\n"
-    "  too. Their servers are then joined by operator area join.\n\n"
+    "  Creates a network area with a peer datacenter. Create a matching area in the\n"
+    "  peer, then connect the servers with 'operator area join'.\n\n"
     "      $ pyconsul operator area create -peer-datacenter=dc2",
     _create,
     (
         _PEER,
         Flag(
             "retry-join",
-            "Address of a server there, tried until one was joined. May be repeated.",
+            "Address of a server in the peer datacenter, retried until a join succeeds.",
             multiple=True,
         ),
         _TLS,
@@ -170,19 +170,19 @@ LIST = Command(
 )
 JOIN = Command(
     "Usage: pyconsul operator area join [options] ADDRESS...\n\n"
-    "  Joins servers of the other datacenter, by the address of their RPC port.\n\n"
+    "  Joins the peer datacenter's servers at the given RPC addresses.\n\n"
     "      $ pyconsul operator area join -peer-datacenter=dc2 10.1.2.3",
     _join,
-    _WHICH,
+    _SELECTOR_FLAGS,
     operand=TEXT,
     server=True,
     listing=True,
 )
 MEMBERS = Command(
     "Usage: pyconsul operator area members [options]\n\n"
-    "  Prints the servers of one network area, or of all.",
+    "  Prints the servers in one network area, or in all areas.",
     _members,
-    _WHICH,
+    _SELECTOR_FLAGS,
     server=True,
     listing=True,
 )
@@ -190,14 +190,14 @@ UPDATE = Command(
     "Usage: pyconsul operator area update [options]\n\n"
     "  Changes whether a network area uses TLS.",
     _update,
-    (*_WHICH, _TLS),
+    (*_SELECTOR_FLAGS, _TLS),
     server=True,
 )
 DELETE = Command(
     "Usage: pyconsul operator area delete [options]\n\n"
-    "  Leaves a network area, and deletes it here. The other datacenter keeps its\n"
-    "  own record until that is deleted there.",
+    "  Leaves a network area and deletes it in this datacenter. The peer datacenter's\n"
+    "  area must be deleted separately.",
     _delete,
-    _WHICH,
+    _SELECTOR_FLAGS,
     server=True,
 )

@@ -1,4 +1,4 @@
-"""``operator``: the Raft peers, and autopilot."""
+"""``pyconsul operator``: Raft peers, autopilot and replication status."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _MAX = (1 << 63) - 1
 
 
 def _list_peers(flags: Flags) -> int:
-    answer = AgentClient(flags).get(
+    response = AgentClient(flags).get(
         _PEERS, failing="Error getting peers: Failed to retrieve raft configuration"
     )
-    found = (answer.record() or {}).get("Servers")
+    found = (response.record() or {}).get("Servers")
     servers = cast("list[Record] | None", found) or []
     if wants_json(flags):
         return print_json(servers)
@@ -51,7 +51,7 @@ def _list_peers(flags: Flags) -> int:
 
 
 def _text(value: object) -> str:
-    """Return a value as Go prints it."""
+    """Format a value as Go does, with lowercase booleans."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -76,15 +76,20 @@ def _remove_peer(flags: Flags) -> int:
     return 0
 
 
-_TRANSFER_FLAGS = (Flag("id", "ID of the server that is to lead; else any voter."),)
+_TRANSFER_FLAGS = (
+    Flag(
+        "id",
+        "ID of the server to transfer leadership to. By default, any voter is chosen.",
+    ),
+)
 
 
 def _transfer_leader(flags: Flags) -> int:
     server_id = flags.text("id")
     failing = "Error transferring leadership"
     query = {"id": server_id} if server_id else {}
-    answer = AgentClient(flags).send("POST", _TRANSFER, query, b"", failing=failing)
-    if (answer.record() or {}).get("Success") is not True:
+    response = AgentClient(flags).send("POST", _TRANSFER, query, b"", failing=failing)
+    if (response.record() or {}).get("Success") is not True:
         raise CommandError(f"{failing}: the leader has not changed")
     line("Success")
     return 0
@@ -121,28 +126,42 @@ _SETTINGS = {
 
 
 _CONFIG_FLAGS = (
-    Flag("cleanup-dead-servers", "Remove servers that have failed.", explained(BOOL)),
+    Flag(
+        "cleanup-dead-servers", "Remove failed servers automatically.", explained(BOOL)
+    ),
     Flag(
         "last-contact-threshold",
-        "How long a healthy server may be silent.",
+        "Maximum time without leader contact before a server is unhealthy.",
         explained(DURATION),
     ),
     Flag(
         "max-trailing-logs",
-        "How many log entries a healthy server may be behind.",
+        "Maximum number of log entries that a healthy server can trail the leader by.",
         explained(UINT),
     ),
-    Flag("min-quorum", "How many voters always stay.", explained(UINT)),
+    Flag(
+        "min-quorum",
+        "Minimum number of voters to keep when removing failed servers.",
+        explained(UINT),
+    ),
     Flag(
         "server-stabilization-time",
-        "How long a newcomer must be healthy to vote.",
+        "Time that a new server must be healthy before it becomes a voter.",
         explained(DURATION),
     ),
-    Flag("redundancy-zone-tag", "Node meta key of a server's zone."),
     Flag(
-        "disable-upgrade-migration", "Do not migrate to new versions.", explained(BOOL)
+        "redundancy-zone-tag",
+        "Node metadata key that contains a server's redundancy zone.",
     ),
-    Flag("upgrade-version-tag", "Node meta key of a server's version."),
+    Flag(
+        "disable-upgrade-migration",
+        "Disable automatic upgrade migration to servers with a newer version.",
+        explained(BOOL),
+    ),
+    Flag(
+        "upgrade-version-tag",
+        "Node metadata key that contains a server's version, for upgrade migration.",
+    ),
 )
 
 
@@ -153,13 +172,13 @@ def _set_config(flags: Flags) -> int:
     for flag, name in _SETTINGS.items():
         if flag in flags.given:
             value = flags.value(flag)
-            # Durations are read in seconds, and travel in nanoseconds.
+            # Duration flags are parsed to seconds, but the API expects nanoseconds.
             config[name] = round(value * 1e9) if isinstance(value, float) else value
     query = {"cas": str(config.get("ModifyIndex", 0))}
     body = json.dumps(config).encode()
     failing = "Error setting Autopilot configuration"
-    answer = client.put(_CONFIG, query, body, failing=failing)
-    if answer.body.strip() != b"true":
+    response = client.put(_CONFIG, query, body, failing=failing)
+    if response.body.strip() != b"true":
         raise CommandError(
             "Configuration could not be atomically updated, please try again"
         )
@@ -219,17 +238,17 @@ def _show_server(server: Record) -> None:
 
 
 def _replication(flags: Flags) -> int:
-    failing = "Error querying the replication"
+    failing = "Error querying replication status"
     found = AgentClient(flags).get(_REPLICATION, failing=failing).record() or {}
     if wants_json(flags):
         return print_json(found)
     primary = str(found.get("PrimaryDatacenter"))
-    copies = cast("list[Record] | None", found.get("Copies")) or []
-    if not copies:
-        line(f"{primary} is the primary datacenter: it copies from no other")
+    statuses = cast("list[Record] | None", found.get("Copies")) or []
+    if not statuses:
+        line(f"{primary} is the primary datacenter: it does not replicate from another")
         return 0
     rows = [("Copy", "From", "State", "Since", "Index", "Error")]
-    for one in copies:
+    for one in statuses:
         state = "up to date" if one.get("UpToDate") else "behind"
         name, since, error = (str(one.get(at)) for at in ("Name", "Since", "Error"))
         rows.append((name, primary, state, since, str(one.get("Index")), error))
@@ -246,44 +265,44 @@ LIST_PEERS = Command(
 )
 REMOVE_PEER = Command(
     "Usage: pyconsul operator raft remove-peer [options]\n\n"
-    "  Removes a server from the Raft configuration, such as one that is gone for\n"
-    "  good and that autopilot has not removed.",
+    "  Removes a server from the Raft configuration. Use it for a server that has\n"
+    "  failed permanently and that autopilot has not removed.",
     _remove_peer,
     _PEER_FLAGS,
     server=True,
 )
 TRANSFER_LEADER = Command(
     "Usage: pyconsul operator raft transfer-leader [options]\n\n"
-    "  Makes another server lead, such as before work on the one that leads.",
+    "  Transfers leadership to another server, for example before maintenance.",
     _transfer_leader,
     _TRANSFER_FLAGS,
     server=True,
 )
 GET_CONFIG = Command(
     "Usage: pyconsul operator autopilot get-config [options]\n\n"
-    "  Prints the settings of autopilot.",
+    "  Prints the autopilot configuration.",
     _get_config,
     server=True,
     listing=True,
 )
 SET_CONFIG = Command(
     "Usage: pyconsul operator autopilot set-config [options]\n\n"
-    "  Changes the settings of autopilot that are given.",
+    "  Updates the specified autopilot settings and leaves the others unchanged.",
     _set_config,
     _CONFIG_FLAGS,
     server=True,
 )
 STATE = Command(
     "Usage: pyconsul operator autopilot state [options]\n\n"
-    "  Prints what autopilot knows of the servers.",
+    "  Prints the health and status of each server, as tracked by autopilot.",
     _state,
     server=True,
     listing=True,
 )
 REPLICATION = Command(
     "Usage: pyconsul operator replication [options]\n\n"
-    "  Prints how far the datacenter's copies of what the primary datacenter owns\n"
-    "  are, since when, and why one is behind.",
+    "  Prints the status of replication from the primary datacenter for each type of\n"
+    "  data: whether it is up to date, since when, and the last error.",
     _replication,
     server=True,
     listing=True,

@@ -1,4 +1,4 @@
-"""``operator usage``: how many services and instances the datacenters have."""
+"""``pyconsul operator usage``: count the services and instances per datacenter."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ _PATH = "/v1/operator/usage"
 
 
 _FLAGS = (
-    Flag("all-datacenters", "Count in all datacenters, not in one only.", BOOL),
-    Flag("billable", "Print billable services only.", BOOL),
-    Flag("connect", "Print instances of the mesh only.", BOOL),
+    Flag("all-datacenters", "Include all datacenters.", BOOL),
+    Flag("billable", "Print only the billable services.", BOOL),
+    Flag("connect", "Print only the service mesh instances.", BOOL),
 )
 
 
 def _instances(flags: Flags) -> int:
     exactly(flags, 0)
-    everywhere = flags.switch("all-datacenters")
-    query = {"global": ""} if everywhere else {}
+    all_datacenters = flags.switch("all-datacenters")
+    query = {"global": ""} if all_datacenters else {}
     failing = "Error fetching usage information"
-    answer = AgentClient(flags).get(_PATH, query, failing=failing)
-    found = cast("dict[str, Record]", (answer.record() or {}).get("Usage") or {})
+    response = AgentClient(flags).get(_PATH, query, failing=failing)
+    found = cast("dict[str, Record]", (response.record() or {}).get("Usage") or {})
     if wants_json(flags):
         return print_json(found)
     billable, mesh = flags.switch("billable"), flags.switch("connect")
@@ -40,12 +40,12 @@ def _instances(flags: Flags) -> int:
         line(f"Billable Service Instances Total: {total}")
         line("")
         line("Billable Services")
-        _print(everywhere, _billable(found, total))
+        _print(all_datacenters, _billable(found, total))
     if both:
         line("")
     if mesh or both:
         line("Connect Services")
-        _print(everywhere, _mesh(found))
+        _print(all_datacenters, _mesh(found))
     return 0
 
 
@@ -71,9 +71,9 @@ def _mesh(found: dict[str, Record]) -> list[tuple[str, ...]]:
     return rows
 
 
-def _print(everywhere: bool, rows: list[tuple[str, ...]]) -> None:
-    """Print rows; of one datacenter neither its name nor a sum."""
-    table(rows if everywhere else [row[1:] for row in rows[:-1]])
+def _print(all_datacenters: bool, rows: list[tuple[str, ...]]) -> None:
+    """Print a table; for a single datacenter, omit the name column and the total."""
+    table(rows if all_datacenters else [row[1:] for row in rows[:-1]])
 
 
 def _billed(counts: Record) -> int:
@@ -87,9 +87,9 @@ def _number(counts: Record, name: str) -> int:
 
 INSTANCES = Command(
     "Usage: pyconsul operator usage instances [options]\n\n"
-    "  Prints how many services and instances there are, and how many of those are\n"
-    "  proxies and gateways. Billable is the word of Consul's licences: all instances\n"
-    "  but those and the servers.",
+    "  Prints the number of services and instances, and how many instances are\n"
+    "  proxies or gateways. Billable instances, a term from Consul's licensing,\n"
+    "  are all instances except proxies, gateways and the servers.",
     _instances,
     _FLAGS,
     server=True,

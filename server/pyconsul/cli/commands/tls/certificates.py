@@ -1,6 +1,6 @@
-"""X.509 for ``pyconsul tls``: an authority for agents, and what it signs.
+"""Generate the X.509 CA and agent certificates for ``pyconsul tls``.
 
-Names and extensions are those of Consul's own command.
+Subject names and extensions match those that ``consul tls`` generates.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _USAGES = {
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A certificate and its private key, both as PEM."""
+    """A certificate and its private key, both PEM-encoded."""
 
     certificate: bytes
     key: bytes
@@ -39,7 +39,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """A certificate authority that can sign."""
+    """A CA certificate together with its private signing key."""
 
     certificate: x509.Certificate
     key: PrivateKey
@@ -53,9 +53,9 @@ def make_authority(
     cluster_id: str = "",
     constraints: Sequence[str] = (),
 ) -> Pair:
-    """Return a new authority; it signs for ``constraints`` only, if there are any.
+    """Generate a self-signed CA, limited to the DNS names in ``constraints`` if any.
 
-    Raises ``ValueError`` for names that no certificate can hold.
+    Raises ``ValueError`` for a name that is not valid in a certificate.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     serial = randbits(_SERIAL_BITS)
@@ -86,11 +86,11 @@ def make_authority(
 
 
 def read_authority(certificate: bytes, key: bytes) -> Authority:
-    """Return the authority of two PEM texts; raises ``ValueError``."""
+    """Load a CA from its PEM certificate and key; raise ``ValueError`` if invalid."""
     found = x509.load_pem_x509_certificate(certificate)
     private = read_key(key.decode("ascii", "replace"))
     if private.public_key() != found.public_key():
-        raise ValueError("the key is not that of the certificate")
+        raise ValueError("the key does not match the certificate")
     return Authority(found, private)
 
 
@@ -105,15 +105,15 @@ def make_certificate(
     dns_names: Sequence[str] = (),
     addresses: Sequence[str] = (),
 ) -> Pair:
-    """Return a certificate of ``kind`` server, client or cli, for an agent.
+    """Issue a certificate of the given ``kind``: server, client or cli.
 
-    Raises ``ValueError`` for names and addresses that are none, and for what nobody
-    would believe this authority.
+    Raises ``ValueError`` if a name or address is invalid, if the CA has expired, or if
+    its name constraints exclude one of the names.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     name = f"{kind}.{datacenter}.{domain}"
     names = [name, *([f"{node}.{name}"] if node else []), "localhost", *dns_names]
-    _check_signs(authority.certificate, names)
+    _check_can_sign(authority.certificate, names)
     own = [] if kind == "cli" else [_LOOPBACK]
     alternatives: list[x509.GeneralName] = [x509.DNSName(one) for one in names]
     alternatives += [
@@ -141,24 +141,26 @@ def make_certificate(
     return _pair(builder.sign(authority.key, hashes.SHA256()), key)
 
 
-def _check_signs(authority: x509.Certificate, names: Sequence[str]) -> None:
-    """Raise ``ValueError`` unless an authority may sign for these names today."""
+def _check_can_sign(authority: x509.Certificate, names: Sequence[str]) -> None:
+    """Raise ``ValueError`` unless the CA is unexpired and can sign for these names."""
     end = authority.not_valid_after_utc
     if end < datetime.now(UTC):
-        raise ValueError(f"the authority has ended, on {end:%Y-%m-%d}")
+        raise ValueError(f"the CA certificate expired on {end:%Y-%m-%d}")
     try:
         limits = authority.extensions.get_extension_for_class(x509.NameConstraints)
         permitted = limits.value.permitted_subtrees or ()
     except x509.ExtensionNotFound:
         permitted = ()
     allowed = [one.value for one in permitted if isinstance(one, x509.DNSName)]
-    ends = tuple(f".{one.lstrip('.').lower()}" for one in allowed)
+    suffixes = tuple(f".{one.lstrip('.').lower()}" for one in allowed)
     for name in names:
         if not all(name.split(".")):
-            raise ValueError(f'"{name}" is no DNS name')
-        if ends and not f".{name.lower()}".endswith(ends):
+            raise ValueError(f'"{name}" is not a valid DNS name')
+        if suffixes and not f".{name.lower()}".endswith(suffixes):
             known = ", ".join(allowed)
-            raise ValueError(f'the authority signs for {known}, not for "{name}"')
+            raise ValueError(
+                f'the name constraints of the CA allow {known}, but not "{name}"'
+            )
 
 
 def _name(common_name: str) -> x509.Name:
@@ -181,7 +183,7 @@ def _builder(
     try:
         until = now + timedelta(days=days)
     except OverflowError:
-        raise ValueError(f"{days} days are too many") from None
+        raise ValueError(f"a validity of {days} days is too long") from None
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

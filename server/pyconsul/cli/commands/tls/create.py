@@ -1,7 +1,7 @@
-"""``pyconsul tls``: files of a certificate authority and of certificates.
+"""``pyconsul tls``: create CA and certificate files.
 
-They are written into the working directory; private keys can be read by their
-owner only, and no file is ever replaced.
+The files are written to the working directory. Private keys are readable only by their
+owner, and existing files are never overwritten.
 """
 
 from __future__ import annotations
@@ -33,16 +33,20 @@ _SERVER_WARNING = (
 _CA_FLAGS = (
     Flag(
         "additional-name-constraint",
-        "One more name the authority may sign for, with -name-constraint; repeatable.",
+        "Additional DNS name that the CA can sign for. Use with -name-constraint.",
         multiple=True,
     ),
-    Flag("cluster-id", "Cluster to name in the certificate, as a SPIFFE ID."),
-    Flag("common-name", "Common name of the authority.", default=_COMMON_NAME),
-    Flag("days", "How many days the authority is valid.", INT, 1825),
-    Flag("domain", "Domain of the cluster; begins the file names.", default="consul"),
+    Flag("cluster-id", "Cluster ID to include in the certificate as a SPIFFE ID."),
+    Flag("common-name", "Common name of the CA.", default=_COMMON_NAME),
+    Flag("days", "Validity of the CA certificate, in days.", INT, 1825),
+    Flag(
+        "domain",
+        "DNS domain of the cluster, also used as the file name prefix.",
+        default="consul",
+    ),
     Flag(
         "name-constraint",
-        "Let the authority sign for the domain and localhost only.",
+        "Restrict the CA to signing for the domain and localhost.",
         BOOL,
     ),
 )
@@ -62,7 +66,7 @@ def _create_ca(flags: Flags) -> int:
         more = flags.many("additional-name-constraint")
         constraints = [*more, "localhost", domain]
     try:
-        made = make_authority(
+        pair = make_authority(
             domain,
             _days(flags),
             common_name=flags.text("common-name"),
@@ -71,7 +75,7 @@ def _create_ca(flags: Flags) -> int:
         )
     except ValueError as error:
         raise CommandError(f"Error creating CA: {error}") from None
-    _save(made, certificate, key)
+    _save(pair, certificate, key)
     return 0
 
 
@@ -83,22 +87,30 @@ def _days(flags: Flags) -> int:
 
 
 _CERT_FLAGS = (
-    Flag("additional-dnsname", "One more DNS name; repeatable.", multiple=True),
-    Flag("additional-ipaddress", "One more IP address; repeatable.", multiple=True),
-    Flag("ca", "File with the authority.", FILE, default="#DOMAIN#-agent-ca.pem"),
-    Flag("cli", "Make a certificate for the command line.", BOOL),
-    Flag("client", "Make a certificate for a client agent.", BOOL),
-    Flag("days", "How many days the certificate is valid.", INT, 365),
+    Flag(
+        "additional-dnsname",
+        "Additional DNS name to include in the certificate.",
+        multiple=True,
+    ),
+    Flag(
+        "additional-ipaddress",
+        "Additional IP address to include in the certificate.",
+        multiple=True,
+    ),
+    Flag("ca", "CA certificate file.", FILE, default="#DOMAIN#-agent-ca.pem"),
+    Flag("cli", "Create a certificate for the CLI.", BOOL),
+    Flag("client", "Create a certificate for a client agent.", BOOL),
+    Flag("days", "Validity of the certificate, in days.", INT, 365),
     Flag("dc", "Datacenter of the agent.", default="dc1"),
-    Flag("domain", "Domain of the cluster.", default="consul"),
+    Flag("domain", "DNS domain of the cluster.", default="consul"),
     Flag(
         "key",
-        "File with the authority's key.",
+        "CA private key file.",
         FILE,
         default="#DOMAIN#-agent-ca-key.pem",
     ),
-    Flag("node", "Name of the server, to have it in the certificate."),
-    Flag("server", "Make a certificate for a server.", BOOL),
+    Flag("node", "Node name to include in the certificate. Requires -server."),
+    Flag("server", "Create a certificate for a server.", BOOL),
 )
 
 
@@ -115,12 +127,12 @@ def _create_cert(flags: Flags) -> int:
     domain = flags.text("domain")
     ca = flags.text("ca").replace("#DOMAIN#", domain)
     ca_key = flags.text("key").replace("#DOMAIN#", domain)
-    authority = _authority(ca, ca_key)
+    authority = _load_ca(ca, ca_key)
     if kind == "server":
         line(_SERVER_WARNING)
     line(f"==> Using {ca} and {ca_key}")
     try:
-        made = make_certificate(
+        pair = make_certificate(
             authority,
             kind,
             flags.text("dc"),
@@ -132,11 +144,11 @@ def _create_cert(flags: Flags) -> int:
         )
     except ValueError as error:
         raise CommandError(f"Error creating certificate: {error}") from None
-    _save(made, *_free_names(f"{flags.text('dc')}-{kind}-{domain}"))
+    _save(pair, *_free_names(f"{flags.text('dc')}-{kind}-{domain}"))
     return 0
 
 
-def _authority(certificate: str, key: str) -> Authority:
+def _load_ca(certificate: str, key: str) -> Authority:
     from .certificates import read_authority
 
     text = _read(certificate, "Error reading CA")
@@ -157,7 +169,7 @@ def _read(path: str, failing: str) -> bytes:
 
 
 def _free_names(stem: str) -> tuple[str, str]:
-    """Return the first pair of file names of which neither is taken."""
+    """Return the first numbered certificate and key file names that are both unused."""
     number = 0
     while True:
         names = (f"{stem}-{number}.pem", f"{stem}-{number}-key.pem")
@@ -166,14 +178,14 @@ def _free_names(stem: str) -> tuple[str, str]:
         number += 1
 
 
-def _save(made: Pair, certificate: str, key: str) -> None:
-    _write(certificate, made.certificate, 0o644)
-    _write(key, made.key, 0o600)
+def _save(pair: Pair, certificate: str, key: str) -> None:
+    _write(certificate, pair.certificate, 0o644)
+    _write(key, pair.key, 0o600)
 
 
 def _write(path: str, data: bytes, mode: int) -> None:
     try:
-        # Never open to others, not for a moment, and never another's file.
+        # Set the mode at creation so that a key is never exposed, and never overwrite.
         number = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(number, "wb") as file:
             file.write(data)
@@ -185,16 +197,16 @@ def _write(path: str, data: bytes, mode: int) -> None:
 
 CA_CREATE = Command(
     "Usage: pyconsul tls ca create [options]\n\n"
-    "  Makes a certificate authority for the agents of a cluster:\n"
-    "  DOMAIN-agent-ca.pem, which all agents get, and DOMAIN-agent-ca-key.pem, which\n"
-    "  none gets.",
+    "  Creates a certificate authority (CA) for a cluster's agents. Distribute\n"
+    "  DOMAIN-agent-ca.pem to all agents. Keep DOMAIN-agent-ca-key.pem private:\n"
+    "  agents do not need it.",
     _create_ca,
     _CA_FLAGS,
     client=False,
 )
 CERT_CREATE = Command(
     "Usage: pyconsul tls cert create [options]\n\n"
-    "  Makes a certificate, signed by the authority whose files are here.\n\n"
+    "  Creates a certificate, signed by default by the CA in the working directory.\n\n"
     "      $ pyconsul tls cert create -server -dc=dc1\n"
     "      $ pyconsul tls cert create -client",
     _create_cert,

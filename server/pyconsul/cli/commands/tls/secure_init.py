@@ -1,4 +1,6 @@
-"""``pyconsul secure-init``: a cluster with every door locked, in one command."""
+"""``pyconsul secure-init``: configure a cluster with ACLs, TLS and gossip
+encryption.
+"""
 
 from __future__ import annotations
 
@@ -25,41 +27,49 @@ _CA_DAYS = 3650
 _MAX_FILE = 1 << 20
 
 _FLAGS = (
-    Flag("datacenter", "Name of a new datacenter.", default="dc1"),
-    Flag("days", "How many days the certificates are valid.", INT, 365),
-    Flag("dir", "Folder of the cluster's files.", default="-datacenter"),
-    Flag("domain", "DNS domain of a new cluster.", default="consul"),
-    Flag("renew", "Make new certificates for all machines.", BOOL),
+    Flag("datacenter", "Name of the datacenter, for a new cluster.", default="dc1"),
+    Flag("days", "Validity of the agent and CLI certificates, in days.", INT, 365),
+    Flag(
+        "dir",
+        "Directory for the cluster's files. The default is the datacenter name.",
+        default="-datacenter",
+    ),
+    Flag("domain", "DNS domain, for a new cluster.", default="consul"),
+    Flag("renew", "Issue new certificates for all machines.", BOOL),
 )
 
 
 def _run(flags: Flags) -> int:
-    folder = flags.text("dir")
-    if folder == "-datacenter":
-        folder = flags.text("datacenter")
+    directory = flags.text("dir")
+    if directory == "-datacenter":
+        directory = flags.text("datacenter")
     days = flags.number("days")
     if days <= 0:
         raise CommandError("-days must be positive")
-    is_new = not os.path.lexists(os.path.join(folder, KEEP))
+    is_new = not os.path.lexists(os.path.join(directory, KEEP))
     addresses = list(dict.fromkeys(flags.operands))
     if is_new and flags.switch("renew"):
-        raise CommandError(f"{folder} has no cluster whose certificates could be new")
+        raise CommandError(
+            f"Cannot renew certificates: {directory} does not contain a cluster"
+        )
     if is_new and not addresses:
         raise CommandError(
-            "Name the servers by their addresses: pyconsul secure-init 10.0.0.1 "
-            "10.0.0.2 10.0.0.3"
+            "Specify the server addresses, for example: pyconsul secure-init "
+            "10.0.0.1 10.0.0.2 10.0.0.3"
         )
     try:
         if is_new:
-            _begin(folder, flags, addresses, days)
+            _create_cluster(directory, flags, addresses, days)
         else:
-            _continue(folder, addresses, days, renew=flags.switch("renew"))
+            _update_cluster(directory, addresses, days, renew=flags.switch("renew"))
     except ValueError as error:
         raise CommandError(str(error)) from None
     return 0
 
 
-def _begin(folder: str, flags: Flags, addresses: list[str], days: int) -> None:
+def _create_cluster(
+    directory: str, flags: Flags, addresses: list[str], days: int
+) -> None:
     from .certificates import make_authority, read_authority
     from .secure_init_files import (
         CA,
@@ -80,17 +90,17 @@ def _begin(folder: str, flags: Flags, addresses: list[str], days: int) -> None:
     )
     pair = make_authority(cluster.domain, _CA_DAYS)
     authority = read_authority(pair.certificate, pair.key)
-    _write_servers(folder, cluster, authority, pair.certificate, addresses, days)
+    _write_servers(directory, cluster, authority, pair.certificate, addresses, days)
     _write(
-        os.path.join(folder, _CLIENT),
+        os.path.join(directory, _CLIENT),
         {
             "pyconsul.hcl": client_config(cluster),
             "tokens.hcl": client_tokens(cluster),
             CA: pair.certificate,
         },
     )
-    keep = os.path.abspath(os.path.join(folder, KEEP))
-    # Last, as it is what tells that a cluster is here.
+    keep = os.path.abspath(os.path.join(directory, KEEP))
+    # Write this directory last, because its presence marks a complete cluster.
     _write(
         keep,
         {
@@ -102,11 +112,13 @@ def _begin(folder: str, flags: Flags, addresses: list[str], days: int) -> None:
             SETTINGS: cluster.dump(),
         },
     )
-    _tell_new(folder, cluster)
+    _print_next_steps(directory, cluster)
 
 
-def _continue(folder: str, addresses: list[str], days: int, *, renew: bool) -> None:
-    """Add servers to a cluster, or make new certificates for all."""
+def _update_cluster(
+    directory: str, addresses: list[str], days: int, *, renew: bool
+) -> None:
+    """Add servers to an existing cluster, or renew all of its certificates."""
     from .certificates import read_authority
     from .secure_init_files import (
         CA,
@@ -119,50 +131,59 @@ def _continue(folder: str, addresses: list[str], days: int, *, renew: bool) -> N
         server_folder,
     )
 
-    keep = os.path.abspath(os.path.join(folder, KEEP))
+    keep = os.path.abspath(os.path.join(directory, KEEP))
     cluster = Cluster.load(_read(keep, SETTINGS))
     ca = _read(keep, CA)
     authority = read_authority(ca, _read(keep, _CA_KEY))
     added = [one for one in addresses if one not in cluster.servers]
     if not added and not renew:
         raise CommandError(
-            f"{folder} has this cluster already: name further servers to add them, "
-            "or give -renew for new certificates."
+            f"{directory} already contains this cluster: specify additional servers to "
+            "add them, or use -renew to renew the certificates."
         )
     old = list(cluster.servers)
     if renew:
         for one in old:
-            made = certificate(cluster, authority, "server", days, one)
-            _write(os.path.join(folder, server_folder(one)), made)
+            issued = certificate(cluster, authority, "server", days, one)
+            _write(os.path.join(directory, server_folder(one)), issued)
         kinds = {KEEP: "cli"} | ({} if cluster.signs_clients else {_CLIENT: "client"})
         for name, kind in kinds.items():
-            made = certificate(cluster, authority, kind, days)
-            _write(os.path.join(folder, name), made)
-        line(f"All certificates in {folder} are new, for {days} days.")
+            issued = certificate(cluster, authority, kind, days)
+            _write(os.path.join(directory, name), issued)
+        line(
+            f"Renewed all certificates in {directory}; they are valid for {days} days."
+        )
         if cluster.signs_clients:
-            line("Copy each server's folder to it again: it takes them as they are.")
-            line("Client agents renew theirs by themselves.")
+            line(
+                "Copy each server's directory to that server again. Servers reload "
+                "the certificates automatically."
+            )
+            line("Client agents renew their certificates automatically.")
         else:
             line(
-                "Copy each folder to its machines again: agents take them as they are."
+                "Copy each directory to its machines again. Agents reload the "
+                "certificates automatically."
             )
     if added:
         cluster = Cluster.load(cluster.dump())
         cluster.servers += added
         cluster.__post_init__()
-        _write_servers(folder, cluster, authority, ca, added, days)
+        _write_servers(directory, cluster, authority, ca, added, days)
         files = {
             "pyconsul.hcl": client_config(cluster),
             "tokens.hcl": client_tokens(cluster),
         }
-        _write(os.path.join(folder, _CLIENT), files)
-        line(f"Added to {folder}, for servers that join the others by themselves:")
-        _tell_copying(folder, cluster, added)
+        _write(os.path.join(directory, _CLIENT), files)
+        line(
+            f"Added servers to {directory}. To install them (they join the cluster "
+            "automatically):"
+        )
+        _print_install_steps(directory, cluster, added)
     _write(keep, {"env.sh": environment(cluster, keep), SETTINGS: cluster.dump()})
 
 
 def _write_servers(
-    folder: str,
+    directory: str,
     cluster: Cluster,
     authority: Authority,
     ca: bytes,
@@ -174,34 +195,36 @@ def _write_servers(
     for one in addresses:
         files = {"pyconsul.hcl": server_config(cluster, one), CA: ca}
         files |= certificate(cluster, authority, "server", days, one)
-        _write(os.path.join(folder, server_folder(one)), files)
+        _write(os.path.join(directory, server_folder(one)), files)
 
 
-def _tell_new(folder: str, cluster: Cluster) -> None:
-    line(f"Wrote {folder}: a folder for each server, and")
-    line(f"  {folder}/{_CLIENT}  for every other machine")
-    line(f"  {folder}/{KEEP}    for you alone: the authority's key, the first token")
+def _print_next_steps(directory: str, cluster: Cluster) -> None:
+    line(f"Wrote {directory}, which contains a directory for each server, and:")
+    line(f"  {directory}/{_CLIENT}  for all client agents")
+    line(f"  {directory}/{KEEP}    keep private: the CA key and the management token")
     line("")
-    line("Left to do:")
-    _tell_copying(folder, cluster, cluster.servers)
+    line("Next steps:")
+    _print_install_steps(directory, cluster, cluster.servers)
     line("")
-    line("Then, from here, with every right:")
-    line(f"  . {folder}/{KEEP}/env.sh")
+    line("Then load the admin credentials into this shell:")
+    line(f"  . {directory}/{KEEP}/env.sh")
     line("  pyconsul members")
     if not cluster.tried_out:
         line("")
         line(
-            "Open between the machines: 8300/tcp, 8301/tcp and udp; to servers from "
-            "here: 8501/tcp."
+            "Open ports 8300/tcp, 8301/tcp and 8301/udp between the machines, and "
+            "8501/tcp from this machine to the servers."
         )
-    line(f"Add a server later, from this folder: pyconsul secure-init -dir={folder} IP")
+    line(f"To add a server later, run here: pyconsul secure-init -dir={directory} IP")
 
 
-def _tell_copying(folder: str, cluster: Cluster, addresses: Sequence[str]) -> None:
+def _print_install_steps(
+    directory: str, cluster: Cluster, addresses: Sequence[str]
+) -> None:
     from .secure_init_files import server_folder
 
     for one in addresses:
-        name = f"{folder}/{server_folder(one)}"
+        name = f"{directory}/{server_folder(one)}"
         if cluster.tried_out:
             line(f"  pyconsul agent -config-dir={name} -data-dir={name}/data &")
         else:
@@ -212,32 +235,32 @@ def _tell_copying(folder: str, cluster: Cluster, addresses: Sequence[str]) -> No
         line("  chown -R pyconsul: /etc/pyconsul && systemctl restart pyconsul")
 
 
-def _read(folder: str, name: str) -> bytes:
-    with open(os.path.join(folder, name), "rb") as file:
+def _read(directory: str, name: str) -> bytes:
+    with open(os.path.join(directory, name), "rb") as file:
         return file.read(_MAX_FILE)
 
 
-def _write(folder: str, files: Mapping[str, bytes]) -> None:
-    """Write files that only their owner can read, in a folder likewise."""
+def _write(directory: str, files: Mapping[str, bytes]) -> None:
+    """Write files with mode 0600, creating their directories with mode 0700."""
     from pyconsul_client.system.atomic_files import replace_file
 
     for name, data in files.items():
-        path = os.path.join(folder, name)
+        path = os.path.join(directory, name)
         inner = os.path.dirname(path)
-        # Those between would be open to others.
-        for one in (os.path.dirname(folder), folder, inner):
+        # makedirs applies the mode only to the last directory, so create each level.
+        for one in (os.path.dirname(directory), directory, inner):
             os.makedirs(one or ".", mode=0o700, exist_ok=True)
         replace_file(path, data, mode=0o600)
 
 
 SECURE_INIT = Command(
     "Usage: pyconsul secure-init [options] ADDRESS...\n\n"
-    "  Writes the configuration of a cluster in which every door is locked: agents\n"
-    "  prove who they are by certificates, gossip is encrypted, and who has no token\n"
-    "  may do nothing. Each server gets a folder, all other machines share one.\n\n"
+    "  Generates the configuration for a secure cluster. Agents authenticate with\n"
+    "  mTLS, gossip is encrypted, and ACLs deny requests without a token. Each\n"
+    "  server gets its own directory, and all client agents share one.\n\n"
     "      $ pyconsul secure-init 10.0.0.1 10.0.0.2 10.0.0.3\n\n"
-    "  Run again, it adds servers to the cluster. With 127.0.0.1 127.0.0.2 127.0.0.3\n"
-    "  all of it can be tried on one Linux machine.",
+    "  Run it again to add servers. To try a cluster on one Linux machine, use the\n"
+    "  addresses 127.0.0.1 127.0.0.2 127.0.0.3.",
     _run,
     _FLAGS,
     client=False,

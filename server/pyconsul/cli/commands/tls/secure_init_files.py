@@ -1,4 +1,4 @@
-"""The files of a cluster with every door locked, for ``pyconsul secure-init``."""
+"""Generate the contents of the files that ``pyconsul secure-init`` writes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .certificates import Authority, make_certificate
 
 SETTINGS = "cluster.json"
 CA = "tls/ca.pem"
-"""In a folder of its own: agents read all files of the configuration's."""
+"""In a subdirectory, because agents read every file in the config directory."""
 _CERT, _KEY = "tls/cert.pem", "tls/key.pem"
 HTTPS_PORT = 8501
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
@@ -29,7 +29,7 @@ _DNS = (
 )
 
 Files = dict[str, bytes]
-"""Contents by name."""
+"""File contents, keyed by relative path."""
 
 
 def _uuid() -> str:
@@ -42,39 +42,43 @@ def _gossip_key() -> str:
 
 @dataclass(slots=True, kw_only=True)
 class Cluster:
-    """What all machines have in common; secrets are made with it."""
+    """The settings and secrets shared by all machines; stored as ``cluster.json``.
+
+    Secrets that are not passed to the constructor are generated.
+    """
 
     datacenter: str
     domain: str
     founders: list[str]
-    """Addresses of the servers that begin the cluster."""
+    """Addresses of the initial servers, which bootstrap the cluster."""
     servers: list[str]
     encrypt: str = field(default_factory=_gossip_key)
     management: str = field(default_factory=_uuid)
     agents: str = field(default_factory=_uuid)
     dns: str = field(default_factory=_uuid)
     signs_clients: bool = False
-    """Client agents get certificates from the servers, and renew them themselves.
-    Clusters of before this was there have them as files.
+    """Whether client agents obtain and renew certificates through ``auto_encrypt``.
+
+    It is false for clusters created by older versions, which use certificate files.
     """
 
     def __post_init__(self) -> None:
-        """Raise ``ValueError`` for names that could not be."""
+        """Raise ``ValueError`` for an invalid datacenter, domain or server name."""
         if _DATACENTER.fullmatch(self.datacenter) is None:
             raise ValueError(
                 f'-datacenter "{self.datacenter}": only a-z, 0-9, - and _ are allowed'
             )
         for name in (self.domain, *self.servers):
             if not is_address(name) and _HOST.fullmatch(name) is None:
-                raise ValueError(f'"{name}" is neither an address nor a name')
+                raise ValueError(f'"{name}" is not a valid IP address or host name')
 
     def dump(self) -> bytes:
-        """Return all of it for ``cluster.json``."""
+        """Serialize the cluster as the contents of ``cluster.json``."""
         return json.dumps(asdict(self), indent=2).encode() + b"\n"
 
     @classmethod
     def load(cls, data: bytes) -> Cluster:
-        """Return what ``dump`` has written; raises ``ValueError``."""
+        """Parse the contents of ``cluster.json``; raise ``ValueError`` if invalid."""
         try:
             found: dict[str, Any] = json.loads(data)
             return cls(**found)
@@ -83,12 +87,12 @@ class Cluster:
 
     @property
     def tried_out(self) -> bool:
-        """All servers run on this machine, each at a loopback address of its own."""
+        """Whether all servers have loopback addresses, as in a single-machine trial."""
         return all(map(is_loopback, self.servers))
 
 
 def is_address(text: str) -> bool:
-    """Tell whether a text is an IP address."""
+    """Return whether the string is an IP address."""
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -97,21 +101,21 @@ def is_address(text: str) -> bool:
 
 
 def is_loopback(text: str) -> bool:
-    """Tell whether a text is an address of this machine alone."""
+    """Return whether the string is a loopback IP address."""
     return is_address(text) and ipaddress.ip_address(text).is_loopback
 
 
 def server_folder(address: str) -> str:
-    """Return the name of a server's folder."""
+    """Return the name of the directory that contains a server's files."""
     return f"server-{address.replace(':', '-')}"
 
 
 def certificate(
     cluster: Cluster, authority: Authority, kind: str, days: int, host: str = ""
 ) -> Files:
-    """Return a certificate and its key, for a server of the name or address."""
+    """Issue a certificate and key; ``host`` adds a server's name or IP address."""
     by_address = is_address(host)
-    made = make_certificate(
+    pair = make_certificate(
         authority,
         kind,
         cluster.datacenter,
@@ -120,45 +124,49 @@ def certificate(
         addresses=[host] if by_address and host != "127.0.0.1" else [],
         dns_names=[host] if host and not by_address else [],
     )
-    return {_CERT: made.certificate, _KEY: made.key}
+    return {_CERT: pair.certificate, _KEY: pair.key}
 
 
 def server_config(cluster: Cluster, address: str) -> bytes:
-    """Return the configuration of a server."""
-    founds = address in cluster.founders
+    """Return the HCL configuration file for the server at ``address``."""
+    bootstraps = address in cluster.founders
     lines = [
-        f"# Server {address} of {cluster.datacenter}. There are secrets in this file.",
+        f"# Server {address} in datacenter {cluster.datacenter}. This file contains "
+        "secrets.",
         "server = true",
-        *([f"bootstrap_expect = {len(cluster.founders)}"] if founds else []),
+        *([f"bootstrap_expect = {len(cluster.founders)}"] if bootstraps else []),
         *_common(cluster, address),
         *_certificates(cluster, server=True),
         "",
-        "# For people: it asks for a certificate and a token.",
+        "# HTTPS API for operators. It requires a client certificate and an ACL token.",
         f"ports {{ https = {HTTPS_PORT} }}",
         f"addresses {{ https = {_text(_listening(address))} }}",
         "",
-        *_acl(cluster, _agent_tokens(cluster), founds=founds),
+        *_acl(cluster, _agent_tokens(cluster), bootstraps=bootstraps),
     ]
     return _joined(lines)
 
 
 def client_config(cluster: Cluster) -> bytes:
-    """Return the configuration of all client agents."""
-    head = f"# A client agent of {cluster.datacenter}. There are secrets in this file."
+    """Return the HCL configuration file that all client agents share."""
+    head = (
+        f"# Client agent in datacenter {cluster.datacenter}. This file contains "
+        "secrets."
+    )
     return _joined(
         [
             head,
             *_common(cluster, ""),
             *_certificates(cluster, server=False),
             "",
-            *_acl(cluster, (), founds=False),
+            *_acl(cluster, (), bootstraps=False),
         ]
     )
 
 
 def client_tokens(cluster: Cluster) -> bytes:
-    """Return a file of its own, so that a machine can have another one there."""
-    head = "# What this machine may register. A token of its own can take this place."
+    """Return ``tokens.hcl``, a separate file so that each machine can replace it."""
+    head = "# Agent tokens. To restrict a machine, give it a separate token here."
     return _joined([head, "acl {", "  tokens {", *_agent_tokens(cluster), "  }", "}"])
 
 
@@ -173,7 +181,7 @@ def _common(cluster: Cluster, address: str) -> Iterator[str]:
         yield f"node_name = {_text(server_folder(address).replace('.', '-'))}"
     yield f"retry_join = {json.dumps(cluster.servers)}"
     yield ""
-    yield "# Gossip is encrypted, and agents believe each other by certificates alone."
+    yield "# Gossip is encrypted, and agents verify each other with TLS certificates."
     yield f"encrypt = {_text(cluster.encrypt)}"
     yield f"ca_file = {_text(CA)}"
     yield "verify_server_hostname = true"
@@ -185,17 +193,17 @@ def _certificates(cluster: Cluster, *, server: bool) -> Iterator[str]:
         yield f"key_file = {_text(_KEY)}"
         yield "verify_incoming = true"
     if cluster.signs_clients:
-        yield "# Servers sign the certificates of client agents, which renew them."
+        yield "# The servers issue certificates to client agents, which renew them."
         yield f"auto_encrypt {{ {'allow_tls' if server else 'tls'} = true }}"
 
 
 def _agent_tokens(cluster: Cluster) -> Iterator[str]:
     yield f"    agent = {_text(cluster.agents)}"
-    yield "    # Services and checks of the files in this folder."
+    yield "    # Registers the services and checks defined in this directory."
     yield f"    config_file_service_registration = {_text(cluster.agents)}"
 
 
-def _acl(cluster: Cluster, tokens: Iterable[str], *, founds: bool) -> Iterator[str]:
+def _acl(cluster: Cluster, tokens: Iterable[str], *, bootstraps: bool) -> Iterator[str]:
     yield "acl {"
     yield "  enabled = true"
     yield '  default_policy = "deny"'
@@ -203,11 +211,11 @@ def _acl(cluster: Cluster, tokens: Iterable[str], *, founds: bool) -> Iterator[s
     yield "  tokens {"
     yield from tokens
     yield f"    dns = {_text(cluster.dns)}"
-    if founds:
+    if bootstraps:
         yield f"    initial_management = {_text(cluster.management)}"
     yield "  }"
-    if founds:
-        yield "  # Made once, when the cluster begins."
+    if bootstraps:
+        yield "  # These tokens are created once, when the cluster is bootstrapped."
         yield "  first_tokens = ["
         for name, secret, rules in (
             ("agents", cluster.agents, _AGENTS),
@@ -221,16 +229,16 @@ def _acl(cluster: Cluster, tokens: Iterable[str], *, founds: bool) -> Iterator[s
     yield "}"
 
 
-def environment(cluster: Cluster, folder: str) -> bytes:
-    """Return what a shell reads to have all commands ask the first server."""
+def environment(cluster: Cluster, directory: str) -> bytes:
+    """Return ``env.sh``, which points the CLI at the first server as an admin."""
     host = cluster.servers[0]
     host = f"[{host}]" if ":" in host else host
     values = {
         "CONSUL_HTTP_ADDR": f"https://{host}:{HTTPS_PORT}",
-        "CONSUL_CACERT": os.path.join(folder, CA),
-        "CONSUL_CLIENT_CERT": os.path.join(folder, _CERT),
-        "CONSUL_CLIENT_KEY": os.path.join(folder, _KEY),
-        "CONSUL_HTTP_TOKEN_FILE": os.path.join(folder, "management.token"),
+        "CONSUL_CACERT": os.path.join(directory, CA),
+        "CONSUL_CLIENT_CERT": os.path.join(directory, _CERT),
+        "CONSUL_CLIENT_KEY": os.path.join(directory, _KEY),
+        "CONSUL_HTTP_TOKEN_FILE": os.path.join(directory, "management.token"),
     }
     return _joined(f"export {name}={shlex.quote(one)}" for name, one in values.items())
 
