@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from ._click import ParameterSource, click
 from .errors import FlagError
-from .formats.durations import parse_seconds
+from .formats.durations import SECOND, format_duration, parse_seconds
 from .formats.govalues import (
     HELP_WIDTH,
     OutOfRangeError,
@@ -41,6 +41,9 @@ else:
 HELP = frozenset(("-h", "-help", "--help"))
 COMMAND_GROUP = "Command Options"
 HTTP_GROUP = "HTTP API Options"
+_SHARED_GROUPS = ("General Options", "Consul Options", HTTP_GROUP)
+"""The help sections that many commands have, in the order in which they come last."""
+_DURATION_NOTE = "A <duration> is a number with a unit, such as 500ms, 30s, 5m or 1h."
 _HELP = click.Option(["-help", "--help"], is_flag=True, expose_value=False)
 # Assigned afterwards, because click would import ``inspect`` and ``locale`` for it.
 _HELP.help = "Show the command's help."
@@ -160,8 +163,27 @@ class Flag(click.Option):
         self.help = help
 
     def about(self) -> str:
-        """Return the flag's description for the help text."""
-        return self.help or ""
+        """Return the flag's help text, with its default or a note that it repeats.
+
+        Neither is added if the description already mentions it.
+        """
+        text = self.help or ""
+        lower = text.lower()
+        if self.multiple:
+            if "repeat" not in lower and "multiple times" not in lower:
+                text += " Can be repeated."
+        elif "default" not in lower and (default := self._default_text()):
+            text += f" The default is {default}."
+        return text.strip()
+
+    def _default_text(self) -> str:
+        """Return the default in command-line syntax, or ``""`` for a zero value."""
+        default: object = self.default
+        if not default or not isinstance(default, str | int | float):
+            return ""
+        if isinstance(self.type, Kind) and self.type.read is parse_seconds:
+            return format_duration(round(float(default) * SECOND))
+        return "true" if default is True else str(default)
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         """Return a default value unchanged; :class:`Command` parses the arguments."""
@@ -504,7 +526,9 @@ def help_text(usage: str, flags: Iterable[Flag]) -> str:
     from textwrap import wrap
 
     groups: dict[str, list[str]] = {}
+    has_durations = False
     for flag in flags:
+        has_durations |= flag.placeholder == DURATION.name
         value = "" if flag.is_flag else f"=<{flag.placeholder}>"
         lines = wrap(
             flag.about(),
@@ -517,9 +541,18 @@ def help_text(usage: str, flags: Iterable[Flag]) -> str:
         text = "\n".join([f"  -{flag.label}{value}", *lines])
         groups.setdefault(flag.group, []).append(text)
     parts = [usage.strip()]
-    for title in sorted(groups, key=lambda title: title == COMMAND_GROUP):
+    for title in sorted(groups, key=_group_rank):
         parts += [title, *groups[title]]
+    if has_durations:
+        parts.append(_DURATION_NOTE)
     return "\n\n".join(parts)
+
+
+def _group_rank(title: str) -> int:
+    """Return a help section's sort key: the command's own flags come first."""
+    if title in _SHARED_GROUPS:
+        return 2 + _SHARED_GROUPS.index(title)
+    return 0 if title == COMMAND_GROUP else 1
 
 
 def _die_of_sigpipe() -> None:

@@ -14,6 +14,7 @@ from ..errors import ClientError, FlagError, OptionsError, SettingsError
 from . import exits, schema
 from .common import AGENT, basic_auth
 from .logger import ToolLogger
+from .values import duration, integer, number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -32,6 +33,12 @@ STATUS_FORMAT = Flag(
 )
 """The ``-format`` flag, for tools whose only formatted output is their status."""
 _UNSUPPORTED = ("vault", "nomad")
+_PLACEHOLDERS: dict[object, str] = {
+    duration: "duration",
+    integer: "int",
+    number: "uint",
+}
+"""The name that the help shows for a flag's value, by the key's parser."""
 
 
 class SettingFlag(Flag):
@@ -43,7 +50,7 @@ class SettingFlag(Flag):
         self.path = path
         many = key.read is schema.strings
         reader = str if many else key.read
-        found = kind("value", reader, offers=key.offers)
+        found = kind(_PLACEHOLDERS.get(key.read, "value"), reader, offers=key.offers)
         if key.read is schema.boolean:
             found = BOOL
         super().__init__(name, key.text, found, multiple=many, group=group)
