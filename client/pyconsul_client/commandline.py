@@ -286,7 +286,7 @@ class Flags(click.Context):
         return self.params[name.replace("-", "_")]
 
     def text(self, name: str) -> str:
-        """Return a text flag's value."""
+        """Return a string flag's value."""
         value = self.value(name)
         assert value is None or isinstance(value, str)
         return value or ""
@@ -541,7 +541,7 @@ def help_text(usage: str, flags: Iterable[Flag]) -> str:
         text = "\n".join([f"  -{flag.label}{value}", *lines])
         groups.setdefault(flag.group, []).append(text)
     parts = [usage.strip()]
-    for title in sorted(groups, key=_group_rank):
+    for title in sorted(groups, key=lambda title: (_group_rank(title), title)):
         parts += [title, *groups[title]]
     if has_durations:
         parts.append(_DURATION_NOTE)

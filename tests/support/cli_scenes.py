@@ -121,7 +121,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
     "topology": (
         Step("topology", ("without declared calls: consul",)),
         Step("topology -svg", ("<svg xmlns=<any></svg>",)),
-        Step("topology -nodes", ("Node<any>There and back<any>passing<any>",)),
+        Step("topology -nodes", ("Node<any>RTT from<any>passing<any>",)),
     ),
     "words before and between": (
         Step("kv -stale get x", err=("<help>",), status=1),
@@ -168,13 +168,14 @@ SCENES: dict[str, tuple[Step, ...]] = {
             out=(
                 "Usage: pyconsul version [options]",
                 "",
-                "  Prints the release of Consul whose formats this program speaks. A",
-                "  terminal and -format=json show its own release, too.",
+                "  Prints the Consul version that pyconsul is compatible with.",
+                "  A terminal and -format=json also show pyconsul's own version.",
                 "",
                 "Command Options",
                 "",
                 "  -format=<value>",
-                "     How to print: pretty, or json as the HTTP API has it.",
+                "     Output format: pretty, or json for the HTTP API's format. The",
+                "     default is pretty.",
             ),
         ),
     ),
@@ -402,7 +403,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
         ),
         Step(
             "operator replication",
-            out=("dc1 is the primary datacenter: it copies from no other",),
+            out=("dc1 is the primary datacenter: it does not replicate from another",),
         ),
         Step(
             "operator usage instances",
@@ -511,7 +512,7 @@ SCENES: dict[str, tuple[Step, ...]] = {
         ),
         Step(
             "operator area delete -id=x -peer-datacenter=dc3",
-            err=("Give either -id or -peer-datacenter",),
+            err=("Specify either -id or -peer-datacenter",),
             status=1,
         ),
         Step(

@@ -31,7 +31,7 @@ _NAMESPACE = Flag(
 )
 _FORMAT = Flag(
     "format",
-    "Output format: pretty, or json for the HTTP API's representation.",
+    "Output format: pretty, or json for the HTTP API's format.",
     words("pretty", "json"),
     default="pretty",
 )

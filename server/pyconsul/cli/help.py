@@ -166,7 +166,8 @@ def overview(group: str, names: Sequence[str]) -> str:
     if group:
         head = (
             f"Usage: pyconsul {group} <subcommand> [options] [args]\n\n"
-            f"  {_SYNOPSES[group]}. Run a subcommand with -h for its help.\n\n"
+            f"  {_SYNOPSES[group]}.\n"
+            "  Run a subcommand with -h for its help.\n\n"
             "Subcommands:"
         )
     else:

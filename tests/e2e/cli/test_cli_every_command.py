@@ -173,7 +173,7 @@ def test_help_is_laid_out(tmp_path: Path, command: str) -> None:
     assert usage.startswith(f"Usage: pyconsul {command}")
     assert max(map(len, done.stdout.splitlines())) <= 80
     titles, texts = groups[::2], groups[1::2]
-    assert titles == [one for one in ("HTTP API", "Command") if one in titles]
+    assert titles == [one for one in ("Command", "HTTP API") if one in titles]
     for text in texts:
         names = re.findall(r"^  -([\w-]+)(?:=<[^>]+>)?$", text, re.MULTILINE)
         assert names == sorted(names)

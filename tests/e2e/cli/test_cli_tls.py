@@ -51,9 +51,9 @@ def test_openssl_accepts_the_chain(tls: Run, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flag", "why"),
     [
-        ("-additional-dnsname=evil.com", 'signs for localhost, consul, not for "evil'),
-        ("-additional-dnsname=", '"" is no DNS name'),
-        ("-dc=", '"server..consul" is no DNS name'),
+        ("-additional-dnsname=evil.com", 'allow localhost, consul, but not "evil'),
+        ("-additional-dnsname=", '"" is not a valid DNS name'),
+        ("-dc=", '"server..consul" is not a valid DNS name'),
     ],
 )
 def test_what_nobody_would_accept_is_not_made(
@@ -157,4 +157,4 @@ def test_a_key_of_another_authority_is_refused(tls: Run) -> None:
     tls("ca", "create", "-domain=other")
     done = tls("cert", "create", "-client", "-key=other-agent-ca-key.pem")
     assert done.returncode == 1
-    assert done.stderr == ("Error reading CA: the key is not that of the certificate\n")
+    assert done.stderr == ("Error reading CA: the key does not match the certificate\n")

@@ -305,7 +305,7 @@ def test_status_while_consul_is_away(start: Start, tmp_path: Path) -> None:
 def test_what_is_no_envconsul_has_no_status(agent: Any, start: Start) -> None:
     tool = start("status", f"-http-addr=127.0.0.1:{agent.ports['http']}")
     assert tool.wait() == 14
-    assert "answered 404" in tool.err.read_text()
+    assert "http status 404" in tool.err.read_text()
 
 
 def test_becoming_the_command(agent: Any, start: Start, tmp_path: Path) -> None:

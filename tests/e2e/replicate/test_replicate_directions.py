@@ -163,7 +163,7 @@ def test_a_daemon_that_refuses_says_so(world: World, tmp_path: Path) -> None:
     done = run("status", config)
     assert (done.returncode, "connection refused" in done.stderr) == (14, True)
     done = run("status", f"-status-addr={world.source.address}")
-    assert (done.returncode, "answered 404" in done.stderr) == (14, True)
+    assert (done.returncode, "http status 404" in done.stderr) == (14, True)
 
 
 class Writers:

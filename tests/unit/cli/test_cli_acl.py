@@ -349,9 +349,9 @@ def test_a_refusal_is_explained(agent: Any, run: Any) -> None:
     found = {"Allow": True, "Rule": "", "DecidedBy": [], "Needs": ""}
     agent.answer(target.format("operator", "read"), found)
     text = "Allowed: operator:read\n"
-    text += "  by the default policy, as no rule of the token is about it\n"
+    text += "  by the default policy, because no rule of the token matches\n"
     assert run("acl", "explain", "operator:read") == (0, text, "")
-    text = '"key" is no right: give RESOURCE:ACCESS:NAME\n'
+    text = '"key" is not a permission: use RESOURCE:ACCESS:NAME\n'
     assert run("acl", "explain", "key") == (1, "", text)
 
 
@@ -360,4 +360,4 @@ def test_a_misspelt_rule_is_told(agent: Any, run: Any) -> None:
     rules = 'kye "a" { policy = "read" } key_prefix "" { policy = "read" } acl = "read"'
     status, _, err = run("acl", "policy", "create", "-name=p1", f"-rules={rules}")
     assert status == 0
-    assert err == 'Warning: "kye" is no rule that is known, and ignored\n'
+    assert err == 'Warning: unknown rule "kye" is ignored\n'

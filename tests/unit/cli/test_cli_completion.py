@@ -157,7 +157,7 @@ def test_the_tools_are_completed_too(run: Any) -> None:
 def test_a_shell_that_has_no_completion_is_told(run: Any) -> None:
     status, out, err = run("completion", "install", "tcsh")
     assert (status, out) == (1, "")
-    assert err == "Name one of the shells bash, zsh, fish, not 'tcsh'\n"
+    assert err == "Unsupported shell 'tcsh': specify one of bash, zsh, fish\n"
 
 
 def offered(monkeypatch: Any, run: Any, typed: str) -> list[str]:

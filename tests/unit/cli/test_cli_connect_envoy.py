@@ -68,9 +68,9 @@ def test_connections_are_sent_through_the_proxy(tmp_path: Path) -> None:
 
 def test_nothing_is_changed_for_a_flag_that_is_wrong(tmp_path: Path) -> None:
     for flag, problem in (
-        ("-exclude-uid=-j", '"-j" is no number of a user'),
-        ("-proxy-inbound-port=70000", '"70000" is no port'),
-        ("-proxy-outbound-port=70000", '"70000" is no port'),
+        ("-exclude-uid=-j", '"-j" is not a numeric user ID'),
+        ("-proxy-inbound-port=70000", '"70000" is not a valid port'),
+        ("-proxy-outbound-port=70000", '"70000" is not a valid port'),
         ("-exclude-outbound-cidr=::/0", "Expected 4 octets in '::'"),
     ):
         refused = redirect(tmp_path, "-proxy-uid=1", "-proxy-inbound-port=2", flag)
@@ -148,7 +148,7 @@ def test_envoy_trusts_the_authority_of_the_agent(
         assert typed["sni"] == "server.dc1.consul"
         remote = "-grpc-addr=https://10.0.0.5:8503"
         assert main([*command, f"-http-addr={agent.address}", remote]) == 1
-        assert "name the authority" in capfd.readouterr().err
+        assert "specify its CA certificate" in capfd.readouterr().err
 
 
 def test_a_token_that_may_only_be_the_service_is_enough(

@@ -55,7 +55,7 @@ def test_a_service_that_no_agent_is_asked_for_hides_no_other(
     agent.answer("GET /v1/health/service/web", [instance("web")])
     status, out, err = run("health")
     assert (status, out.split()[6]) == (0, "web")
-    assert err == "Left out, as its name cannot be asked for: 'odd\\n'\n"
+    assert err == "Skipped a service whose name is not valid in a URL: 'odd\\n'\n"
 
 
 def test_flags_select_at_the_agent(agent: Any, run: Any) -> None:

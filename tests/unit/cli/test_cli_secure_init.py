@@ -109,8 +109,8 @@ def test_clients_of_an_older_cluster_keep_their_certificates(run: Any) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ([], "Name the servers by their addresses"),
-        (["10.0.0.1/24"], '"10.0.0.1/24" is neither an address nor a name'),
+        ([], "Specify the server addresses"),
+        (["10.0.0.1/24"], '"10.0.0.1/24" is not a valid IP address or host name'),
         (["-datacenter=../x", "10.0.0.1"], "only a-z, 0-9, - and _ are allowed"),
         (["-days=0", "10.0.0.1"], "-days must be positive"),
     ],
@@ -129,4 +129,4 @@ def test_a_cluster_is_never_written_over(run: Any) -> None:
     before = contents()
     status, _, err = run("secure-init", "10.0.0.1")
     assert (status, contents()) == (1, before)
-    assert "dc1 has this cluster already" in err
+    assert "dc1 already contains this cluster" in err

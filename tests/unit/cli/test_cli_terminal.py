@@ -133,14 +133,14 @@ def test_others_than_terminals_get_what_there_is(
 @pytest.mark.parametrize(
     ("typed", "advice"),
     [
-        ("kv get a -recurse", "-recurse counts as an argument here: flags come before"),
-        ("kv put a -cas", "-cas counts as an argument here: flags come before those"),
-        ("kv get app/", "'kv get -recurse app/' prints the keys below."),
+        ("kv get a -recurse", "-recurse is treated as an argument here. Put flags"),
+        ("kv put a -cas", "-cas is treated as an argument here. Put flags before"),
+        ("kv get app/", "Use 'kv get -recurse app/' to print the keys"),
         ("kv get -keys app", "No key begins with 'app'."),
         ("kv get -recurse app", "No key begins with 'app'."),
-        ("maint", "Neither the node nor a service of it is in maintenance."),
+        ("maint", "Neither the node nor any of its services is in maintenance mode."),
         ("members -status=dead", "No members match."),
-        ("services deregister web", "Arguments are files. Without one, "),
+        ("services deregister web", "Arguments must be files. To specify "),
         ("agent -bind=127.0.0.1", "Use 'pyconsul agent -dev' to try it in memory"),
         ("watch -type=servce a", "The types are key, keyprefix, "),
     ],
@@ -156,7 +156,7 @@ def test_people_get_advice(agent: Any, run: Any, typed: str, advice: str) -> Non
 @pytest.mark.usefixtures("terminal")
 def test_who_finds_no_agent_is_told_how_to_start_one(agent: Any, run: Any) -> None:
     agent.down = True
-    assert "'pyconsul agent -dev' starts one" in run("members")[2]
+    assert "agent with 'pyconsul agent -dev'" in run("members")[2]
 
 
 def test_scripts_get_the_texts_of_consul(agent: Any, run: Any) -> None:
@@ -194,5 +194,5 @@ def test_people_hear_what_scripts_are_not_told(agent: Any, run: Any) -> None:
     agent.answer("GET /v1/kv/a?raw&dc=x", b"No path to datacenter", 500)
     assert run("kv", "get", "-datacenter=x", "a")[2].splitlines() == [
         "Error querying Consul agent: Unexpected response code: 500",
-        "The agent says: No path to datacenter",
+        "Response from the agent: No path to datacenter",
     ]

@@ -144,7 +144,7 @@ def test_connection_close_is_honoured():
 
 def test_silence_times_out_and_cancellation_closes():
     stream, other = Script(None), Script(None)
-    with pytest.raises(TransportError, match="no answer"):
+    with pytest.raises(TransportError, match="no response"):
         anyio.run(connection(stream).get, "/", 0.01)
     assert stream.closed
 
@@ -161,7 +161,7 @@ def test_silence_times_out_and_cancellation_closes():
 def test_who_is_refused_by_tls_hears_why() -> None:
     error = ssl.SSLError(1, "[SSL: ...] tlsv13 alert certificate required")
     error.library, error.reason = "SSL", "TLSV13_ALERT_CERTIFICATE_REQUIRED"
-    said = "remote error: tls: certificate required (CONSUL_CLIENT_CERT"
+    said = "remote error: tls: certificate required (set CONSUL_CLIENT_CERT"
     assert reason_of(error).startswith(said)
     error.reason = "SSLV3_ALERT_HANDSHAKE_FAILURE"
     assert reason_of(error) == "remote error: tls: handshake failure"

@@ -89,8 +89,25 @@ def test_help_is_seen_anywhere_before_the_double_dash():
     assert parsed("--", "ls", "-h").operands == ["ls", "-h"]
     text = flags().help("Usage: x")
     assert text.startswith("Usage: x\n\nCommand Options\n\n  -flags=<uint>")
-    assert "  -sep=<value>\n     Separator of keys.\n" in text
+    assert "  -sep=<value>\n     Separator of keys. The default is /.\n" in text
     assert "  -recurse\n" in text
+
+
+def test_help_lists_own_flags_first_with_units_and_defaults():
+    declared = goflags.FlagSet()
+    declared.add_client()
+    declared.duration("wait", 90.0, "Time to wait.")
+    declared.boolean("archive", True, "Pack the files.")
+    declared.integer("port", 80, "Port. By default, 80.")
+    declared.strings("tag", "Tag to add.", group="Tag Options")
+    text = declared.help("Usage: x")
+    titles = [line for line in text.splitlines() if line.endswith(" Options")]
+    assert titles == ["Command Options", "Tag Options", "HTTP API Options"]
+    assert "  -wait=<duration>\n     Time to wait. The default is 1m30s.\n" in text
+    assert "  -archive\n     Pack the files. The default is true.\n" in text
+    assert "  -port=<int>\n     Port. By default, 80.\n" in text
+    assert "  -tag=<value>\n     Tag to add. Can be repeated.\n" in text
+    assert "\n\nA <duration> is a number with a unit" in text
 
 
 @pytest.mark.parametrize(
@@ -138,7 +155,7 @@ def test_bad_options(tmp_path, capsys):
     assert options.resolve({}, token_file=empty).token == ""
     with pytest.raises(OptionsError, match="has no token in it"):
         options.resolve({"CONSUL_HTTP_TOKEN": "env"}, token_file=empty)
-    with pytest.raises(OptionsError, match="cannot carry"):
+    with pytest.raises(OptionsError, match="not valid in an HTTP header"):
         options.resolve({}, token="a\r\nX: y")
     assert not options.resolve({"CONSUL_HTTP_SSL": "perhaps"}).tls
     assert "could not parse CONSUL_HTTP_SSL" in capsys.readouterr().err

@@ -193,7 +193,7 @@ def test_keys_of_others_are_left_alone():
         text = r"semaphore limit conflict \(lock: 3, local: 2\)"
         with pytest.raises(LockConflictError, match=text):
             await semaphore(store).acquire()
-        with pytest.raises(ValueError, match="one place"):
+        with pytest.raises(ValueError, match="at least 1"):
             Semaphore(store.kv, "s", 0)
 
     run(main)

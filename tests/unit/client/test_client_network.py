@@ -183,7 +183,7 @@ def test_typed_calls():
                 await client.catalog.nodes(Read(dc="nowhere"))
             assert caught.value.status == 500
             assert caught.value.retryable
-            with pytest.raises(TransportError, match="unexpected answer"):
+            with pytest.raises(TransportError, match="unexpected response"):
                 await client.catalog.services()
         method, target, _, body = agent.requests[2]
         assert (method, target, body) == ("PUT", "/v1/kv/w?cas=0&acquire=s", b"v")

@@ -42,7 +42,7 @@ def test_what_is_wrong_is_named(tmp_path: Path) -> None:
     path = tmp_path / "c.hcl"
     for data, words in (
         ("a\nb = 'ü'".encode("latin-1"), "not UTF-8: byte 0xfc in line 2; save"),
-        (codecs.BOM_UTF16_LE + b"x", "broken UTF-16"),
+        (codecs.BOM_UTF16_LE + b"x", "invalid UTF-16"),
         ("a = 1".encode("utf-16-le"), "UTF-16 without a byte-order mark; save"),
         (b"12345", "larger than 4 bytes"),
     ):

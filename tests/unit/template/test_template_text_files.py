@@ -48,7 +48,7 @@ def test_included_files_are_read_alike(tmp_path: Path) -> None:
 def test_half_a_character_is_named(tmp_path: Path, name: str) -> None:
     path = tmp_path / name
     path.write_bytes(codecs.BOM_UTF16_LE + b"x")
-    with pytest.raises(TemplateError, match="broken UTF-16; save the file as UTF-8"):
+    with pytest.raises(TemplateError, match="invalid UTF-16; save the file as UTF-8"):
         render(path)
 
 

@@ -151,7 +151,7 @@ def test_once_tells_what_failed_by_its_status(agent, tmp_path):
     agent.put("/v1/catalog/nodes", {"no": "list"}, index=6)
     with Command(tmp_path, "-once", "-type=nodes", "cat") as command:
         assert command.wait() == 1
-        assert "Unexpected answer: " in command.err.read_text()
+        assert "Unexpected response: " in command.err.read_text()
 
 
 def test_once_without_a_handler_prints(agent, tmp_path):

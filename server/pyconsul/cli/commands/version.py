@@ -34,8 +34,8 @@ def _version(flags: Flags) -> int:
 
 VERSION = Command(
     "Usage: pyconsul version [options]\n\n"
-    "  Prints the Consul version that pyconsul is compatible with. On a terminal, or\n"
-    "  with -format=json, it also prints pyconsul's own version.",
+    "  Prints the Consul version that pyconsul is compatible with.\n"
+    "  A terminal and -format=json also show pyconsul's own version.",
     _version,
     client=False,
     listing=True,

@@ -147,15 +147,15 @@ def _delete(flags: Flags) -> int:
 
 CREATE = Command(
     "Usage: pyconsul operator area create [options]\n\n"
-    "  Creates a network area with a peer datacenter. Create a matching area in the\n"
-    "  peer, then connect the servers with 'operator area join'.\n\n"
+    "  Creates a network area with a peer datacenter. Create a matching area in\n"
+    "  the peer, then connect the servers with 'operator area join'.\n\n"
     "      $ pyconsul operator area create -peer-datacenter=dc2",
     _create,
     (
         _PEER,
         Flag(
             "retry-join",
-            "Address of a server in the peer datacenter, retried until a join succeeds.",
+            "Address of a peer datacenter server, retried until a join succeeds.",
             multiple=True,
         ),
         _TLS,
