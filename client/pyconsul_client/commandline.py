@@ -115,7 +115,7 @@ UINT = Kind("uint", parse_uint, 0, explained=False)
 DURATION = Kind("duration", parse_seconds, 0.0, explained=False)
 PAIR = Kind("key=value", parse_pair)
 FILE = Kind("value", zero="", offers="files")
-FOLDER = Kind("value", zero="", offers="folders")
+DIRECTORY = Kind("value", zero="", offers="folders")
 KEY = Kind("value", zero="", offers="keys")
 NODE = Kind("value", zero="", offers="nodes")
 SERVICE = Kind("value", zero="", offers="services")
@@ -222,7 +222,7 @@ CLIENT_FLAGS = (
         "ca-path",
         "Directory of CA certificates to trust for TLS. Can also be set with "
         "CONSUL_CAPATH.",
-        FOLDER,
+        DIRECTORY,
         group=HTTP_GROUP,
     ),
     Flag(
@@ -322,7 +322,7 @@ class WrongUsageError(click.UsageError, FlagError):
     """A command was used incorrectly; the error is shown with the command's help."""
 
     exit_code = 1
-    between = "\n\n"
+    separator = "\n\n"
     """The separator between the error message and the help text."""
 
     def __init__(
@@ -339,7 +339,9 @@ class WrongUsageError(click.UsageError, FlagError):
         """
         shown = self.ctx.get_help() if self.ctx else ""
         if self.message:
-            shown = f"{self.message}{self.between}{shown}\n\n{self.message}{self.hint}"
+            shown = (
+                f"{self.message}{self.separator}{shown}\n\n{self.message}{self.hint}"
+            )
         print(shown, file=file or sys.stderr)
 
 
@@ -485,28 +487,28 @@ class Group(click.Group):
 
     def __init__(self, places: Mapping[str, str], path: str = "") -> None:
         super().__init__(path or None, add_help_option=False, no_args_is_help=False)
-        self.places = places
+        self.locations = places
         self.path = path
 
-    def below(self, name: str) -> str:
+    def full_name(self, name: str) -> str:
         """Return the full name of one of this group's commands, such as ``kv get``."""
         return f"{self.path} {name}" if self.path else name
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of this group's direct commands and subgroups."""
-        start = self.below("")
+        start = self.full_name("")
         at = len(start)
-        found = (place[at:] for place in self.places if place.startswith(start))
+        found = (place[at:] for place in self.locations if place.startswith(start))
         return sorted({name.partition(" ")[0] for name in found})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the named command, importing it, or the subgroup with that name."""
-        name = self.below(cmd_name)
-        if name in self.places:
-            module, _, attribute = self.places[name].partition(":")
+        name = self.full_name(cmd_name)
+        if name in self.locations:
+            module, _, attribute = self.locations[name].partition(":")
             return getattr(import_module(module), attribute)
-        if any(place.startswith(name + " ") for place in self.places):
-            return type(self)(self.places, name)
+        if any(place.startswith(name + " ") for place in self.locations):
+            return type(self)(self.locations, name)
         return None
 
 
@@ -564,7 +566,7 @@ def _die_of_sigpipe() -> None:
     os.kill(os.getpid(), signal.SIGPIPE)
 
 
-def end(status: int) -> NoReturn:
+def exit_process(status: int) -> NoReturn:
     """Exit the process like the interpreter does, but skip interpreter teardown.
 
     Teardown would take a sixth of a short command's run time.
@@ -585,9 +587,9 @@ def end(status: int) -> NoReturn:
 def run(command: click.Command, name: str, argv: Sequence[str] | None = None) -> int:
     """Run a command with ``argv`` (default: ``sys.argv``); return its exit status."""
     if f"_{name.replace('-', '_').upper()}_COMPLETE" in os.environ:
-        from .completion import keep_flags
+        from .completion import register_completion_classes
 
-        keep_flags()
+        register_completion_classes()
     if None in (sys.stdin, sys.stdout, sys.stderr):
         from .tool.standard_streams import open_closed_streams
 

@@ -62,7 +62,7 @@ class _WithFlags(ShellComplete):
         return found
 
 
-def keep_flags() -> None:
+def register_completion_classes() -> None:
     """Register completion classes that support ``-flag=value`` in every shell."""
     for shell in (BashComplete, ZshComplete, FishComplete):
         add_completion_class(type(shell.__name__, (_WithFlags, shell), {}))

@@ -131,7 +131,7 @@ class Holders(msgspec.Struct, frozen=True, rename="pascal"):
     holders: dict[str, bool] = {}
 
 
-class Contest(msgspec.Struct, frozen=True):
+class SemaphoreState(msgspec.Struct, frozen=True):
     """The state of a semaphore, as read at one index."""
 
     holders: dict[str, bool]
@@ -205,7 +205,7 @@ class Semaphore:
         value = msgspec.json.encode(Holders(self._limit, holders))
         return await self._kv.put(self._key, value, flags=SEMAPHORE_FLAGS, cas=version)
 
-    async def _read(self, index: int, wait: float) -> Contest:
+    async def _read(self, index: int, wait: float) -> SemaphoreState:
         found = await self._kv.list(self._prefix, _reading(index, wait))
         live = {pair.session for pair in found.value if pair.session}
         for pair in found.value:
@@ -223,8 +223,8 @@ class Semaphore:
                     f"local: {self._limit})"
                 )
             holders = {one: True for one in stored.holders if one in live}
-            return Contest(holders, pair.modify_index, found.index)
-        return Contest({}, 0, found.index)
+            return SemaphoreState(holders, pair.modify_index, found.index)
+        return SemaphoreState({}, 0, found.index)
 
 
 async def holder(kv: KVApi, key: str, how: Read = PLAIN) -> KVPair | None:

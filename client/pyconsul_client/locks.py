@@ -31,9 +31,9 @@ T = TypeVar("T")
 
 CLEANUP_S = 10.0
 """Timeout in seconds for releasing the lock when an ``async with`` block exits."""
-LOOK_S = 1.0
+CLOCK_CHECK_S = 1.0
 """Seconds between clock checks, because timers stop while a machine is suspended."""
-QUESTION_S = 15.0
+BLOCKING_WAIT_S = 15.0
 """Wait time in seconds of the blocking queries that watch the lock."""
 
 
@@ -296,7 +296,7 @@ class Lock:
             if self._lease.left(at) <= 0:
                 return "the session was not renewed in time"
             if at < self._renew_at:
-                await anyio.sleep(min(self._renew_at - at, LOOK_S))
+                await anyio.sleep(min(self._renew_at - at, CLOCK_CHECK_S))
                 continue
             self._renew_at = at + self._rules.retry
             found = True
@@ -319,14 +319,14 @@ class Lock:
         while True:
             if self.session and self._lease.left(self._clock()) > 0:
                 await self._renew_loop()
-            await anyio.sleep(LOOK_S / 4)
+            await anyio.sleep(CLOCK_CHECK_S / 4)
 
     async def _expire(self) -> str:
         while True:
             left = self._lease.left(self._clock())
             if left <= 0:
                 return "the session was not renewed in time"
-            await anyio.sleep(min(left, LOOK_S))
+            await anyio.sleep(min(left, CLOCK_CHECK_S))
 
     # -- the keys
 
@@ -338,7 +338,9 @@ class Lock:
                     await self._try_close()
                     await self._open()
                     index = 0
-                outcome = await self._claim.attempt(self.session, index, QUESTION_S)
+                outcome = await self._claim.attempt(
+                    self.session, index, BLOCKING_WAIT_S
+                )
             except ClientError as error:
                 failures += 1
                 limit = self._rules.retries
@@ -366,7 +368,7 @@ class Lock:
         while True:
             try:
                 is_held, index = await self._claim.check(
-                    self.session, index, QUESTION_S
+                    self.session, index, BLOCKING_WAIT_S
                 )
             except ClientError as error:
                 failures += 1

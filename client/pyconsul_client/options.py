@@ -149,7 +149,7 @@ class Options:
                 if "-----BEGIN " not in given[-1]:
                     # With no certificates, Python would trust the system CAs instead.
                     raise OSError(f"no certificates in {self.ca_file}")
-            given += [authorities(self.ca_path)] if self.ca_path else []
+            given += [read_ca_directory(self.ca_path)] if self.ca_path else []
             # Text between the certificates can contain non-ASCII characters.
             text = "\n".join(filter(None, given)).encode("ascii", "replace").decode()
             context = ssl.create_default_context(cadata=text or None)
@@ -221,7 +221,7 @@ def resolve(
     return options
 
 
-def authorities(folder: str) -> str:
+def read_ca_directory(folder: str) -> str:
     """Return all PEM certificates in a directory; raise OSError if there are none.
 
     OpenSSL's own ``capath`` option would require files named by certificate hash.

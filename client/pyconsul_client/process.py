@@ -24,9 +24,9 @@ from .tool.signals import send_signal
 
 GRACE = 2.0
 """Seconds between SIGTERM and SIGKILL."""
-HELD_S = 0.5
+OUTPUT_LINGER_S = 0.5
 """Seconds to keep reading after a command exits, if its descendants hold the pipe."""
-END_S = 1.0
+KILL_WAIT_S = 1.0
 """Seconds to wait for a killed child to exit; after that, a thread reaps it."""
 POLL_S = 0.05
 """Seconds between checks of a child's status, on systems without pidfd."""
@@ -258,7 +258,9 @@ class Child:
                         reading.start_soon(self._drain, errors, True)
                     code = await self.wait()
                     # The child's descendants might keep the output pipe open.
-                    reading.cancel_scope.deadline = anyio.current_time() + HELD_S
+                    reading.cancel_scope.deadline = (
+                        anyio.current_time() + OUTPUT_LINGER_S
+                    )
                 # They might also keep the input pipe open without reading it.
                 feeding.cancel_scope.cancel()
         return code
@@ -283,7 +285,7 @@ class Child:
                         await self.wait()
                 # Other processes in the group might have outlived the child.
                 self.send_signal(signal.SIGKILL)
-                with anyio.move_on_after(END_S):
+                with anyio.move_on_after(KILL_WAIT_S):
                     status = await self.wait()
         finally:
             self.send_signal(signal.SIGKILL)

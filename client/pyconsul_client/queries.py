@@ -126,13 +126,13 @@ def _decode_entries(body: bytes) -> list[ServiceEntry] | None:
         if known == node:
             force_setattr(entry, "node", known)
             continue
-        if len(_nodes) >= NODES_KEPT:
+        if len(_nodes) >= NODE_CACHE_MAX:
             _nodes.clear()
         _nodes[node.id or node.node] = node
     return entries
 
 
-NODES_KEPT = 10_000
+NODE_CACHE_MAX = 10_000
 _nodes: dict[str, CatalogNode] = {}
 _ENTRIES = msgspec.json.Decoder(list[ServiceEntry] | None)
 _PAIRS = msgspec.json.Decoder(list[KVPair] | None)

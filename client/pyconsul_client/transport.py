@@ -30,7 +30,7 @@ from .http.asyncio_connection import (
     header_lines,
 )
 from .http.fetch_pool import Fetch, FetchPool, FetchRequest
-from .http.responses import MAX_BODY, MAX_REDIRECTS, Response, redirected
+from .http.responses import MAX_BODY, MAX_REDIRECTS, Response, redirect_target
 from .options import Options
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class HttpTransport:
                 label = f'{method.capitalize()} "{self._options.url}{target}"'
                 reason = _reason(error, self._options)
                 raise TransportError(f"{label}: {reason}") from error
-            next_target = redirected(response, self._options.url, target)
+            next_target = redirect_target(response, self._options.url, target)
             if next_target is None or method not in ("GET", "HEAD"):
                 return response
             target = next_target
@@ -290,7 +290,7 @@ class HttpTransport:
         options = self._options
         for _ in range(MAX_REDIRECTS):
             response = await connection.get(options.prefix + target, within)
-            next_target = redirected(response, options.url, target)
+            next_target = redirect_target(response, options.url, target)
             if next_target is None:
                 return response
             target = next_target
@@ -304,10 +304,10 @@ class HttpTransport:
         """
         if sum(lane.is_open for lane in self._lanes) < 2:
             return TransportError(str(error))
-        self.turned_away(trims)
+        self.lower_lane_limit(trims)
         return ConnectionRefusedByLimitError(str(error))
 
-    def turned_away(self, trims: int) -> None:
+    def lower_lane_limit(self, trims: int) -> None:
         """Lower ``max_lanes`` after a rejected connection, and close the excess lanes.
 
         ``trims`` is the value of ``self.trims`` from before that connection was opened.
@@ -412,13 +412,13 @@ class _HttpLane:
             with anyio.CancelScope() as self._scope:
                 return await transport.follow(self._connection, target, within)
         except ConnectionRefusedByLimitError:
-            transport.turned_away(trims)
+            transport.lower_lane_limit(trims)
             raise
         except UnansweredError as error:
             if fresh and transport.lanes > LIMIT_HINT:
                 # The connection limiter's 429 is often lost in the reset that follows
                 # it.
-                transport.turned_away(trims)
+                transport.lower_lane_limit(trims)
                 raise ConnectionRefusedByLimitError(str(error)) from error
             raise
         finally:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
 from .blocking.driver import OnChange, OnError, View
-from .blocking.multiplex_core import is_of_folder
+from .blocking.multiplex_core import is_under_prefix
 from .errors import ClientError
 from .queries import Query
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Ask", "Mode", "Rules", "Verdict", "View", "ViewCore", "Views"]
 
-PATIENCE_S = 5.0
+BEGIN_TIMEOUT_S = 5.0
 """Seconds after which ``patient`` views start blocking even without ``begin``."""
 
 
@@ -160,7 +160,7 @@ class Views:
 
     def _changed(self, query: Query) -> None:
         if self._sentinels is not None and (view := self._views.get(query)):
-            self._sentinels.explain(query, view.index)
+            self._sentinels.record_change(query, view.index)
         self._on_change(query)
 
     def _soon(self, request: FetchRequest) -> bool:
@@ -216,7 +216,7 @@ class Views:
         scarce.
         """
         connections: float = getattr(self._client.transport, "max_lanes", math.inf)
-        is_one_of_many = len(self._views) > connections and is_of_folder(view.query)
+        is_one_of_many = len(self._views) > connections and is_under_prefix(view.query)
         if not (is_one_of_many and not view.core.is_unsettled and self._park(view)):
             self._run(view)
 
@@ -234,7 +234,7 @@ class Views:
     async def _begin_later(self) -> None:
         import anyio
 
-        await anyio.sleep(PATIENCE_S)
+        await anyio.sleep(BEGIN_TIMEOUT_S)
         self.begin()
 
     def keep(self, queries: set[Query]) -> None:

@@ -24,7 +24,7 @@ from socket import create_connection, create_server
 from harness import BIN, Agent, agent, free_ports, wrk
 from run import ROUNDS, say
 
-from pyconsul_client.mesh.identity import settle
+from pyconsul_client.mesh.identity import configure_context
 from pyconsul_client.system.memory_certs import load_certificate
 
 GIB = 1 << 30
@@ -141,7 +141,7 @@ def contexts(folder: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_REQUIRED
     for context in (client, server):
-        settle(context)
+        configure_context(context)
         context.load_verify_locations(folder / "roots.pem")
         load_certificate(context, (folder / "leaf.pem").read_text(), "")
     return client, server

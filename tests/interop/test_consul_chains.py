@@ -12,7 +12,7 @@ from real_consul import RealConsul, needs_consul
 
 from pyconsul.endpoints.connect.config_entry import normalise
 from pyconsul.http.routes.config_entries import decode_entry
-from pyconsul.http.routes.discovery_chain import shown_chain
+from pyconsul.http.routes.discovery_chain import chain_view
 from pyconsul.mesh.chain import CompileRequest, compile_chain
 from pyconsul.types.errors import ConsulError
 
@@ -60,7 +60,7 @@ def written(random: Random, names: list[str]) -> dict[str, Any]:
 def chain(entries: Entries, name: str) -> dict[str, Any]:
     question = CompileRequest(service=name, datacenter="dc1", trust_domain="TD")
     found = compile_chain(lambda *key: entries.get(key), question)
-    shown = json.loads(json.dumps(shown_chain(found.compiled)))
+    shown = json.loads(json.dumps(chain_view(found.compiled)))
     for target in shown["Targets"].values():
         del target["ConnectTimeout"]  # not there before 1.8
     return shown

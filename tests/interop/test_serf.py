@@ -237,7 +237,7 @@ async def exchange(ours: Ours, agent: Agent) -> None:
     result = await ours.pool.query(
         QueryParams(name="ask", payload=b"three", request_ack=True, timeout_s=2.0)
     )
-    assert result.answers == {"theirs": b"serf:three", "ours": b"THREE"}
+    assert result.responses == {"theirs": b"serf:three", "ours": b"THREE"}
     assert sorted(result.acks) == ["ours", "theirs"]
     code, output = await agent.run("query", "-timeout=2s", "ask", "four")
     assert code == 0, output

@@ -12,7 +12,7 @@ from real_vault import RealVault, needs_vault
 from running_agent import RunningAgent
 from tls_in_memory import believes, server_with
 
-from pyconsul.mesh.certificates import facts_of
+from pyconsul.mesh.certificates import certificate_info
 
 pytestmark = [pytest.mark.interop, needs_vault]
 
@@ -75,7 +75,7 @@ def test_the_root_moves_to_vault_within_it_and_back(
         assert believes(knowing(roots[-1]), server)
         assert believes(knowing(roots[-2]), server), f"the old root, at move {number}"
         if config.get("RootPKIPath") == "two":
-            assert facts_of(roots[-1]).key_type == "rsa"
+            assert certificate_info(roots[-1]).key_type == "rsa"
             # A root that has a successor vouches for others all the same.
             next_one = {"common_name": "next", "issuer_name": "next"}
             vault.ask("POST", "two/root/rotate/internal", **next_one)

@@ -30,7 +30,7 @@ from pyconsul.gossip.messages import (
 from pyconsul.gossip.stream import StreamError, StreamReader
 from pyconsul.serf.core import Serf
 from pyconsul.serf.member import MemberEvent, Status, UserEvent
-from pyconsul.serf.outputs import QueryAnswer, QueryDone, QueryEvent
+from pyconsul.serf.outputs import QueryDone, QueryEvent, QueryReply
 from pyconsul.serf.settings import CONSUL
 from pyconsul.serf.settings import Settings as SerfSettings
 from pyconsul.serf.snapshot import SnapshotState
@@ -55,7 +55,7 @@ class SimNode:
     changed_at: float = 0.0  # when it last went up or down
     events: list[UserEvent] = field(default_factory=list[UserEvent])
     joined: dict[int, str] = field(default_factory=dict[int, str])
-    answers: list[QueryAnswer] = field(default_factory=list[QueryAnswer])
+    answers: list[QueryReply] = field(default_factory=list[QueryReply])
     queries_done: list[int] = field(default_factory=list[int])
     packets_sent: int = 0
     packet_bytes: int = 0
@@ -269,7 +269,7 @@ class GossipSim:
                 self.on_user_event(node, output)
         elif kind is QueryEvent:
             node.serf.respond(output, output.payload[::-1], self.now)
-        elif kind is QueryAnswer:
+        elif kind is QueryReply:
             node.answers.append(output)
         elif kind is QueryDone:
             node.queries_done.append(output.id)

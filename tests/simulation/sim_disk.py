@@ -18,12 +18,12 @@ from pyconsul.net.disk.records import (
     HEADER,
     HEADER_MAGIC,
     encode_records,
-    is_damage,
+    is_corruption,
     parse_record,
     scan_segment,
 )
 from pyconsul.net.disk.snapshots import SnapshotWriter
-from pyconsul.net.disk.store import Done, Recovered
+from pyconsul.net.disk.store import DoneCallback, RecoveredState
 from pyconsul.raft.codec import encode_configuration
 from pyconsul.raft.messages import (
     CONFIGURATION,
@@ -105,7 +105,7 @@ class SimDisk:
         scan = scan_segment(whole, first)
         bad = first + len(scan.offsets)
         assert bad > self.last, "a synced record is lost to a torn write"
-        assert not is_damage(whole, scan.end, bad), "a torn tail counts as damage"
+        assert not is_corruption(whole, scan.end, bad), "a torn tail counts as damage"
         found: list[Entry] = []
         for offset in scan.offsets[len(kept) :]:
             record = parse_record(whole, offset)
@@ -143,13 +143,17 @@ class SimStore:
         self._sync_s = sync_s
         self._on_entries = on_entries
         self._on_state = on_state
-        self._queue: list[tuple[HardState | None, Sequence[Entry], int, Done]] = []
+        self._queue: list[
+            tuple[HardState | None, Sequence[Entry], int, DoneCallback]
+        ] = []
         self._broken = False
-        self._syncing: list[tuple[HardState | None, Sequence[Entry], int, Done]] = []
+        self._syncing: list[
+            tuple[HardState | None, Sequence[Entry], int, DoneCallback]
+        ] = []
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredState:
         disk = self.disk
-        found = Recovered(hard_state=disk.state)
+        found = RecoveredState(hard_state=disk.state)
         found.snapshot = meta = self.snapshots.newest()
         if meta is not None:
             behind = disk.last < meta.index
@@ -172,14 +176,14 @@ class SimStore:
         return found
 
     def submit(
-        self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
+        self, hard_state: HardState | None, entries: Sequence[Entry], done: DoneCallback
     ) -> None:
         if entries:
             self._on_entries(entries, self._term_before(entries[0].index - 1))
         self._queue.append((hard_state, list(entries), -1, done))
         self._begin()
 
-    def reset(self, index: int, done: Done) -> None:
+    def reset(self, index: int, done: DoneCallback) -> None:
         self._queue.append((None, (), index, done))
         self._begin()
 
@@ -268,7 +272,7 @@ class SimStore:
             del disk.records[:drop]
             disk.first = first_kept
 
-    def on_full(self, told: Done) -> None:
+    def on_full(self, told: DoneCallback) -> None:
         """This disk is never full."""
 
     def bytes_since(self, index: int) -> int:

@@ -71,7 +71,7 @@ class SimTransport:
         assert self._receiver is not None
         return self._receiver
 
-    def refuse_waiting(self, reason: str) -> None:
+    def reject_pending(self, reason: str) -> None:
         self.waiting.clear()
 
     def send(self, address: str, message: Message) -> None:
@@ -82,7 +82,7 @@ class SimTransport:
         if target is None:
             return
         data = self.encoder.request(message)
-        asked = wire.ask(message)
+        asked = wire.request_context(message)
         boot = self.server.machine.boots
         if isinstance(message, AppendRequest) and not self._open(target):
             self._tell_lost(message.target)
@@ -185,7 +185,7 @@ class SimTransport:
         state = b"".join(chunks)
         assert len(state) == size
         data = self.encoder.request(message, size=size)
-        asked = wire.ask(message)
+        asked = wire.request_context(message)
         loop = asyncio.get_running_loop()
         future: Future[bytes | None] = loop.create_future()
         machine, boot = self.server.machine, self.server.machine.boots

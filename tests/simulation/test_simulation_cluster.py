@@ -18,7 +18,7 @@ from sim_checks import Violation
 from sim_clients import NODE, Asking, Outcome
 from soak import DATA, FILES, run_cluster, scenario
 
-from pyconsul.acl.resolver import OpenResolver
+from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.endpoints.leader.autopilot import raft_stats
 from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.server import LOCAL, WRITES, Server
@@ -38,7 +38,7 @@ from pyconsul.types.records import DirEntry, Session
 
 Break = Callable[[pytest.MonkeyPatch, Run], None]
 FOUND = sorted((DATA / "found").glob("*.txt"))
-OPEN = OpenResolver().resolve("")
+OPEN = AllowAllResolver().resolve("")
 BOUND = 30
 """A broken rule must be seen by one of this many seeds."""
 
@@ -89,7 +89,7 @@ def test_seeds_that_failed_once(name: str, seed: int) -> None:
 @pytest.mark.parametrize("path", FOUND, ids=lambda path: path.stem)
 def test_drawn_scenarios_that_failed_once(path: Path) -> None:
     """Each file is named by its seed and says what it found."""
-    Run(load(path), int(path.stem.rpartition("-")[2])).go()
+    Run(load(path), int(path.stem.rpartition("-")[2])).send_attempt()
 
 
 def ask(cluster: SimCluster, server: SimServer, method: str, args: Any) -> Any:
@@ -153,7 +153,7 @@ def test_a_seed_repeats_itself() -> None:
 
 def test_without_faults_there_is_one_leader_and_nothing_unknown() -> None:
     text = "servers 5\nload kv 4 80/s\nload locks 2 20/s\nrun 5\nexpect done 350"
-    run = Run(parse("calm", text), 1).go()
+    run = Run(parse("calm", text), 1).send_attempt()
     assert len(run.cluster.checks.leaders) == 1
     history = [op for client in run.clients for op in client.history]
     assert all(op.back < math.inf for op in history)
@@ -347,7 +347,7 @@ def _by_index(self: RaftLog, entries: Any) -> int:
 
 def renew_the_dying(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     """A session is renewed although its end is under way."""
-    monkeypatch.setattr(SessionTimers, "is_ending", lambda self, session: False)
+    monkeypatch.setattr(SessionTimers, "is_expiring", lambda self, session: False)
 
 
 class _AtLeast(int):
@@ -378,13 +378,13 @@ def read_ahead(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
 
 def trust_old_leaders(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     """Writes are taken by whoever thinks it leads, though its lease is over."""
-    honest = Server.lead
+    honest = Server.serve_as_leader
 
     def lead(self: Server, method: str, args: Any) -> Any:
         write = WRITES.get(method)
         return honest(self, method, args) if write is None else write(self, args, OPEN)
 
-    monkeypatch.setattr(Server, "lead", lead)
+    monkeypatch.setattr(Server, "serve_as_leader", lead)
 
 
 # What breaks which rule, where to look, what is then said, and the first seed.
@@ -424,7 +424,7 @@ def test_a_broken_rule_is_seen(
         with monkeypatch.context() as patch:
             broken(patch, run)
             try:
-                run.go()
+                run.send_attempt()
             except (Violation, AssertionError) as found:
                 print(seed, str(found)[:300])
                 if not what or any(part in str(found) for part in what.split("|")):
@@ -437,4 +437,4 @@ def test_cluster_of_unequal_clocks() -> None:
     text = "servers 5\nskew 0.2\nload kv 4 80/s\nat 1 isolate leader\nat 3 heal\n"
     run = Run(parse("skew", text + "at 4 pause leader 1\nrun 6\nexpect leaders 2"), 3)
     assert isinstance(run.cluster, SimCluster)
-    run.go()
+    run.send_attempt()

@@ -265,7 +265,7 @@ class World:
         sent = self.put(
             source.name,
             message.target,
-            wire.ask(message),
+            wire.request_context(message),
             is_answer=False,
             data=data,
             state=state,

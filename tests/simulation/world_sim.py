@@ -109,7 +109,7 @@ class Site:
             if server.status is Status.ALIVE:
                 self.wan.add_server(*where, f"{server.host}:{server.port}")
             elif event.kind == "failed":
-                self.wan.doubt_server(*where)
+                self.wan.deprioritize_server(*where)
             elif event.kind in ("leave", "reap"):
                 self.wan.remove_server(*where)
 

@@ -226,7 +226,7 @@ def check(seed: int) -> None:
     holder = TokenRules(token, policies.get, {"r": role}.get, HERE)
     try:
         compare(
-            holder.rights(default_allow=default_allow),
+            holder.build_authorizer(default_allow=default_allow),
             Model(rules, default_allow=default_allow),
             random,
         )

@@ -118,7 +118,7 @@ def ask(
     remote: str = "127.0.0.1",
 ) -> Response:
     """Return the answer of ``"GET /v1/kv/a"``, which must not wait."""
-    answer = app.answer(opened(app, line, body, headers, remote))
+    answer = app.handle(opened(app, line, body, headers, remote))
     assert isinstance(answer, Response)
     return answer
 

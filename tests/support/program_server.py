@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import Any
 
 from pyconsul.testing.forkserver import ForkServer
-from pyconsul_client.commandline import end
+from pyconsul_client.commandline import exit_process
 
 SIZE_BYTES = 4
 MAX_FILES = 100
@@ -48,7 +48,7 @@ def run(orders: socket.socket) -> None:
     with orders, orders.makefile("rb") as rest:
         order = json.loads(rest.read(int.from_bytes(size)))
     _settle(order, files)
-    end(_status(order))
+    exit_process(_status(order))
 
 
 def _settle(order: dict[str, Any], files: list[int]) -> None:

@@ -30,7 +30,7 @@ from pyconsul_envconsul.config import Settings
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import Keys
 from pyconsul_template.cli import TEMPLATE
-from pyconsul_template.settings.files import arranged
+from pyconsul_template.settings.files import normalize_values
 from pyconsul_template.settings.schema import FileConfig
 
 PAGES = sorted(
@@ -127,7 +127,7 @@ def settings_reader(page: str) -> Callable[[str, Path], object]:
     def of_tool(keys: schema.Schema) -> Callable[[str, Path], object]:
         def read(text: str, file: Path) -> object:
             file.write_text(text)
-            return schema.read([str(file)], keys, arranged)
+            return schema.read([str(file)], keys, normalize_values)
 
         return read
 

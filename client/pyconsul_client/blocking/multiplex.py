@@ -21,13 +21,13 @@ from ..http.responses import error_of, freshness_of
 from .core import Ask, Rules, Verdict, ViewCore
 from .driver import OnChange, OnError, View
 from .multiplex_core import (
-    REFUSED_S,
-    Due,
+    REJECTED_RETRY_S,
+    DueRefresh,
     MultiplexCore,
     Versions,
-    is_guarded,
     is_listing,
-    names_of,
+    key_names_query,
+    supports_sentinels,
 )
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ LISTING_MAX = 8 * 1024 * 1024
 """Maximum response size in bytes of a sentinel that lists a KV prefix."""
 LISTING_BYTES_S = 4 * 1024 * 1024
 """Bytes per second allowed for a KV listing; limits how often a busy prefix is read."""
-KEYS_A_VIEW = 50
+KEYS_PER_VIEW = 50
 """A prefix is listed only if it has at most this many keys per watched key."""
 KEYS_MIN = 200
 """A prefix with at most this many keys is always small enough to be listed."""
@@ -95,7 +95,7 @@ class IndexWatch(View):
         self._rules = core.rules
         self._has_failed = False
         """Whether a request has failed since the last reported update."""
-        self._keys_max = max(KEYS_MIN, views * KEYS_A_VIEW)
+        self._keys_max = max(KEYS_MIN, views * KEYS_PER_VIEW)
         self._counts_keys = is_listing(query)
         """Whether the next request only counts the keys, before listing them."""
 
@@ -114,7 +114,7 @@ class IndexWatch(View):
         """Return the request's URL; it lists only names while keys are being
         counted.
         """
-        query = names_of(self.query) if self._counts_keys else self.query
+        query = key_names_query(self.query) if self._counts_keys else self.query
         return query.target(ask.params())
 
     def judge(self, response: Response) -> Verdict:
@@ -165,7 +165,10 @@ class _RefreshRequest:
     __slots__ = ("_done", "_view", "target", "within")
 
     def __init__(
-        self, view: View, due: Due, done: Callable[[View, Response | ClientError], None]
+        self,
+        view: View,
+        due: DueRefresh,
+        done: Callable[[View, Response | ClientError], None],
     ) -> None:
         ask = view.again(certain=due.certain)
         self.target = view.query.target(ask.params())
@@ -219,7 +222,7 @@ class ViewMultiplexer:
 
     def park(self, view: View) -> bool:
         """Take over a view that has no connection; return ``False`` if it must poll."""
-        if not is_guarded(view.query):
+        if not supports_sentinels(view.query):
             return False
         self._views[view.query] = view
         self.core.park(view.query, anyio.current_time(), view.index)
@@ -240,20 +243,20 @@ class ViewMultiplexer:
             self._is_stale = True
             self._wake.set()
 
-    def explain(self, query: Query, index: int) -> None:
+    def record_change(self, query: Query, index: int) -> None:
         """Record a change seen by an unparked view, which can explain a sentinel's."""
         if query not in self._views:
-            self.core.explain(query, index)
+            self.core.record_change(query, index)
 
     async def _work(self) -> None:
         choose_at = anyio.current_time() + GROUPING_S
-        recheck_at = anyio.current_time() + REFUSED_S
+        recheck_at = anyio.current_time() + REJECTED_RETRY_S
         while True:
             self._wake = anyio.Event()
             now = anyio.current_time()
             if now >= recheck_at or (self._is_stale and now >= choose_at):
                 self._is_stale = False
-                choose_at, recheck_at = now + GROUPING_S, now + REFUSED_S
+                choose_at, recheck_at = now + GROUPING_S, now + REJECTED_RETRY_S
                 self._update_sentinels(now)
             for due in self.core.due(now):
                 self._soon(_RefreshRequest(self._views[due.query], due, self._done))
@@ -273,7 +276,7 @@ class ViewMultiplexer:
             self.core.failed(query, now)
         for query in wanted - self._running.keys():
             core = ViewCore(self._rules, self._random)
-            views = self.core.users(query)
+            views = self.core.covered_views(query)
             sentinel = IndexWatch(
                 query, core, self._on_sentinel_change, self._on_sentinel_error, views
             )
@@ -284,7 +287,7 @@ class ViewMultiplexer:
         if query in self._running:
             update: IndexUpdate = self._running[query].data
             now = anyio.current_time()
-            self.core.answered(query, update.index, now, update.versions)
+            self.core.sentinel_updated(query, update.index, now, update.versions)
             self._wake.set()
 
     def _on_sentinel_error(
@@ -317,12 +320,14 @@ class ViewMultiplexer:
             # Raise a callback's exception in the task that entered ``Views``.
             self._fail(error)
             return
-        can_unpark = self._has_free_lane() and not self.core.is_told(query)
+        can_unpark = self._has_free_lane() and not self.core.is_covered_by_listing(
+            query
+        )
         if view.core.is_unsettled or can_unpark:
             self.drop(query)
             self._run(view)
             return
-        self.core.settled(
+        self.core.refreshed(
             query,
             anyio.current_time(),
             is_answered=is_answered,

@@ -43,14 +43,14 @@ COALESCE_S = 0.02
 """Seconds to wait for more index changes, or for a view to explain the change."""
 SWEEPS_MAX = 6.0
 """Burst size of the refresh budget, in full sweeps."""
-SHARE_S = 0.5
+PARTIAL_SWEEP_S = 0.5
 """Seconds of budget to accumulate for a partial sweep when the budget is used up."""
-HOT_MOVES = 50
+HOT_UPDATES = 50
 """A changed view is refreshed with priority for this many sentinel updates."""
 HOT_SHARE = 4
 """Recently changed views get at most one in this many slots of a partial sweep."""
 EXPLAINED_MAX = 64
-REFUSED_S = 600.0
+REJECTED_RETRY_S = 600.0
 """Seconds to wait before retrying a sentinel that was rejected or unusable."""
 UNKNOWN = -1
 KV_PATH = len("/v1/kv/")
@@ -79,7 +79,7 @@ def _services(query: Query) -> Query:
     return _sentinel_query("/v1/catalog/services", query)
 
 
-def is_guarded(query: Query) -> bool:
+def supports_sentinels(query: Query) -> bool:
     """Return whether sentinels can watch for changes to this query."""
     return bool(_guards(query)) or _is_kv(query)
 
@@ -107,7 +107,7 @@ def _guards(query: Query) -> tuple[Query, ...]:
     return ()
 
 
-def kv_folders(paths: Iterable[str]) -> dict[str, str]:
+def kv_prefixes(paths: Iterable[str]) -> dict[str, str]:
     """Map each KV path to a prefix to watch, using at most KV_MAX prefixes.
 
     The prefix is the path's parent, with a trailing slash, or a higher ancestor if
@@ -137,7 +137,7 @@ def is_listing(sentinel: Query) -> bool:
     return ("recurse", "") in sentinel.params
 
 
-def names_of(listing: Query) -> Query:
+def key_names_query(listing: Query) -> Query:
     """Return the query that lists only the key names of a listing's prefix."""
     return _sentinel_query(listing.path, listing, ("keys", ""))
 
@@ -149,7 +149,7 @@ def _kv_sentinel(prefix: str, query: Query) -> Query:
     return _sentinel_query(path, query, ("keys", ""), ("separator", "/"))
 
 
-def is_of_folder(query: Query) -> bool:
+def is_under_prefix(query: Query) -> bool:
     """Return whether a KV query is under a prefix that one sentinel could watch."""
     return _is_kv(query) and "/" in query.path[KV_PATH:]
 
@@ -193,7 +193,7 @@ class _Parked(msgspec.Struct):
     """The sentinel update count when the view's data last changed."""
 
 
-class Due(msgspec.Struct, frozen=True):
+class DueRefresh(msgspec.Struct, frozen=True):
     """A parked view that must be refreshed now."""
 
     query: Query
@@ -262,11 +262,11 @@ class MultiplexCore:
                 del self._versions[unused]
         return self._wanted
 
-    def users(self, sentinel: Query) -> int:
+    def covered_views(self, sentinel: Query) -> int:
         """Return the number of parked views that a sentinel covers."""
         return sum(sentinel in one.guards for one in self._parked.values())
 
-    def is_told(self, query: Query) -> bool:
+    def is_covered_by_listing(self, query: Query) -> bool:
         """Return whether a KV listing reports a view's changes, without a
         connection.
         """
@@ -284,7 +284,7 @@ class MultiplexCore:
             # Keep the assignment if every view has a sentinel; removals need no change.
             if all(one.guards for _, one in found):
                 continue
-            prefixes = kv_folders(query.path[KV_PATH:] for query, _ in found)
+            prefixes = kv_prefixes(query.path[KV_PATH:] for query, _ in found)
             for query, one in found:
                 prefix = prefixes[query.path[KV_PATH:]]
                 guard = _listing(prefix, query)
@@ -295,7 +295,7 @@ class MultiplexCore:
                     if self._is_guarded(one):
                         self._catch_up({query: one}, now)
 
-    def answered(
+    def sentinel_updated(
         self,
         sentinel: Query,
         index: int,
@@ -347,10 +347,11 @@ class MultiplexCore:
     def failed(self, sentinel: Query, now: float, *, is_refused: bool = False) -> None:
         """Record that a sentinel failed, so that its views fall back to polling.
 
-        With ``is_refused``, the sentinel is not retried for ``REFUSED_S`` seconds.
+        With ``is_refused``, the sentinel is not retried for ``REJECTED_RETRY_S``
+        seconds.
         """
         if is_refused:
-            self._refused[sentinel] = now + REFUSED_S
+            self._refused[sentinel] = now + REJECTED_RETRY_S
             self._wanted = None
         if self._last_update.pop(sentinel, None) is None and not is_refused:
             return
@@ -366,9 +367,9 @@ class MultiplexCore:
                 if not one.in_flight:
                     self._schedule_poll(query, one, now)
 
-    def explain(self, query: Query, index: int) -> None:
+    def record_change(self, query: Query, index: int) -> None:
         """Record that a view with its own connection changed at this index."""
-        if not is_guarded(query):
+        if not supports_sentinels(query):
             return
         # A write that changed several views might also have changed parked views.
         is_only = self._explained.get(index, query.path) == query.path
@@ -376,8 +377,8 @@ class MultiplexCore:
         while len(self._explained) > EXPLAINED_MAX:
             del self._explained[next(iter(self._explained))]
 
-    def due(self, now: float) -> list[Due]:
-        """Return the views to refresh now; call ``settled`` for each afterwards."""
+    def due(self, now: float) -> list[DueRefresh]:
+        """Return the views to refresh now; call ``refreshed`` for each afterwards."""
         found: list[Query] = []
         sweep_at = self._sweep_at(now)
         if sweep_at is not None and sweep_at <= now:
@@ -392,16 +393,16 @@ class MultiplexCore:
             if is_due and query not in swept:
                 self._dirty.discard(query)
                 found.append(query)
-        due: list[Due] = []
+        due: list[DueRefresh] = []
         for query in found:
             one = self._parked[query]
             is_certain = self._is_guarded(one)
             one.in_flight = True
             one.requested_at = self._count if is_certain else -1
-            due.append(Due(query, is_certain))
+            due.append(DueRefresh(query, is_certain))
         return due
 
-    def settled(
+    def refreshed(
         self, query: Query, now: float, *, is_answered: bool, has_changed: bool = False
     ) -> None:
         """Record the outcome of refreshing a view that ``due`` returned."""
@@ -450,7 +451,7 @@ class MultiplexCore:
         others.
         """
         views = self._parked
-        since = max(self._count - HOT_MOVES, 0)
+        since = max(self._count - HOT_UPDATES, 0)
         hot = [query for query in self._dirty if views[query].changed > since]
         hot.sort(key=lambda query: -views[query].changed)
         oldest = sorted(self._dirty, key=lambda query: views[query].seen)
@@ -474,7 +475,7 @@ class MultiplexCore:
         is_known = all(map(self._explained.get, self._pending))
         hold_off = self._rules.poll_interval if is_known else COALESCE_S
         # Prefer frequent partial sweeps to one late full sweep.
-        missing = min(len(self._dirty), rate * SHARE_S) - self._budget
+        missing = min(len(self._dirty), rate * PARTIAL_SWEEP_S) - self._budget
         return max(
             self._dirty_since + hold_off, now + missing / rate if missing > 0 else 0
         )

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from yaml.events import ScalarEvent
 
 
-class Written:
+class SourceScalar:
     """A non-string scalar together with its source text."""
 
     __slots__ = ("text", "value")
@@ -25,25 +25,25 @@ class Written:
         self.value = value
 
 
-def written(event: ScalarEvent) -> object:
+def source_scalar(event: ScalarEvent) -> object:
     """Convert a YAML scalar for ``parse_yaml``, keeping a non-string's source text."""
     from .yaml_load import scalar
 
     value = scalar(event)
     if value is None or isinstance(value, str):
         return value
-    return Written(event.value, value)
+    return SourceScalar(event.value, value)
 
 
-def keys_below(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
+def flatten_keys(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
     """Yield the flattened ``(key, value)`` pairs of a map; lists are stored as JSON."""
     if isinstance(value, dict):
         for name, inner in cast("dict[str, object]", value).items():
-            yield from keys_below(inner, f"{key}/{name}" if key else name)
+            yield from flatten_keys(inner, f"{key}/{name}" if key else name)
         return
     if isinstance(value, str):
         text = value
-    elif isinstance(value, Written):
+    elif isinstance(value, SourceScalar):
         text = value.text
     elif value is None:
         text = ""
@@ -53,8 +53,8 @@ def keys_below(value: object, key: str = "") -> Iterator[tuple[str, bytes]]:
 
 
 def plain(value: object) -> object:
-    """Recursively replace ``Written`` wrappers with their parsed values."""
-    if isinstance(value, Written):
+    """Recursively replace ``SourceScalar`` wrappers with their parsed values."""
+    if isinstance(value, SourceScalar):
         return value.value
     if isinstance(value, dict):
         items = cast("dict[str, object]", value).items()

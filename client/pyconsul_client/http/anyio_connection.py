@@ -43,7 +43,7 @@ class _StreamExchange:
         except (anyio.BrokenResourceError, anyio.ClosedResourceError):
             # A server that rejects the connection can respond before it reads.
             pass
-        while not reader.is_whole:
+        while not reader.is_complete:
             try:
                 reader.feed(await self._stream.receive())
             except anyio.EndOfStream:

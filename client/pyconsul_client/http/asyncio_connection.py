@@ -29,7 +29,7 @@ from .responses import (
     MAX_BODY,
     MAX_HEAD,
     Response,
-    of_the_limiter,
+    is_connection_limit,
 )
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ class ResponseParser:
         "_tail",
         "_takes_body",
         "headers",
+        "is_complete",
         "is_reusable",
-        "is_whole",
         "reason",
         "size",
         "status",
@@ -101,7 +101,7 @@ class ResponseParser:
         """The response headers, with lowercase names."""
         self.size = 0
         """The number of body bytes received so far, including discarded bytes."""
-        self.is_whole = False
+        self.is_complete = False
         self.is_reusable = False
         """Whether the connection can be used for another request."""
 
@@ -121,9 +121,9 @@ class ResponseParser:
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade:
-            self.is_whole, self.is_reusable = True, False
+            self.is_complete, self.is_reusable = True, False
         except httptools.HttpParserError as error:
-            if not self.is_whole:
+            if not self.is_complete:
                 raise ProtocolError(f"malformed HTTP response: {error}") from error
             # Unsolicited extra bytes could be mistaken for the next response.
             self.is_reusable = False
@@ -138,15 +138,15 @@ class ResponseParser:
                 raise ProtocolError(
                     f"the response is larger than {self._max_body} bytes"
                 )
-            self.is_whole, self.is_reusable = True, False
-        return self.is_whole
+            self.is_complete, self.is_reusable = True, False
+        return self.is_complete
 
     def end(self, error: OSError | None) -> None:
         """Handle EOF; raise TransportError unless EOF completes the response."""
         if not self._received:
             raise UnansweredError(f"read: {reason_of(error)}" if error else "EOF")
         if self.status and (self._tail or self._is_ended_by(error)):
-            self.is_whole = True
+            self.is_complete = True
         elif error is not None:
             raise TransportError(f"read: {reason_of(error)}")
         else:
@@ -169,7 +169,7 @@ class ResponseParser:
 
     def on_message_begin(self) -> None:
         """Stop parsing if a second, unsolicited response begins."""
-        if self.is_whole:
+        if self.is_complete:
             raise ValueError("unexpected second response")
 
     def on_status(self, reason: bytes) -> None:
@@ -196,7 +196,7 @@ class ResponseParser:
             self.headers, self.reason, self._is_framed = {}, "", False
             return
         self.status = status
-        self.is_whole = not self._takes_body
+        self.is_complete = not self._takes_body
 
     def on_body(self, body: bytes) -> None:
         """Store a chunk of the body, dropping old chunks if only the tail is kept."""
@@ -211,7 +211,7 @@ class ResponseParser:
     def on_message_complete(self) -> None:
         """Mark the response as complete, unless it was an interim (1xx) response."""
         if self.status:
-            self.is_whole = True
+            self.is_complete = True
             self.is_reusable = self._parser.should_keep_alive()
 
 
@@ -320,7 +320,7 @@ class Exchange(asyncio.BufferedProtocol):
             done.set_exception(error)
 
 
-class Asking(Protocol):
+class OpenConnection(Protocol):
     """The interface of an open connection that ``KeepAliveConnection`` requires."""
 
     @property
@@ -352,11 +352,11 @@ class KeepAliveConnection(ABC):
     def __init__(self, headers: Callable[[], bytes], max_body: int) -> None:
         """Create the connection; ``headers`` returns each request's header lines."""
         self._headers = headers
-        self._exchange: Asking | None = None
+        self._exchange: OpenConnection | None = None
         self.max_body = max_body
 
     @abstractmethod
-    async def _open(self) -> Asking:
+    async def _open(self) -> OpenConnection:
         """Open a new connection; raise OSError on failure."""
 
     @abstractmethod
@@ -409,7 +409,7 @@ class KeepAliveConnection(ABC):
                 reader = ResponseParser(max_body=self.max_body)
                 await (await self._opened()).ask(request, reader)
             response = Response(reader.status, reader.headers, reader.body)
-            if fresh and of_the_limiter(response):
+            if fresh and is_connection_limit(response):
                 raise ConnectionRefusedByLimitError("too many concurrent connections")
         except UnansweredError as error:
             await self.aclose()
@@ -420,7 +420,7 @@ class KeepAliveConnection(ABC):
             raise
         return response
 
-    async def _opened(self) -> Asking:
+    async def _opened(self) -> OpenConnection:
         if self._exchange is not None and self._exchange.is_open:
             return self._exchange
         try:

@@ -65,7 +65,7 @@ def error_of(response: Response) -> ApiError:
     return ApiError(response.status, text, seconds)
 
 
-def of_the_limiter(response: Response) -> bool:
+def is_connection_limit(response: Response) -> bool:
     """Return whether a response is a 429 from the connection limit, not a rate
     limit.
     """
@@ -74,7 +74,7 @@ def of_the_limiter(response: Response) -> bool:
     return not response.body or b"concurrent conn" in response.body
 
 
-def redirected(response: Response, base: str, target: str) -> str | None:
+def redirect_target(response: Response, base: str, target: str) -> str | None:
     """Return the request target of a redirect, or ``None`` for other responses.
 
     Raises ProtocolError for a redirect to another origin, which could leak the token.

@@ -18,7 +18,7 @@ from ..records import Record
 from .intentions import (
     WILDCARD,
     Decision,
-    Default,
+    DefaultPolicy,
     NotAServiceError,
     caller,
     decide,
@@ -74,7 +74,7 @@ class IntentionAuthorizer:
             (("by", "destination"), ("name", service)),
         )
         self._intentions: list[Intention] = []
-        self._default = Default(allows=False, has_acls=True)
+        self._default = DefaultPolicy(allows=False, has_acls=True)
         self._default_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -87,7 +87,7 @@ class IntentionAuthorizer:
 
     def stop(self) -> None:
         """Stop watching the intentions."""
-        self._queries.leave(self._query, self._changed)
+        self._queries.unfollow(self._query, self._changed)
         if self._default_task is not None:
             self._default_task.cancel()
 
@@ -138,7 +138,7 @@ class IntentionAuthorizer:
             except (ClientError, msgspec.MsgspecError):
                 pass  # Keep the last known default.
             await asyncio.sleep(_RETRY_S)
-        default = Default(result.authorized, has_acls=result.reason == _BY_ACLS)
+        default = DefaultPolicy(result.authorized, has_acls=result.reason == _BY_ACLS)
         if default != self._default:
             self._default = default
             self._notify()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from ..errors import OptionsError, TransportError
 from .authorizer import IntentionAuthorizer
 from .identity import Identity, PeerError, check_peer, peer_uri
-from .names import ServiceName, read_name
+from .names import ServiceName, parse_spiffe_uri
 from .shared_queries import SharedQueries
 from .stream import Stream
 from .upstream import Upstream
@@ -71,7 +71,7 @@ class Connect:
         identity = await self.identity()
         upstream = await self._upstream(identity, service, datacenter)
         problem: Exception | None = None
-        for place in upstream.places():
+        for place in upstream.candidates():
             try:
                 async with asyncio.timeout(place.target.connect_s):
                     reader, writer = await asyncio.open_connection(
@@ -92,7 +92,9 @@ class Connect:
                 continue
             where = (place.host, place.port)
             upstream.open[where] += 1
-            return Stream(reader, writer, place), partial(upstream.left, where)
+            return Stream(reader, writer, place), partial(
+                upstream.connection_closed, where
+            )
         if isinstance(problem, PeerError):
             raise problem
         reason = problem or "no healthy instances found"
@@ -132,7 +134,7 @@ class Connect:
         the intentions allow. Raises ``ClientError`` if the certificate or the
         intentions cannot be fetched.
         """
-        from .server_context import FreshContext
+        from .server_context import RotatingContext
 
         identity = await self.identity()
         async with self._starting:
@@ -140,7 +142,7 @@ class Connect:
                 guard = IntentionAuthorizer(self._client, self._queries, self.service)
                 await guard.start()
                 self._authorizer = guard
-        return FreshContext.of(identity, self._authorizer)
+        return RotatingContext.of(identity, self._authorizer)
 
     async def _upstream(
         self, identity: Identity, service: str, datacenter: str
@@ -148,7 +150,7 @@ class Connect:
         key = (service, datacenter)
         found = self._upstreams.get(key)
         if found is None:
-            name = read_name(identity.uri)
+            name = parse_spiffe_uri(identity.uri)
             assert isinstance(name, ServiceName)
             found = Upstream(self._queries, service, name.datacenter, datacenter)
             await found.start()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 from ..errors import ClientError
 from ..queries import Query
 from ..system.memory_certs import load_certificate
-from .names import ServiceName, SpiffeError, read_name
+from .names import ServiceName, SpiffeError, parse_spiffe_uri
 
 if TYPE_CHECKING:
     from .shared_queries import SharedQueries
@@ -50,8 +50,8 @@ class Identity:
 
     def stop(self) -> None:
         """Stop watching the certificates."""
-        self._queries.leave(self._leaf, self._changed)
-        self._queries.leave(ROOTS, self._changed)
+        self._queries.unfollow(self._leaf, self._changed)
+        self._queries.unfollow(ROOTS, self._changed)
 
     @property
     def client(self) -> ssl.SSLContext:
@@ -81,7 +81,7 @@ class Identity:
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode = ssl.CERT_REQUIRED
         for context in (client, server):
-            settle(context)
+            configure_context(context)
             context.load_verify_locations(cadata=trusted)
             load_certificate(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
         self._client, self._server = client, server
@@ -90,7 +90,7 @@ class Identity:
             changed()
 
 
-def settle(context: ssl.SSLContext) -> None:
+def configure_context(context: ssl.SSLContext) -> None:
     """Apply the TLS settings that all mesh contexts share."""
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     # A mesh root can be an intermediate, such as a Vault CA under a company root.
@@ -117,7 +117,7 @@ def check_peer(uri: str, service: str, datacenter: str) -> None:
     The trust domain is not compared, because the chain was verified against the roots.
     """
     try:
-        name = read_name(uri)
+        name = parse_spiffe_uri(uri)
     except SpiffeError:
         name = None
     if isinstance(name, ServiceName):

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
-from .names import ServiceName, SpiffeError, read_name
+from .names import ServiceName, SpiffeError, parse_spiffe_uri
 
 ALLOW = "allow"
 WILDCARD = "*"
@@ -56,7 +56,7 @@ R = TypeVar("R", bound=Rule)
 
 
 @dataclass(frozen=True, slots=True)
-class Default:
+class DefaultPolicy:
     """The ACL default policy, which applies when no intention matches."""
 
     allows: bool = True
@@ -77,7 +77,7 @@ class NotAServiceError(ValueError):
     """A certificate does not identify a service; the message matches Consul's."""
 
 
-def decide(intentions: Iterable[R], source: str, default: Default) -> Decision[R]:
+def decide(intentions: Iterable[R], source: str, default: DefaultPolicy) -> Decision[R]:
     """Authorize a source service; ``intentions`` must be in precedence order."""
     for one in intentions:
         if one.source_name in (source, WILDCARD):
@@ -93,7 +93,7 @@ def caller(uri: str) -> ServiceName:
     # A URI with only a trust domain identifies a CA.
     is_ca = domain != uri and domain != "" and "/" not in domain
     try:
-        name = None if is_ca else read_name(uri)
+        name = None if is_ca else parse_spiffe_uri(uri)
     except SpiffeError:
         raise NotAServiceError("ClientCertURI not a valid Connect identifier") from None
     if not isinstance(name, ServiceName):

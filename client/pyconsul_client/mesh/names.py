@@ -84,7 +84,7 @@ class AgentName:
 Name = ServiceName | AgentName
 
 
-def read_name(uri: str) -> Name:
+def parse_spiffe_uri(uri: str) -> Name:
     """Parse a service or agent SPIFFE URI; raise ``SpiffeError`` if it is invalid."""
     domain, slash, path = uri.removeprefix(_SCHEME).partition("/")
     if uri.startswith(_SCHEME) and domain:

@@ -11,7 +11,7 @@ import logging
 import ssl
 from typing import TYPE_CHECKING, Any
 
-from .identity import peer_uri, settle
+from .identity import configure_context, peer_uri
 
 if TYPE_CHECKING:
     from .authorizer import IntentionAuthorizer
@@ -21,18 +21,18 @@ _log = logging.getLogger("pyconsul_client.mesh")
 _NEVER = -1
 
 
-class FreshContext(ssl.SSLContext):
+class RotatingContext(ssl.SSLContext):
     """A server TLS context that follows certificate rotation; create it with ``of``."""
 
     identity: Identity
     guard: IntentionAuthorizer
 
     @classmethod
-    def of(cls, identity: Identity, guard: IntentionAuthorizer) -> FreshContext:
+    def of(cls, identity: Identity, guard: IntentionAuthorizer) -> RotatingContext:
         """Create a context from a service's certificates and intention authorizer."""
         result = cls(ssl.PROTOCOL_TLS_SERVER)
         result.identity, result.guard = identity, guard
-        settle(result)
+        configure_context(result)
         result.verify_mode = ssl.CERT_REQUIRED
         result.sni_callback = _use_current_context
         result.sslobject_class = _GuardedObject
@@ -43,7 +43,7 @@ class FreshContext(ssl.SSLContext):
 def _use_current_context(
     peer: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: ssl.SSLContext
 ) -> None:
-    assert isinstance(context, FreshContext)
+    assert isinstance(context, RotatingContext)
     peer.context = context.identity.server
 
 
@@ -58,7 +58,7 @@ class _ConnectionAuthorizer:
 
     def __init__(self, context: ssl.SSLContext) -> None:
         # Read this before the handshake, which switches to another context.
-        assert isinstance(context, FreshContext)
+        assert isinstance(context, RotatingContext)
         self._guard = context.guard
         self._checked_version = _NEVER
         self._is_denied = False

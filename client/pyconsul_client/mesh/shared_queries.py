@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 RULES = Rules(backoff_cap=5.0, refused_delay=5.0)
 """Short retry delays, because connections wait for these results."""
-PATIENCE_S = 15.0
+FIRST_RESULT_TIMEOUT_S = 15.0
 """Timeout in seconds for the first result of a query."""
 
 
@@ -60,7 +60,7 @@ class SharedQueries:
         if self._views.get(query).ready:
             changed()
 
-    def leave(self, query: Query, changed: Callable[[], None]) -> None:
+    def unfollow(self, query: Query, changed: Callable[[], None]) -> None:
         """Unsubscribe ``changed``, and stop the query if it has no more subscribers."""
         callbacks = self._subscribers.get(query, [])
         if changed in callbacks:
@@ -92,7 +92,7 @@ class SharedQueries:
             waiting = self._waiting.setdefault(query, set())
             waiting.add(future)
             try:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(FIRST_RESULT_TIMEOUT_S):
                     await future
             except TimeoutError:
                 reason = view.error or "timed out waiting for a response"

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from asyncio import StreamReader, StreamWriter
 
-from .upstream import Place
+from .upstream import UpstreamAddress
 
 
 class Stream:
     """A connection to a service instance, combining an asyncio reader and writer."""
 
-    def __init__(self, reader: StreamReader, writer: StreamWriter, place: Place):
+    def __init__(
+        self, reader: StreamReader, writer: StreamWriter, place: UpstreamAddress
+    ):
         self.reader = reader
         self.writer = writer
         self.place = place

@@ -25,7 +25,7 @@ TRIES = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class UpstreamAddress:
     """The address of an instance, and the target whose identity it must present."""
 
     host: str
@@ -45,7 +45,7 @@ class Upstream:
     """Selects healthy instances of an upstream service or prepared query.
 
     Instances with fewer open connections are preferred. The caller counts each new
-    connection in ``open`` and calls ``left`` when it closes.
+    connection in ``open`` and calls ``connection_closed`` when it closes.
     """
 
     def __init__(
@@ -92,23 +92,23 @@ class Upstream:
 
     def stop(self) -> None:
         """Stop watching the upstream."""
-        self._shared.leave(self._root_query, self._changed)
+        self._shared.unfollow(self._root_query, self._changed)
         for query in self._watched:
-            self._shared.leave(query, self._update_watches)
+            self._shared.unfollow(query, self._update_watches)
 
-    def places(self) -> list[Place]:
+    def candidates(self) -> list[UpstreamAddress]:
         """Return the instances to try for a new connection, in order of preference."""
         if self._found is not None:
             found = self._found
             target = Target(service=found.service, datacenter=found.datacenter)
             return self._sample(target, _healthy(found.nodes or ()))
-        places: list[Place] = []
+        places: list[UpstreamAddress] = []
         if self._chain is not None:
             for target in self._targets(self._chain):
                 places += self._sample(target, self._instances(target))
         return places[:TRIES]
 
-    def left(self, where: tuple[str, int]) -> None:
+    def connection_closed(self, where: tuple[str, int]) -> None:
         """Record that a connection to this address has closed."""
         self.open[where] -= 1
         if not self.open[where]:
@@ -134,7 +134,7 @@ class Upstream:
         }
         old, self._watched = self._watched, wanted
         for query in old - wanted:
-            self._shared.leave(query, self._update_watches)
+            self._shared.unfollow(query, self._update_watches)
             self._healthy.pop(query, None)
         for query in wanted - old:
             # ``follow`` re-enters this method if it already has a result.
@@ -198,13 +198,15 @@ class Upstream:
             known = self._healthy[query] = (entries, _healthy(entries or ()))
         return known[1]
 
-    def _sample(self, target: Target, entries: list[ServiceEntry]) -> list[Place]:
+    def _sample(
+        self, target: Target, entries: list[ServiceEntry]
+    ) -> list[UpstreamAddress]:
         """Sample a few instances and sort them by open connections, fewest first."""
         tried = self._random.sample(entries, min(TRIES, len(entries)))
         places = [self._place(target, entry) for entry in tried]
         return sorted(places, key=lambda one: self.open[one.host, one.port])
 
-    def _place(self, target: Target, entry: ServiceEntry) -> Place:
+    def _place(self, target: Target, entry: ServiceEntry) -> UpstreamAddress:
         service, node = entry.service, entry.node
         host, port = service.address or node.address, service.port
         if node.datacenter != self._local_dc:
@@ -213,7 +215,7 @@ class Upstream:
                 host, port = wan.address or host, wan.port or port
             elif not service.address:
                 host = (node.tagged_addresses or {}).get("wan") or host
-        return Place(host, port, target)
+        return UpstreamAddress(host, port, target)
 
 
 def _healthy(entries: Sequence[ServiceEntry]) -> list[ServiceEntry]:

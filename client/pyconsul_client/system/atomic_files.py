@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from collections.abc import Generator
     from typing import BinaryIO
 
-ASIDE = ".tmp"
+TEMP_SUFFIX = ".tmp"
 """The file name suffix of temporary files that have not been renamed yet."""
 
 
-def open_aside(path: str) -> tuple[int, str]:
+def open_temp_file(path: str) -> tuple[int, str]:
     """Create a temporary file next to ``path``; return its descriptor and path."""
     directory, name = os.path.split(path)
     # The name is hidden and unique, because there can be concurrent writers.
-    temp_path = os.path.join(directory, f".{name}.{os.urandom(6).hex()}{ASIDE}")
+    temp_path = os.path.join(directory, f".{name}.{os.urandom(6).hex()}{TEMP_SUFFIX}")
     flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     return os.open(temp_path, flags, 0o600), temp_path
 
@@ -39,7 +39,7 @@ def replacing(
     the rename is durable. Raises ``OSError`` on failure.
     """
     final = os.fspath(path)
-    descriptor, temp_path = open_aside(final)
+    descriptor, temp_path = open_temp_file(final)
     try:
         with open(descriptor, "w+b") as file:
             yield file
@@ -52,7 +52,7 @@ def replacing(
             os.unlink(temp_path)
         raise
     if lasting:
-        sync_folder(os.path.dirname(final))
+        sync_directory(os.path.dirname(final))
 
 
 def replace_file(
@@ -67,7 +67,7 @@ def replace_file(
         file.write(data)
 
 
-def sync_folder(path: str | os.PathLike[str]) -> None:
+def sync_directory(path: str | os.PathLike[str]) -> None:
     """Sync a directory to disk, so that new and renamed entries are durable."""
     descriptor = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -18,7 +18,7 @@ from pathlib import Path
 import anyio
 import anyio.lowlevel
 
-LOOK_S = 2.0
+POLL_INTERVAL_S = 2.0
 """Seconds between polls when there are no file system events."""
 BUSY_MS = 500
 """Milliseconds between checks while a directory keeps changing."""
@@ -62,13 +62,13 @@ class WatchedFiles:
                 self._known[path] = self._stamps(path)
                 self._added.set()
 
-    def keep(self, paths: Iterable[Path]) -> None:
+    def set_paths(self, paths: Iterable[Path]) -> None:
         """Replace the set of watched paths with ``paths``."""
         wanted = set(paths)
         self._known = {p: s for p, s in self._known.items() if p in wanted}
         self.add(wanted)
 
-    def look(self) -> set[Path]:
+    def poll(self) -> set[Path]:
         """Return the files that were created, deleted or modified since the last
         call.
         """
@@ -81,7 +81,7 @@ class WatchedFiles:
                 changed |= {p for p in both if before.get(p) != now.get(p)}
         return changed
 
-    async def tell(
+    async def watch(
         self, changed: Callable[[set[Path]], None], quiet_s: float = 0.0
     ) -> None:
         """Call ``changed`` with each set of changed files, until cancelled.
@@ -99,7 +99,7 @@ class WatchedFiles:
                     await anyio.lowlevel.checkpoint()  # Let the watch start first.
                     while self._directories() == directories:
                         await self._report_changes(changed, quiet_s)
-                        with anyio.move_on_after(LOOK_S):
+                        with anyio.move_on_after(POLL_INTERVAL_S):
                             await self._wakeup.wait()
                         self._wakeup = anyio.Event()
                 finally:
@@ -108,10 +108,10 @@ class WatchedFiles:
     async def _report_changes(
         self, changed: Callable[[set[Path]], None], quiet_s: float
     ) -> None:
-        found = more = self.look()
+        found = more = self.poll()
         while more and quiet_s:
             await anyio.sleep(quiet_s)
-            more = self.look()
+            more = self.poll()
             found |= more
         if found:
             changed(found)

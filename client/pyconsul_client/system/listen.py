@@ -12,7 +12,7 @@ MAPPED = "::ffff:"
 """The prefix of IPv4-mapped peer addresses on such a listener (RFC 4291 2.5.5.2)."""
 
 
-def place(host: str, port: int) -> dict[str, Any]:
+def listen_arguments(host: str, port: int) -> dict[str, Any]:
     """Return the address arguments for ``create_server``; raises ``OSError``.
 
     For ``::``, this binds a dual-stack socket and passes that instead.

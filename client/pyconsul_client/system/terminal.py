@@ -41,7 +41,7 @@ class _Terminal:
         return getattr(self._stream, name)
 
 
-def guard() -> None:
+def escape_terminal_output() -> None:
     """Escape control characters in text written to a terminal's stdout and stderr.
 
     Writes to the underlying ``buffer`` are not escaped.

@@ -89,7 +89,7 @@ def setting_flags(
     ]
 
 
-class Call(Flags):
+class ToolArguments(Flags):
     """The parsed command line of a companion tool."""
 
     verb = ""
@@ -113,16 +113,16 @@ class Call(Flags):
         return values
 
 
-class WrongCallError(click.UsageError, FlagError):
+class ToolUsageError(click.UsageError, FlagError):
     """A companion tool's command line is invalid."""
 
     exit_code = exits.BAD_FLAGS
 
     def show(self, file: Any = None) -> None:
         """Report the error in the same way as the tool's other fatal errors."""
-        assert isinstance(self.ctx, Call)
+        assert isinstance(self.ctx, ToolArguments)
         assert isinstance(self.ctx.command, Tool)
-        self.ctx.command.tell(self.ctx, self.message)
+        self.ctx.command.report_error(self.ctx, self.message)
 
 
 class Tool(Command):
@@ -132,12 +132,12 @@ class Tool(Command):
     arguments after the flags are a child command to run.
     """
 
-    context_class = Call
+    context_class = ToolArguments
 
     def __init__(
         self,
         usage: str,
-        run: Callable[[Call], int],
+        run: Callable[[ToolArguments], int],
         flags: Iterable[Flag],
         *,
         version: str,
@@ -150,15 +150,15 @@ class Tool(Command):
         self.runs_command = runs_command
         self.helps_anywhere = not runs_command
 
-    def read(self, argv: Sequence[str]) -> Call:
+    def read(self, argv: Sequence[str]) -> ToolArguments:
         """Parse a command line without running the tool; raises FlagError."""
         call = self.make_context("", list(argv))
-        assert isinstance(call, Call)
+        assert isinstance(call, ToolArguments)
         return call
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the optional subcommand and then the flags; return the operands."""
-        assert isinstance(ctx, Call)
+        assert isinstance(ctx, ToolArguments)
         if args and args[0] in self.verbs:
             ctx.verb, *args = args
         operands = super().parse_args(ctx, args)
@@ -176,11 +176,11 @@ class Tool(Command):
 
     def refuse(self, ctx: click.Context, text: str, hint: str = "") -> NoReturn:
         """Raise the usage error for an invalid command line."""
-        raise WrongCallError(text + hint, ctx)
+        raise ToolUsageError(text + hint, ctx)
 
     def invoke(self, ctx: click.Context) -> NoReturn:
         """Run the tool and exit with its status."""
-        assert isinstance(ctx, Call)
+        assert isinstance(ctx, ToolArguments)
         try:
             if ctx.switch("version") or ctx.switch("v"):
                 from importlib.metadata import version
@@ -191,10 +191,10 @@ class Tool(Command):
         except KeyboardInterrupt:
             ctx.exit(exits.STOPPED)
         except ClientError as error:
-            self.tell(ctx, str(error))
+            self.report_error(ctx, str(error))
             ctx.exit(_status_of(error))
 
-    def tell(self, call: Call, text: str) -> None:
+    def report_error(self, call: ToolArguments, text: str) -> None:
         """Log the error that makes the tool exit."""
         call.journal.error(text)
 
@@ -204,7 +204,7 @@ class Tool(Command):
         """Complete a flag, a subcommand or an argument of the child command."""
         from click.shell_completion import CompletionItem
 
-        assert isinstance(ctx, Call)
+        assert isinstance(ctx, ToolArguments)
         if ctx.args:
             return [CompletionItem(incomplete, type="file")]
         found = super().shell_complete(ctx, incomplete)

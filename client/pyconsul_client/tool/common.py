@@ -19,13 +19,13 @@ from .schema import (
     Block,
     One,
     boolean,
+    catchable_signal,
     duration,
     field,
     maybe,
     maybe_one,
     number,
     one,
-    own_signal,
     signal_name,
     strings,
     text,
@@ -217,7 +217,7 @@ class Common(Block, group="General Options"):
     )
     consul = one(Consul, group=AGENT)
     kill_signal = field(
-        own_signal, "SIGINT", "Signal that stops the tool.", offers=SIGNALS
+        catchable_signal, "SIGINT", "Signal that stops the tool.", offers=SIGNALS
     )
     log_level = field(
         _level,
@@ -232,7 +232,10 @@ class Common(Block, group="General Options"):
     )
     pid_file = field(text, "", "File to write the process ID to.", offers="files")
     reload_signal = field(
-        own_signal, "SIGHUP", "Signal that reloads the configuration.", offers=SIGNALS
+        catchable_signal,
+        "SIGHUP",
+        "Signal that reloads the configuration.",
+        offers=SIGNALS,
     )
     syslog = maybe_one(Syslog)
     wait = field(
@@ -289,7 +292,7 @@ def load(
     environ: Mapping[str, str],
     flags: Values,
     keys: Schema,
-    arrange: Arrange = schema.as_they_are,
+    arrange: Arrange = schema.keep_raw_values,
 ) -> Values:
     """Load and merge the configuration from files, the environment and flags.
 
@@ -364,7 +367,7 @@ def child_rules(values: Values) -> ChildRules:
     return ChildRules(number, child.kill_timeout, child.splay)
 
 
-def make_journal(values: Values, name: str) -> ToolLogger:
+def make_logger(values: Values, name: str) -> ToolLogger:
     """Create the tool's logger; raise SettingsError for an unknown syslog facility.
 
     This also logs a warning for each duration that was given without a unit.

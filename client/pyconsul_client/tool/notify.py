@@ -37,7 +37,7 @@ class Notifier:
         return bool(self._address)
 
     @property
-    def pause_s(self) -> float:
+    def interval_s(self) -> float:
         """Seconds between heartbeats: at most half of the watchdog timeout."""
         if self._watchdog_s:
             return max(0.01, min(STATUS_S, self._watchdog_s / 2))
@@ -66,7 +66,7 @@ class Notifier:
             f"STATUS={printable(status)}" + ("\nWATCHDOG=1" if self._watchdog_s else "")
         )
 
-    async def keep_telling(
+    async def send_heartbeats(
         self, status: Callable[[], str], patience_s: float = float("inf")
     ) -> None:
         """Send heartbeats until cancelled; return immediately if there is no socket.
@@ -79,7 +79,7 @@ class Notifier:
             self.alive(status())
             if time.monotonic() >= ready_deadline:
                 self.ready()
-            await asyncio.sleep(self.pause_s)
+            await asyncio.sleep(self.interval_s)
 
     def send(self, text: str) -> None:
         """Send one notification datagram, ignoring any error."""

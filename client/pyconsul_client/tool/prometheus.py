@@ -37,15 +37,17 @@ def exposition(
     last = shown = ""
     for name, kind, text, value, labels, part in starmap(Metric, metrics):
         if name != last:
-            last, shown = name, flat(prefix + name)
+            last, shown = name, sanitize_name(prefix + name)
             lines += [f"# HELP {shown} {text}", f"# TYPE {shown} {kind}"]
-        quoted = ",".join([f'{flat(key)}="{_quoted(of)}"' for key, of in labels])
+        quoted = ",".join(
+            [f'{sanitize_name(key)}="{_quoted(of)}"' for key, of in labels]
+        )
         braces = f"{{{quoted}}}" if quoted else ""
         lines.append(f"{shown}{part}{braces} {number(value)}")
     return "\n".join(lines) + "\n"
 
 
-def flat(name: str) -> str:
+def sanitize_name(name: str) -> str:
     """Replace the characters that Prometheus does not allow in names with ``_``."""
     return _INVALID_CHARS.sub("_", name)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 PERIOD_S = 5.0
 
 
-class Orphans:
+class OrphanReaper:
     """Reaps the zombie children that two consecutive scans have both found.
 
     The delay avoids reaping children that other code in this process is waiting for.
@@ -27,7 +27,7 @@ class Orphans:
         self._proc_dir = folder
         self._seen: set[int] = set()
 
-    def look(self) -> list[int]:
+    def reap(self) -> list[int]:
         """Reap the zombies that the previous scan also found; return their PIDs."""
         zombies = self._zombies()
         reaped = sorted(zombies & self._seen)
@@ -55,7 +55,7 @@ def reap_orphans() -> None:
 
 
 def _reap_forever() -> None:
-    orphans = Orphans(os.getpid())
+    orphans = OrphanReaper(os.getpid())
     while True:
         time.sleep(PERIOD_S)
-        orphans.look()
+        orphans.reap()

@@ -26,11 +26,11 @@ from ..errors import SettingsError
 from ..system.text_file import read_text
 from .values import BareSeconds, Choice, as_list
 from .values import boolean as boolean
+from .values import catchable_signal as catchable_signal
 from .values import duration as duration
 from .values import integer as integer
 from .values import number as number
 from .values import one_of as one_of
-from .values import own_signal as own_signal
 from .values import refused as refused
 from .values import signal_name as signal_name
 from .values import strings as strings
@@ -98,7 +98,7 @@ class Blocks(Entry):
         self.kind: Any = kind if isinstance(kind, type) else dict
         self.default = default
 
-    def shown(self, value: Any) -> Any:
+    def to_attribute(self, value: Any) -> Any:
         """Convert validated values to the attribute value of a :class:`Block`."""
         return self.kind(value)
 
@@ -110,7 +110,7 @@ class One(Blocks):
 class Many(Blocks):
     """A block that can be repeated."""
 
-    def shown(self, value: Any) -> Any:
+    def to_attribute(self, value: Any) -> Any:
         """Convert validated values to a list of blocks."""
         return [self.kind(one) for one in value]
 
@@ -118,7 +118,7 @@ class Many(Blocks):
 class Named(Blocks):
     """A labelled block that occurs once per name, such as ``notify "name" {}``."""
 
-    def shown(self, value: Any) -> Any:
+    def to_attribute(self, value: Any) -> Any:
         """Convert validated values to a dict of blocks by name."""
         return {name: self.kind(one) for name, one in value.items()}
 
@@ -150,10 +150,10 @@ class Block:
             value: Any = getattr(at, "default", None)
             if values and name in values:
                 value = values[name]
-                value = at.shown(value) if isinstance(at, Blocks) else value
+                value = at.to_attribute(value) if isinstance(at, Blocks) else value
             setattr(self, name, value)
 
-    def having(self, **changes: object) -> Self:
+    def with_changes(self, **changes: object) -> Self:
         """Return a copy of the block with the given attributes changed."""
         result = type(self)()
         vars(result).update(vars(self) | changes)
@@ -212,12 +212,14 @@ def named(kind: type[B]) -> dict[str, B]:
     return found
 
 
-def as_they_are(values: Values, text: str, name: str) -> Values:
+def keep_raw_values(values: Values, text: str, name: str) -> Values:
     """Return the raw values unchanged; this is the default ``Arrange`` function."""
     return values
 
 
-def read(paths: list[str], schema: Schema, arrange: Arrange = as_they_are) -> Values:
+def read(
+    paths: list[str], schema: Schema, arrange: Arrange = keep_raw_values
+) -> Values:
     """Read and merge configuration files and directories; later files take precedence.
 
     Directories are walked in lexical order without following symbolic links. Raises
@@ -232,7 +234,7 @@ def read(paths: list[str], schema: Schema, arrange: Arrange = as_they_are) -> Va
 
 
 def take(
-    text: str, schema: Schema, name: str, arrange: Arrange = as_they_are
+    text: str, schema: Schema, name: str, arrange: Arrange = keep_raw_values
 ) -> Values:
     """Parse and validate configuration text.
 

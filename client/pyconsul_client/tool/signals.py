@@ -6,7 +6,7 @@ import os
 import signal
 
 UNCATCHABLE = ("SIGKILL", "SIGSTOP")
-OURS = frozenset(
+NOT_FORWARDED = frozenset(
     # Handled by the supervisor, harmless, or caused by a fault in this process.
     number
     for name in (
@@ -17,7 +17,7 @@ OURS = frozenset(
     if (number := getattr(signal, name, None)) is not None
 )
 """The signals that are never forwarded to the child."""
-SIGNALS = tuple(one.name for one in signal.Signals if one not in OURS)
+SIGNALS = tuple(one.name for one in signal.Signals if one not in NOT_FORWARDED)
 """The signal names offered by shell completion."""
 _TRAPS = "trap exit INT QUIT TERM; trap : HUP USR1 USR2; "
 _SHELLS = frozenset(("ash", "bash", "dash", "ksh", "sh", "zsh"))
@@ -43,7 +43,9 @@ def forwarded() -> list[int]:
 
     SIGHUP is excluded if it was ignored at startup, as it is under ``nohup``.
     """
-    found = [int(n) for n in signal.valid_signals() if n not in OURS and n < 32]
+    found = [
+        int(n) for n in signal.valid_signals() if n not in NOT_FORWARDED and n < 32
+    ]
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         found.remove(signal.SIGHUP)
     return found
@@ -60,7 +62,7 @@ def send_signal(pid: int, number: int, *, group: bool) -> None:
         pass  # The process has exited, or (on macOS) is a zombie.
 
 
-def lasting(argv: list[str]) -> list[str]:
+def with_shell_traps(argv: list[str]) -> list[str]:
     """Add traps to a ``sh -c`` command so that the shell outlives the program it runs.
 
     A signal to the process group reaches both. If the shell exited first, the program

@@ -17,13 +17,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from threading import Thread
 
-PIECE = 4096
+PIPE_BUF = 4096
 """Bytes that a writable pipe accepts without blocking (PIPE_BUF)."""
 LINES_MAX = Limit(10_000, "log_lines")
 """Log lines queued for a slow reader of stdout or stderr; additional lines are
 dropped.
 """
-END_S = 1.0
+FLUSH_TIMEOUT_S = 1.0
 """Seconds to wait for queued lines to be written when the process exits."""
 
 
@@ -54,12 +54,12 @@ class StreamWriter:
         """Wait up to one second for the queued lines to be written."""
         thread = self._thread
         if thread is not None:
-            thread.join(END_S)
+            thread.join(FLUSH_TIMEOUT_S)
 
     def _can_write_now(self, line: bytes) -> bool:
         from select import POLLOUT, poll
 
-        if len(line) > PIECE:
+        if len(line) > PIPE_BUF:
             return False
         poller = poll()
         poller.register(self._descriptor, POLLOUT)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Metric", "StatusServer", "ask", "exposition"]
 
-PATIENCE = 5.0
+FETCH_TIMEOUT_S = 5.0
 """Timeout in seconds for fetching a running instance's status."""
 
 
@@ -117,7 +117,7 @@ def ask(address: str) -> object:
     options = Options()
     try:
         options.socket_path, options.host, options.port = split_address(address)
-        answer = request("GET", "/status", options=options, timeout=PATIENCE)
+        answer = request("GET", "/status", options=options, timeout=FETCH_TIMEOUT_S)
         if answer[0] != 200:
             raise ValueError(f"unexpected HTTP status {answer[0]}")
         return json.loads(answer[2])

@@ -14,13 +14,13 @@ import stat
 from collections.abc import AsyncGenerator, Callable
 from http import HTTPStatus
 
-from ..system.listen import place
+from ..system.listen import listen_arguments
 from .addresses import split_address
 from .exits import ERROR, ToolError
 
-Answer = tuple[int, str, bytes]
+StatusResponse = tuple[int, str, bytes]
 """A response as ``(status code, content type, body)``."""
-Find = Callable[[str, str], Answer]
+StatusHandler = Callable[[str, str], StatusResponse]
 """Returns the response for a path (without its query string) and a ``Host`` header."""
 
 HEAD_BYTES_MAX = 8192
@@ -31,7 +31,7 @@ JSON = "application/json"
 PLAIN = "text/plain; charset=utf-8"
 
 
-def respond(head: bytes, find: Find) -> bytes:
+def respond(head: bytes, find: StatusHandler) -> bytes:
     """Return the complete HTTP response for a request line and its headers."""
     first, *fields = head.decode("latin-1").split("\r\n")
     words = first.split(" ")
@@ -54,7 +54,7 @@ def respond(head: bytes, find: Find) -> bytes:
 
 @contextlib.asynccontextmanager
 async def serving(
-    address: str, find: Find, *, failure: int = ERROR
+    address: str, find: StatusHandler, *, failure: int = ERROR
 ) -> AsyncGenerator[int]:
     """Serve HTTP for the duration of the block; yield the TCP port, or 0 if none.
 
@@ -87,7 +87,7 @@ async def serving(
             _remove_socket(path)
             server = await asyncio.start_unix_server(serve, path, limit=HEAD_BYTES_MAX)
         else:
-            where = place(host, port)
+            where = listen_arguments(host, port)
             server = await asyncio.start_server(serve, **where, limit=HEAD_BYTES_MAX)
             port = int(server.sockets[0].getsockname()[1])
     except (OSError, ValueError) as error:

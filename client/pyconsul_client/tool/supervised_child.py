@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import signal
 
-from .signals import lasting, send_signal
-from .supervisor_rules import LEAVE, RUN, SEND, SPAWN, SWEEP, Supervision
+from .signals import send_signal, with_shell_traps
+from .supervisor_rules import EXIT, KILL_GROUP, RUN, SEND, SPAWN, Supervision
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -72,11 +72,11 @@ class Supervised:
             elif kind == SEND:
                 self._say(f"sending the child {signal.Signals(number).name}")
                 self._signal(number)
-            elif kind == SWEEP and self._group:
+            elif kind == KILL_GROUP and self._group:
                 send_signal(self._ended, signal.SIGKILL, group=True)
             elif kind == RUN:
                 self._tell()
-            elif kind == LEAVE:
+            elif kind == EXIT:
                 self._leave(number)
 
     def _signal(self, number: int) -> None:
@@ -89,7 +89,7 @@ class Supervised:
         """Return the argument list with which to start the child."""
         # Without a separate process group, only the shell receives our signals.
         has_group = self.program.shell and self._group
-        return lasting(self.program.argv) if has_group else self.program.argv
+        return with_shell_traps(self.program.argv) if has_group else self.program.argv
 
     def _meaning(self, status: int) -> int:
         """Convert a shell's exit status of 128+N to -N if we sent it signal N."""

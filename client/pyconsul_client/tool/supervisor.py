@@ -106,7 +106,7 @@ class Supervisor(Supervised):
 
     def send(self, number: int) -> None:
         """Send the child a signal."""
-        self._do(self.core.passed(number))
+        self._do(self.core.forward_signal(number))
 
     def stop(self, status: int) -> None:
         """Stop the child and then exit with ``status``."""
@@ -183,7 +183,7 @@ class Supervisor(Supervised):
         elif number in self._handlers:
             self._handlers[number]()
         elif number not in (0, signal.SIGCHLD):
-            self._do(self.core.passed(number))
+            self._do(self.core.forward_signal(number))
 
     def _reap_children(self) -> None:
         targets = [-1] if self._reap else [self.pid, *self._helpers]

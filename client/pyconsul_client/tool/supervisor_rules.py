@@ -1,9 +1,9 @@
 """Sans-IO state machine that decides when to start, signal and restart a child.
 
-The driver reports events (``start``, ``changed``, ``passed``, ``quit``, ``exited``,
-``tick``) and performs the returned actions in order before the next event. Times are
-seconds on any monotonic clock. The behaviour follows observations of consul-template's
-exec mode.
+The driver reports events (``start``, ``changed``, ``forward_signal``, ``quit``,
+``exited``, ``tick``) and performs the returned actions in order before the next event.
+Times are seconds on any monotonic clock. The behaviour follows observations of
+consul-template's exec mode.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ SPAWN = "spawn"
 """Action: start the child with the latest environment."""
 SEND = "send"
 """Action: send the child the signal given by the action's number."""
-SWEEP = "sweep"
+KILL_GROUP = "sweep"
 """Action: kill the processes that remain in the child's process group."""
 RUN = "run"
 """Action: run the command that notifies the child of a change."""
-LEAVE = "leave"
+EXIT = "leave"
 """Action: exit with the status given by the action's number."""
 
 RESTART_S = 1.0
@@ -108,11 +108,11 @@ class Supervision:
             return []
         return self._act(now, restart=force)
 
-    def passed(self, number: int) -> list[Action]:
+    def forward_signal(self, number: int) -> list[Action]:
         """Handle a signal that must be forwarded to the child."""
         if not self.running:
             if self._in_backoff and number == signal.SIGTERM:
-                return [(LEAVE, STOPPED)]
+                return [(EXIT, STOPPED)]
             return []
         if number == signal.SIGTERM:
             # SIGTERM is a request to shut down, so do not restart the child.
@@ -126,7 +126,7 @@ class Supervision:
         """Stop the child without a splay delay, and then exit with ``status``."""
         self._exit_status = status
         if not self.running:
-            return [(LEAVE, status)]
+            return [(EXIT, status)]
         if self._stopping:
             return []
         return self._act(now, restart=True)
@@ -141,12 +141,12 @@ class Supervision:
         stopping, self._stopping = self._stopping, False
         self._splaying = False
         if self._exit_status is not None:
-            return [(SWEEP, 0), (LEAVE, self._exit_status)]
+            return [(KILL_GROUP, 0), (EXIT, self._exit_status)]
         if stopping and not self._terminating:
             self.running = True
             self.restarts += 1
             self._started_at = now
-            return [(SWEEP, 0), (SPAWN, 0)]
+            return [(KILL_GROUP, 0), (SPAWN, 0)]
         again = self.rules.restart == "always" or (
             self.rules.restart == "on-failure" and status
         )
@@ -156,8 +156,8 @@ class Supervision:
             self._in_backoff = True
             self.deadline = now + min(RESTART_S * 2**self._backoff_count, RESTART_MAX_S)
             self._backoff_count = min(self._backoff_count + 1, 10)
-            return [(SWEEP, 0)]
-        return [(LEAVE, KILLED if status < 0 else status)]
+            return [(KILL_GROUP, 0)]
+        return [(EXIT, KILLED if status < 0 else status)]
 
     def tick(self, now: float) -> list[Action]:
         """Return the actions that are due if ``deadline`` has passed."""

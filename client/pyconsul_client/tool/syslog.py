@@ -19,7 +19,7 @@ SOCKETS = ("/dev/log", "/var/run/syslog", "/var/run/log")
 UDP = ("127.0.0.1", 514)
 MESSAGE_BYTES = 8192
 """Maximum message size in bytes; longer messages are truncated."""
-AGAIN_S = 5.0
+RECONNECT_S = 5.0
 """Seconds between attempts to open the socket."""
 
 CRITICAL, ERROR, WARNING, NOTICE, INFO, DEBUG = range(2, 8)
@@ -104,7 +104,7 @@ class Syslog:
                 continue
             self._socket = sock
             return sock
-        self._retry_at = now + AGAIN_S
+        self._retry_at = now + RECONNECT_S
         return None
 
     def close(self) -> None:

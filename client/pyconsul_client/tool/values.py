@@ -112,7 +112,7 @@ def signal_name(value: object) -> int:
     return parse_signal(text(value))
 
 
-def own_signal(value: object) -> int:
+def catchable_signal(value: object) -> int:
     """Parse the name of a signal that the tool must be able to catch."""
     number = signal_name(value)
     if number in map(parse_signal, UNCATCHABLE):

@@ -18,7 +18,7 @@ IDS_MAX = 512
 """The number of event IDs to remember; agents keep only 256 events."""
 
 
-class Call(msgspec.Struct, frozen=True, kw_only=True):
+class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     """The input for one invocation of a watch handler."""
 
     index: int
@@ -48,7 +48,7 @@ class ChangeFilter:
         If ``seen`` is given, the initial result is treated like any other: only events
         that were not seen before are reported.
         """
-        self.known = False
+        self.has_initial_result = False
         """Whether the initial result has been processed."""
         self._type = type
         self._diff = diff
@@ -60,7 +60,7 @@ class ChangeFilter:
         self._old: Any = None
         self._highest = 0
 
-    def judge(self, index: int, data: Any) -> Call | None:
+    def process(self, index: int, data: Any) -> Invocation | None:
         """Return the handler invocation for a result, or ``None`` if nothing changed.
 
         Raises ValueError if the data does not have the endpoint's format.
@@ -70,10 +70,10 @@ class ChangeFilter:
             return self._judge_events(index, shaped)
         text = dumps(shaped)
         same = text if self._type != "query" else dumps(_ordered(shaped))
-        if self.known and same == self._last:
+        if self.has_initial_result and same == self._last:
             # The data changed and then changed back while the handler was running.
             return None
-        first, self.known = not self.known, True
+        first, self.has_initial_result = not self.has_initial_result, True
         old, self._last = self._old, same
         if self._diff:
             self._old = shaped
@@ -83,17 +83,17 @@ class ChangeFilter:
             # Prepared query responses have no usable index, so derive one.
             index = self._highest = max(self._highest, _highest(shaped["Nodes"]))
         if not self._diff:
-            return Call(index=index, text=text, first=first)
+            return Invocation(index=index, text=text, first=first)
         found = difference(self._type, old, shaped)
         if found is None:
             return None
         text = dumps(msgspec.structs.asdict(found))
-        return Call(index=index, text=text, event=found.event, first=first)
+        return Invocation(index=index, text=text, event=found.event, first=first)
 
-    def _judge_events(self, index: int, events: list[Any]) -> Call | None:
+    def _judge_events(self, index: int, events: list[Any]) -> Invocation | None:
         if events:
             index = event_index(events[-1])
-        first, self.known = not self.known, True
+        first, self.has_initial_result = not self.has_initial_result, True
         fresh = [one for one in events if one["ID"] not in self._seen_ids]
         ids = _ids(fresh)
         self._remember(ids)
@@ -104,9 +104,9 @@ class ChangeFilter:
             return None
         return self._call(index, fresh, first)
 
-    def _call(self, index: int, events: list[Any], first: bool) -> Call:
+    def _call(self, index: int, events: list[Any], first: bool) -> Invocation:
         found = difference("event", None, events) if self._diff else None
-        return Call(
+        return Invocation(
             index=index,
             text=dumps(events if found is None else msgspec.structs.asdict(found)),
             event="" if found is None else found.event,
@@ -114,17 +114,17 @@ class ChangeFilter:
             events=events,
         )
 
-    def join(self, before: Call, after: Call) -> Call:
+    def join(self, before: Invocation, after: Invocation) -> Invocation:
         """Merge an interrupted invocation with the next one."""
         if self._type != "event":
             return msgspec.structs.replace(after, first=before.first)
         return self._call(after.index, [*before.events, *after.events], before.first)
 
-    def done(self, call: Call) -> None:
+    def done(self, call: Invocation) -> None:
         """Record that an invocation has finished, whether or not it succeeded."""
         self._finish(_ids(call.events))
 
-    def pass_over(self, data: Any) -> None:
+    def skip(self, data: Any) -> None:
         """Mark a result's events as seen without invoking the handler.
 
         Raises ValueError if the data does not have the endpoint's format.

@@ -8,12 +8,12 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ..process import Runner, Tail
-from .change_filter import Call
+from .change_filter import Invocation
 from .http_handler import Post, PostError
 from .plans import HttpHandler
 
 
-class Done(msgspec.Struct, frozen=True):
+class HandlerResult(msgspec.Struct, frozen=True):
     """The result of one handler invocation."""
 
     reason: str = ""
@@ -27,7 +27,7 @@ class Done(msgspec.Struct, frozen=True):
 class Handler(Protocol):
     """The interface of a watch handler, which processes one change at a time."""
 
-    async def call(self, call: Call) -> Done:
+    async def call(self, call: Invocation) -> HandlerResult:
         """Process a change; raises OSError only if writing the output fails."""
         ...
 
@@ -56,7 +56,7 @@ class CommandHandler:
         self._capture = capture
         self._runner = Runner()
 
-    async def call(self, call: Call) -> Done:
+    async def call(self, call: Invocation) -> HandlerResult:
         """Run the command for one change and wait for it to exit."""
         env = {"CONSUL_INDEX": str(call.index)}
         if call.event:
@@ -71,7 +71,7 @@ class CommandHandler:
         )
         reason = "" if outcome.ok else str(outcome)
         output = "" if tail is None else tail.text()
-        return Done(reason, output, outcome.started)
+        return HandlerResult(reason, output, outcome.started)
 
     def send_signal(self, number: int) -> None:
         """Forward a signal to the command's process group."""
@@ -92,16 +92,16 @@ class RequestHandler:
             f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
         )
 
-    async def call(self, call: Call) -> Done:
+    async def call(self, call: Invocation) -> HandlerResult:
         """Send the HTTP request for one change."""
         try:
             sent = await self._post.send(call.index, call.text, call.event)
         except PostError as error:
-            return Done(f"{self._safe_url}: {error}")
+            return HandlerResult(f"{self._safe_url}: {error}")
         if sent.ok:
-            return Done(output=sent.output)
+            return HandlerResult(output=sent.output)
         reason = f"{self._safe_url}: status {sent.status}: {sent.output}"
-        return Done(reason.rstrip(": \n"))
+        return HandlerResult(reason.rstrip(": \n"))
 
     def send_signal(self, number: int) -> None:
         """Do nothing, because this handler has no process to signal."""

@@ -21,7 +21,7 @@ class PostError(Exception):
     """The handler's request got no response; the message gives the reason."""
 
 
-class Sent(msgspec.Struct, frozen=True):
+class PostResponse(msgspec.Struct, frozen=True):
     """The response to an HTTP handler's request."""
 
     status: int
@@ -41,7 +41,7 @@ class Post:
         self._options = options
         self._client: httpx.AsyncClient | None = None
 
-    async def send(self, index: int, text: str, event: str = "") -> Sent:
+    async def send(self, index: int, text: str, event: str = "") -> PostResponse:
         """Send a JSON payload and its index; raise PostError if there is no response.
 
         ``event`` is the type of change in diff mode, sent as ``X-Consul-Event``.
@@ -82,7 +82,7 @@ class Post:
             raise PostError("timed out") from error
         except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
             raise PostError(self._reason(error)) from error
-        return Sent(status, tail.text())
+        return PostResponse(status, tail.text())
 
     def _reason(self, error: Exception) -> str:
         """Describe a failed request, using the OS error message if there is one."""

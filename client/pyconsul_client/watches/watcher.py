@@ -18,9 +18,9 @@ import msgspec
 from ..limits import Limit
 from ..queries import Kind, Query
 from ..view import Rules, Views
-from .change_filter import Call, ChangeFilter
+from .change_filter import ChangeFilter, Invocation
 from .debounce import Burst
-from .handlers import Done
+from .handlers import HandlerResult
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -48,7 +48,7 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     which the user must notice immediately.
     """
 
-    def ends(self, first: bool) -> bool:
+    def stops_on_failure(self, first: bool) -> bool:
         """Return whether a handler failure stops the watch; ``first`` is the first
         call.
         """
@@ -70,10 +70,10 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-class Reports(Protocol):
+class WatchReporter(Protocol):
     """Receives a watch's handler results and errors, for example to log them."""
 
-    def handled(self, done: Done) -> None:
+    def handled(self, done: HandlerResult) -> None:
         """Report the result of a handler invocation."""
         ...
 
@@ -86,7 +86,7 @@ class Reports(Protocol):
         ...
 
 
-class Slot(Protocol):
+class EventIdStore(Protocol):
     """Persistent storage for the IDs of the events that one watch has handled."""
 
     ids: list[str] | None
@@ -117,9 +117,9 @@ class Watcher:
         plan: WatchPlan,
         handler: Handler,
         how: WatchOptions,
-        reports: Reports,
+        reports: WatchReporter,
         *,
-        slot: Slot | None = None,
+        slot: EventIdStore | None = None,
         poll_interval: float = 10.0,
     ) -> None:
         """Set up the watch; a prepared query is polled every ``poll_interval``
@@ -151,7 +151,7 @@ class Watcher:
             seen=None if slot is None else slot.ids,
         )
         self._waiting: deque[tuple[int, Any]] = deque()
-        self._next_call: Call | None = None
+        self._next_call: Invocation | None = None
         self._fatal_error: ClientError | None = None
         self._changed = anyio.Event()
         self._idle = anyio.Event()
@@ -171,7 +171,9 @@ class Watcher:
                 while True:
                     call, self._next_call = self._next_call, None
                     ok, first = await self._handle(call or await self._next())
-                    if self._options.once or (not ok and self._options.ends(first)):
+                    if self._options.once or (
+                        not ok and self._options.stops_on_failure(first)
+                    ):
                         return ok
             except _FinishedError as finished_error:
                 return finished_error.ok
@@ -193,7 +195,7 @@ class Watcher:
         self.release()
         await self._handler.aclose()
 
-    async def _next(self) -> Call:
+    async def _next(self) -> Invocation:
         """Wait for the next change; raise _FinishedError if the watch must stop."""
         while True:
             while not (self._waiting or self._fatal_error):
@@ -201,11 +203,11 @@ class Watcher:
             if self._fatal_error is not None:
                 self._reports.wrong(f"Error querying Consul agent: {self._fatal_error}")
                 raise _FinishedError(False)
-            if self._filter.known and self._options.quiet:
+            if self._filter.has_initial_result and self._options.quiet:
                 await self._burst()
             call = None
             try:
-                call = self._filter.judge(*self._waiting.popleft())
+                call = self._filter.process(*self._waiting.popleft())
             except ValueError as error:
                 self._reports.wrong(f"Unexpected response: {error}")
                 if self._options.once:
@@ -236,11 +238,11 @@ class Watcher:
         self._waiting.append((self._view.index, self._view.data))
         self._changed.set()
 
-    async def _handle(self, call: Call) -> tuple[bool, bool]:
+    async def _handle(self, call: Invocation) -> tuple[bool, bool]:
         """Invoke the handler; return whether it succeeded and whether it was the
         first.
         """
-        done: Done | None = None
+        done: HandlerResult | None = None
         if self._options.parallel == "replace" and not self._options.once:
             while done is None:
                 done, after = await self._call_until_change(call)
@@ -256,13 +258,15 @@ class Watcher:
         self._reports.handled(done)
         return not done.reason, call.first
 
-    async def _call_until_change(self, call: Call) -> tuple[Done | None, Call | None]:
+    async def _call_until_change(
+        self, call: Invocation
+    ) -> tuple[HandlerResult | None, Invocation | None]:
         """Invoke the handler, cancelling it if a newer change arrives.
 
         Returns the result (``None`` if cancelled) and the newer invocation, if any.
         """
-        done: Done | None = None
-        after: Call | None = None
+        done: HandlerResult | None = None
+        after: Invocation | None = None
         failure: OSError | None = None
         async with anyio.create_task_group() as group:
 
@@ -281,9 +285,9 @@ class Watcher:
             raise failure
         return done, after
 
-    async def _call(self, call: Call) -> Done:
+    async def _call(self, call: Invocation) -> HandlerResult:
         if self._stopping:
-            return Done()
+            return HandlerResult()
         self._idle = anyio.Event()
         try:
             done = await self._handler.call(call)
@@ -298,7 +302,7 @@ class Watcher:
         """Discard the changes that arrived while the handler was running."""
         while self._waiting:
             try:
-                self._filter.pass_over(self._waiting.popleft()[1])
+                self._filter.skip(self._waiting.popleft()[1])
             except ValueError as error:
                 self._reports.wrong(f"Unexpected response: {error}")
 

@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from pyconsul.acl.rules import INTENTION, NAMED, Level, Rule
+from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, Level, Rule
 
 _READ, _LIST, _WRITE = Level.READ, Level.LIST, Level.WRITE
 
@@ -23,7 +23,7 @@ class Decision(NamedTuple):
     rule: Rule | None = None
 
 
-class Refused(NamedTuple):
+class MissingPermission(NamedTuple):
     """A permission that a token was found to lack."""
 
     resource: str
@@ -100,16 +100,25 @@ class Authorizer:
     never grants access to the ACL system itself.
     """
 
-    __slots__ = ("_default", "_names", "_unnamed", "allows_all", "refused", "told")
+    __slots__ = (
+        "_default",
+        "_names",
+        "_unnamed",
+        "allows_all",
+        "denial_log_times",
+        "last_denied",
+    )
 
     def __init__(self, rules: Iterable[Rule], *, default_allow: bool) -> None:
-        self.refused: Refused | None = None
+        self.last_denied: MissingPermission | None = None
         """The permission that was most recently denied."""
-        self.told: dict[tuple[str, Refused], float] = {}
+        self.denial_log_times: dict[tuple[str, MissingPermission], float] = {}
         """When each denial was last logged; used by ``denial_log.py``."""
         self._default = Decision(Level.WRITE if default_allow else Level.DENY)
         self._unnamed: dict[str, Rule] = {}
-        named: dict[str, list[Rule]] = {kind: [] for kind in (*NAMED, INTENTION)}
+        named: dict[str, list[Rule]] = {
+            kind: [] for kind in (*NAMED_RESOURCES, INTENTION)
+        }
         for rule in rules:
             if rule.resource in named:
                 named[rule.resource].append(rule)
@@ -128,7 +137,7 @@ class Authorizer:
         """
 
     def _allows_all_names(self, resource: str) -> bool:
-        return self.decide_below(resource, "").level is Level.WRITE
+        return self.decide_prefix(resource, "").level is Level.WRITE
 
     # -- decisions
 
@@ -145,7 +154,7 @@ class Authorizer:
             return Decision(rule.level, rule)
         return Decision(Level.DENY) if resource == "acl" else self._default
 
-    def decide_below(self, resource: str, prefix: str) -> Decision:
+    def decide_prefix(self, resource: str, prefix: str) -> Decision:
         """Return the most restrictive decision for any name with this prefix."""
         names = self._names[resource]
         rule = names.find_prefix(prefix)
@@ -160,13 +169,13 @@ class Authorizer:
     def _check(self, resource: str, level: Level, name: str) -> bool:
         if self._names[resource].level(name) >= level:
             return True
-        self.refused = Refused(resource, level, name)
+        self.last_denied = MissingPermission(resource, level, name)
         return False
 
     def _check_unnamed(self, resource: str, level: Level) -> bool:
         if self.decide(resource).level >= level:
             return True
-        self.refused = Refused(resource, level, "")
+        self.last_denied = MissingPermission(resource, level, "")
         return False
 
     def key_read(self, key: str) -> bool:
@@ -183,11 +192,11 @@ class Authorizer:
 
     def key_write_prefix(self, prefix: str) -> bool:
         """Return whether the token may write every key with this prefix."""
-        found = self.decide_below("key", prefix)
+        found = self.decide_prefix("key", prefix)
         if found.level is _WRITE:
             return True
         name = prefix if found.rule is None else found.rule.name
-        self.refused = Refused("key", _WRITE, max(name, prefix, key=len))
+        self.last_denied = MissingPermission("key", _WRITE, max(name, prefix, key=len))
         return False
 
     def node_read(self, node: str) -> bool:
@@ -256,7 +265,7 @@ class Authorizer:
         For ``*``, write access to the intentions of all services is required.
         """
         if service == "*":
-            return self.decide_below(INTENTION, "").level is _WRITE
+            return self.decide_prefix(INTENTION, "").level is _WRITE
         return self._check(INTENTION, _WRITE, service)
 
     def acl_read(self) -> bool:

@@ -1,9 +1,9 @@
 """ACL binding rules, which map a login's identity to roles and identities.
 
-An auth method describes the identity as ``Facts``: groups of named strings and lists,
-such as ``{"value": {"user": "web"}, "list": {"groups": ["dev"]}}``. A rule's selector
-is a filter expression over these attributes, and its bind name can interpolate the
-strings: ``${value.user}``.
+An auth method describes the identity as ``IdentityAttributes``: groups of named strings
+and lists, such as ``{"value": {"user": "web"}, "list": {"groups": ["dev"]}}``. A rule's
+selector is a filter expression over these attributes, and its bind name can interpolate
+the strings: ``${value.user}``.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from pyconsul_client.filter.compiler import compile_tree
 from pyconsul_client.filter.fields import Field, Kind, Schema
 from pyconsul_client.filter.parser import ExpressionError, parse
 
-Facts = Mapping[str, Mapping[str, "str | list[str]"]]
+IdentityAttributes = Mapping[str, Mapping[str, "str | list[str]"]]
 
 SERVICE, NODE, ROLE = "service", "node", "role"
-KINDS = (SERVICE, ROLE, NODE)
+BIND_TYPES = (SERVICE, ROLE, NODE)
 """The bind types: a service identity, a role or a node identity."""
 
 _VALID_NAMES = {
@@ -44,12 +44,12 @@ def _field(name: str, kind: Kind, **more: Any) -> Field:
     return Field(partial(_get, name), kind, **more)
 
 
-OF_CLAIMS: Schema = {
+CLAIM_SCHEMA: Schema = {
     "value": _field("value", Kind.MAP, inner=Field(_identity, Kind.STRING)),
     "list": _field("list", Kind.MAP, inner=Field(_identity, Kind.STRINGS)),
 }
 """The selector fields for JWT claims, under their mapped names."""
-OF_ACCOUNTS: Schema = {
+SERVICE_ACCOUNT_SCHEMA: Schema = {
     "serviceaccount": _field(
         "serviceaccount",
         Kind.OBJECT,
@@ -57,11 +57,13 @@ OF_ACCOUNTS: Schema = {
     )
 }
 """The selector fields for Kubernetes service accounts."""
-_SCHEMAS = {"jwt": OF_CLAIMS, "kubernetes": OF_ACCOUNTS}
+_SCHEMAS = {"jwt": CLAIM_SCHEMA, "kubernetes": SERVICE_ACCOUNT_SCHEMA}
 
 
 @lru_cache(maxsize=1024)
-def selector(text: str, method_type: str) -> Callable[[Facts], bool]:
+def compile_selector(
+    text: str, method_type: str
+) -> Callable[[IdentityAttributes], bool]:
     """Compile a binding rule's selector into a predicate; raises ``ConsulError``."""
     if not text:
         return lambda facts: True
@@ -71,7 +73,7 @@ def selector(text: str, method_type: str) -> Callable[[Facts], bool]:
         raise ConsulError(str(error)) from None
 
 
-def fill(text: str, facts: Facts) -> str:
+def interpolate(text: str, facts: IdentityAttributes) -> str:
     """Interpolate the ``${...}`` variables in a bind name; raises ``ConsulError``."""
 
     def value(found: re.Match[str]) -> str:
@@ -92,9 +94,9 @@ def fill(text: str, facts: Facts) -> str:
     return _VARIABLE.sub(value, text)
 
 
-def bound_name(kind: str, text: str, facts: Facts) -> tuple[str, bool]:
+def bound_name(kind: str, text: str, facts: IdentityAttributes) -> tuple[str, bool]:
     """Return the interpolated bind name and whether it is valid for this bind type."""
-    name = fill(text, facts)
+    name = interpolate(text, facts)
     if kind != ROLE:
         name = name.lower()
     return name, _VALID_NAMES[kind].fullmatch(name) is not None

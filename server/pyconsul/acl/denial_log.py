@@ -10,36 +10,36 @@ from typing import Final
 from pyconsul.acl.authorizer import Authorizer
 
 _log = logging.getLogger("acl")
-AGAIN_S: Final = 60.0
+REPEAT_AFTER_S: Final = 60.0
 """Seconds before the same denial is logged again, because clients retry in a loop."""
 _LOGGED_MAX: Final = 1_000
 
 
-def why(permission: object) -> str:
+def explain_hint(permission: object) -> str:
     """Return a log suffix with the command that explains a denied permission."""
     command = f"pyconsul acl explain {shlex.quote(str(permission))}"
     return f"for details, run with the same token: {command}"
 
 
-def tell(authz: Authorizer, what: str, accessor: str = "") -> None:
+def log_denial(authz: Authorizer, what: str, accessor: str = "") -> None:
     """Log the authorizer's last denied permission, unless it was logged recently.
 
     ``what`` describes the denied request.
     """
-    missing = authz.refused
+    missing = authz.last_denied
     if missing is None:
         return
     now = time.monotonic()
     key = accessor, missing
-    if now - authz.told.get(key, -AGAIN_S) < AGAIN_S:
+    if now - authz.denial_log_times.get(key, -REPEAT_AFTER_S) < REPEAT_AFTER_S:
         return
-    if len(authz.told) >= _LOGGED_MAX:
-        authz.told.clear()
-    authz.told[key] = now
+    if len(authz.denial_log_times) >= _LOGGED_MAX:
+        authz.denial_log_times.clear()
+    authz.denial_log_times[key] = now
     _log.warning(
         "permission denied: %s missing=%s%s; %s",
         what,
         missing,
         f" accessorID={accessor}" if accessor else "",
-        why(missing),
+        explain_hint(missing),
     )

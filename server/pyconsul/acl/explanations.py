@@ -9,20 +9,22 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from pyconsul.acl.authorizer import Authorizer, Decision
-from pyconsul.acl.rules import INTENTION, SINGLE, Level, Rule
+from pyconsul.acl.rules import INTENTION, UNNAMED_RESOURCES, Level, Rule
 from pyconsul.acl.token_rules import TokenRules
 from pyconsul.types.acl import ACLRole, ACLToken
 
-OWN_RULES: Final = "legacy token rules"
+LEGACY_RULES_SOURCE: Final = "legacy token rules"
 
 
-def parts(token: ACLToken, roles: Iterable[ACLRole]) -> Iterator[tuple[str, ACLToken]]:
+def permission_sources(
+    token: ACLToken, roles: Iterable[ACLRole]
+) -> Iterator[tuple[str, ACLToken]]:
     """Yield each source of a token's permissions, such as a policy or an identity.
 
     Each item is a description and a token that has only that source.
     """
     if token.type:
-        yield OWN_RULES, ACLToken(type=token.type, rules=token.rules)
+        yield LEGACY_RULES_SOURCE, ACLToken(type=token.type, rules=token.rules)
     holders = [("", token), *((f' of role "{role.name}"', role) for role in roles)]
     for of_role, holder in holders:
         for policy in holder.policies or ():
@@ -35,7 +37,7 @@ def parts(token: ACLToken, roles: Iterable[ACLRole]) -> Iterator[tuple[str, ACLT
             yield name, ACLToken(node_identities=[node])
 
 
-def deciders(
+def deciding_sources(
     decision: Decision,
     sources: Iterable[tuple[str, TokenRules]],
     resource: str,
@@ -44,16 +46,16 @@ def deciders(
     """Return the descriptions of the sources that contain the deciding rule."""
     found: list[str] = []
     for what, holder in sources:
-        own = holder.rights(default_allow=False).decide(resource, name)
+        own = holder.build_authorizer(default_allow=False).decide(resource, name)
         if own == decision and (own.rule or own.level is Level.WRITE):
             found.append(what)
     return found
 
 
-def written(rule: Rule) -> str:
+def format_rule(rule: Rule) -> str:
     """Format a rule in the HCL syntax of a policy."""
     level = rule.level.name.lower()
-    if rule.resource in SINGLE:
+    if rule.resource in UNNAMED_RESOURCES:
         return f'{rule.resource} = "{level}"'
     kind, field = rule.resource, "policy"
     if kind == INTENTION:
@@ -63,7 +65,7 @@ def written(rule: Rule) -> str:
     return f'{kind}{prefix} {name} {{ {field} = "{level}" }}'
 
 
-def remedy(
+def suggest_rule(
     authz: Authorizer, resource: str, name: str, level: Level
 ) -> tuple[str, bool]:
     """Return a rule that would grant the access, and whether it must replace a rule.
@@ -71,7 +73,7 @@ def remedy(
     An exact rule overrides prefixes and a higher level overrides a lower one, so the
     new rule can usually go in another policy. An exact ``deny`` rule must be replaced.
     """
-    text = written(Rule(resource, name, level))
+    text = format_rule(Rule(resource, name, level))
     if resource == INTENTION:
         # A service rule must also state its policy level.
         policy = authz.decide("service", name).level.name.lower()

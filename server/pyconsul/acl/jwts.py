@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from pyconsul.acl import method_config
-from pyconsul.acl.bindings import Facts
+from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
 from pyconsul.types.errors import ConsulError
 
@@ -122,7 +122,7 @@ def read_key_set(found: Mapping[str, Any]) -> list[AllowedPublicKeys]:
     return [key.key for key in keys if key.key_type != "oct"]
 
 
-def example(config: JwtConfig) -> Facts:
+def sample_attributes(config: JwtConfig) -> IdentityAttributes:
     """Return placeholder identity attributes with every mapped claim present."""
     return {
         "value": dict.fromkeys(config.claims.values(), "x"),
@@ -132,7 +132,7 @@ def example(config: JwtConfig) -> Facts:
 
 def identify(
     token: str, keys: Sequence[AllowedPublicKeys], config: JwtConfig, now: float
-) -> Facts:
+) -> IdentityAttributes:
     """Validate a JWT and return its mapped claims; raises ``ConsulError``.
 
     ``now`` is a Unix time in seconds.

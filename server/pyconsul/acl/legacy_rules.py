@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pyconsul.acl.rules import NAMED, blocks, parse
+from pyconsul.acl.rules import NAMED_RESOURCES, blocks, parse
 from pyconsul.types.errors import ConsulError
 from pyconsul_client.formats import hcl
 
@@ -26,7 +26,7 @@ def translate(text: str) -> str:
 def _format_rules(found: dict[str, Any]) -> Iterator[str]:
     for word, value in found.items():
         kind = word.lower().removesuffix("_prefix")
-        if kind not in NAMED:
+        if kind not in NAMED_RESOURCES:
             yield f"{word} = {json.dumps(value, ensure_ascii=False)}"
             continue
         for name, fields in blocks(kind, value):

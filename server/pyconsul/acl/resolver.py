@@ -24,14 +24,14 @@ class Resolver(Protocol):
         """
         ...
 
-    def lasts(self, token: str) -> bool:
+    def is_cacheable(self, token: str) -> bool:
         """Return whether only a write to the state can change the token's
         permissions.
         """
         ...
 
 
-class OpenResolver:
+class AllowAllResolver:
     """The resolver for disabled ACLs, which allows everything for any token."""
 
     def prepare(self, token: str) -> None:
@@ -41,6 +41,6 @@ class OpenResolver:
         """Return ``ALLOW_ALL``; the token is accepted and ignored."""
         return ALLOW_ALL
 
-    def lasts(self, token: str) -> bool:
+    def is_cacheable(self, token: str) -> bool:
         """Return true, because permissions never change while ACLs are disabled."""
         return True

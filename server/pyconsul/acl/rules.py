@@ -28,9 +28,17 @@ class Level(IntEnum):
 
 INTENTION: Final = "intention"
 """The resource type that stores the ``intentions`` field of ``service`` rules."""
-NAMED: Final = ("agent", "event", "key", "node", "query", "service", "session")
+NAMED_RESOURCES: Final = (
+    "agent",
+    "event",
+    "key",
+    "node",
+    "query",
+    "service",
+    "session",
+)
 """Resource types whose rules have a name or a prefix."""
-SINGLE: Final = ("acl", "keyring", "mesh", "operator", "peering")
+UNNAMED_RESOURCES: Final = ("acl", "keyring", "mesh", "operator", "peering")
 """Resource types whose rules have no name."""
 
 _LEVELS: Final = {level.name.lower(): level for level in Level}
@@ -56,27 +64,32 @@ def parse(text: str) -> tuple[Rule, ...]:
     return tuple(_rules(found))
 
 
-def parse_old(text: str) -> tuple[Rule, ...]:
+def parse_legacy(text: str) -> tuple[Rule, ...]:
     """Parse the rules of a legacy (pre-1.4) token, where every name is a prefix."""
     return tuple(
-        replace(rule, prefix=rule.resource not in SINGLE) for rule in parse(text)
+        replace(rule, prefix=rule.resource not in UNNAMED_RESOURCES)
+        for rule in parse(text)
     )
 
 
-def unknown(text: str) -> list[str]:
+def unknown_keys(text: str) -> list[str]:
     """Return the top-level blocks and keys that the parser ignores as unknown."""
-    known = {*SINGLE, *NAMED, *(f"{one}_prefix" for one in NAMED)}
+    known = {
+        *UNNAMED_RESOURCES,
+        *NAMED_RESOURCES,
+        *(f"{one}_prefix" for one in NAMED_RESOURCES),
+    }
     return [name for name in hcl.loads(text, mixed=True) if name.lower() not in known]
 
 
 def _rules(found: Mapping[str, Any]) -> Iterator[Rule]:
-    for resource in NAMED:
+    for resource in NAMED_RESOURCES:
         for prefix in (False, True):
             kind = f"{resource}_prefix" if prefix else resource
             for given in _values_of(found, kind):
                 for name, fields in blocks(kind, given):
                     yield from _block_rules(resource, name, prefix, fields)
-    for resource in SINGLE:
+    for resource in UNNAMED_RESOURCES:
         for given in _values_of(found, resource)[-1:]:
             if isinstance(given, bool | list):
                 raise ConsulError(

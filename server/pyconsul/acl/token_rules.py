@@ -7,7 +7,7 @@ from typing import Final
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.identities import node_rules, service_rules
-from pyconsul.acl.rules import Rule, parse, parse_old
+from pyconsul.acl.rules import Rule, parse, parse_legacy
 from pyconsul.types.acl import (
     ACLNodeIdentity,
     ACLPolicy,
@@ -55,19 +55,19 @@ class TokenRules:
         self._is_management |= MANAGEMENT_ID in self._policies
 
     @property
-    def key(self) -> tuple[object, ...]:
+    def cache_key(self) -> tuple[object, ...]:
         """A cache key that is equal for tokens with the same rules and identities."""
         rules = sorted(policy.rules for policy in self._policies.values())
         identities = sorted(map(repr, [*self._services, *self._nodes]))
         return self._is_management, self._legacy_rules, *rules, "", *identities
 
-    def rights(self, *, default_allow: bool) -> Authorizer:
+    def build_authorizer(self, *, default_allow: bool) -> Authorizer:
         """Build the token's authorizer; raises ``ConsulError`` for invalid rules."""
         if self._is_management:
             return ALLOW_ALL
         return Authorizer(self._rules(), default_allow=default_allow)
 
-    def shared_rights(
+    def shared_authorizer(
         self, known: dict[tuple[object, ...], Authorizer], *, default_allow: bool
     ) -> Authorizer:
         """Return the authorizer shared by tokens with equal rules, cached in ``known``.
@@ -75,17 +75,17 @@ class TokenRules:
         Merging a thousand rules takes milliseconds, and so does refilling the caches
         that are keyed by an ``Authorizer``.
         """
-        key = self.key
+        key = self.cache_key
         authorizer = known.get(key)
         if authorizer is None:
             if len(known) >= _SHARED_MAX:
                 known.clear()
-            authorizer = known[key] = self.rights(default_allow=default_allow)
+            authorizer = known[key] = self.build_authorizer(default_allow=default_allow)
         return authorizer
 
     def _rules(self) -> Iterator[Rule]:
         if self._legacy_rules is not None:
-            yield from parse_old(self._legacy_rules)
+            yield from parse_legacy(self._legacy_rules)
             return
         for policy in self._policies.values():
             yield from parse(policy.rules)

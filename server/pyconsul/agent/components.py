@@ -30,7 +30,7 @@ from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.reload import Reloader
 from pyconsul.agent.tls_files import AgentTls, warn_of_tls
 from pyconsul.agent.watches.runner import ConfiguredWatches
-from pyconsul.agent.xds.server import XdsServer, envoys_view
+from pyconsul.agent.xds.server import XdsServer, xds_info
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import wants_certificate
 from pyconsul.net.gossip.options import PoolEvent
@@ -44,7 +44,7 @@ from pyconsul_client.tool.reaper import reap_orphans
 from pyconsul_client.watches.plans import WatchPlan
 
 log = logging.getLogger("agent")
-ANSWER_S = 0.05
+LEAVE_RESPONSE_S = 0.05
 """Seconds allowed for the response to a leave request to be sent before exit."""
 START_S = 45.0
 """Seconds after which systemd is told "ready" even if no join has succeeded.
@@ -98,7 +98,7 @@ class Components:
         side = kind(config, pools, tls)
         self._delegate = side
         process = Process(
-            side=side,
+            delegate=side,
             reload=self.reload,
             leave=self.leave,
             pools=pools,
@@ -116,13 +116,13 @@ class Components:
         self._collectors.collectors.append(self._cert_expiry)
         agent.more_stats["certificate_days"] = self._cert_expiry.stats
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
-        caller = side.measured(self._collectors)
+        caller = side.register_metrics(self._collectors)
         faces = Listeners(
             config, caller, agent, side, self._collectors, agent.tokens, tls
         )
         self._listeners = faces
         self._xds = XdsServer(config, agent, caller, tls)
-        agent.for_envoys = envoys_view(config)
+        agent.xds_info = xds_info(config)
         self._certificate: AutoEncryptClient | None = None
         if wants_certificate(config.raw):
             self._certificate = AutoEncryptClient(
@@ -138,8 +138,8 @@ class Components:
             agent=agent,
             output=output,
             watches=self._watches,
-            faces=faces,
-            side=side,
+            listeners=faces,
+            delegate=side,
             tls=tls,
         )
 
@@ -181,7 +181,7 @@ class Components:
             asyncio.ensure_future(self._rejoin_age.run()),
         ]
         if self._systemd.active:
-            watching = self._systemd.keep_telling(self._status_line, START_S)
+            watching = self._systemd.send_heartbeats(self._status_line, START_S)
             work.append(asyncio.ensure_future(watching))
         reap_orphans()
         if self._pools.wan is not None:
@@ -193,11 +193,13 @@ class Components:
             trusting = trust_agents(caller, config.datacenter, self._tls)
             work.append(asyncio.ensure_future(trusting))
         if config.auto_reload_config:
-            watching = self._config_files.tell(lambda _: self.reload_and_say(), QUIET_S)
+            watching = self._config_files.watch(
+                lambda _: self.reload_and_log(), QUIET_S
+            )
             work.append(asyncio.ensure_future(watching))
         certificates = self._tls_files
-        self._tls.on_change.append(lambda: certificates.keep(self._tls.paths()))
-        watching = certificates.tell(self._read_certificates, QUIET_S)
+        self._tls.on_change.append(lambda: certificates.set_paths(self._tls.paths()))
+        watching = certificates.watch(self._read_certificates, QUIET_S)
         work.append(asyncio.ensure_future(watching))
         if not config.disable_coordinates:
             sender = CoordinateSender(
@@ -227,25 +229,25 @@ class Components:
         """Tell systemd that the agent is ready if it is the leader, even before
         joins.
         """
-        if self._is_serving and self._delegate.leads():
+        if self._is_serving and self._delegate.is_leader():
             self._systemd.ready()
 
     def _status_line(self) -> str:
         """Return the status line for ``systemctl status``."""
         kind = "server" if self._config.server else "client"
-        kind = "leader" if self._delegate.leads() else kind
+        kind = "leader" if self._delegate.is_leader() else kind
         soon = self._cert_expiry.soon()
         return f"{kind}, {self._pools.alive()} members alive" + (soon and f"; {soon}")
 
     def _auto_cert_expiry(self) -> float:
         """Return the auto-encrypt certificate's expiry in Unix seconds, or 0."""
-        return self._certificate.ends / SECOND if self._certificate else 0.0
+        return self._certificate.expires_at / SECOND if self._certificate else 0.0
 
     # -- events ------------------------------------------------------------------
 
     def _on_leader_change(self, leads: bool) -> None:
         if leads:
-            self._agent.sync.leads()
+            self._agent.sync.request_full_sync()
             self._entries.write(self._agent.caller)
             self._ready_if_leading()
 
@@ -283,13 +285,13 @@ class Components:
         if has_peers:
             await self._delegate.drain()
         self._end.status = 0
-        asyncio.get_running_loop().call_later(ANSWER_S, self._end.event.set)
+        asyncio.get_running_loop().call_later(LEAVE_RESPONSE_S, self._end.event.set)
 
     def _read_certificates(self, changed: set[Path]) -> None:
         """Reload changed certificate files; keep the old certificates if that fails."""
         files = ",".join(sorted(map(str, changed)))
         try:
-            self._tls.read_again()
+            self._tls.reload()
         except ConsulError as error:
             log.error(
                 "Certificates changed but cannot be used; keeping the current ones: "
@@ -300,7 +302,7 @@ class Components:
         else:
             log.info("Certificates reloaded: files=%s", files)
 
-    def reload_and_say(self) -> None:
+    def reload_and_log(self) -> None:
         """Reload the configuration, logging errors instead of raising them."""
         with contextlib.suppress(ConsulError):
             self.reload()
@@ -319,7 +321,7 @@ class Components:
             entries = BootstrapEntries(fresh)
             self._config = self._reloader.reload(self._config, fresh)
             self._entries.replace(entries)
-            if self._delegate.leads():
+            if self._delegate.is_leader():
                 self._entries.write(self._agent.caller)
         except ConsulError as error:
             log.error('Reload config failed: error="%s"', error)

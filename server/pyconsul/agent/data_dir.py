@@ -12,7 +12,7 @@ import contextlib
 import logging
 import os
 
-from pyconsul.types.errors import StartError, os_reason
+from pyconsul.types.errors import StartError, format_os_error
 
 try:
     import fcntl
@@ -21,12 +21,12 @@ except ImportError:  # Windows
 
 log = logging.getLogger("agent")
 FILE = "agent.lock"
-PATIENCE_S = 10.0
+LOCK_WAIT_S = 10.0
 """Seconds to wait for the lock; a container can briefly overlap its replacement."""
 _RETRY_S = 0.1
 
 
-async def hold(folder: str, closing: contextlib.AsyncExitStack) -> None:
+async def lock_data_dir(folder: str, closing: contextlib.AsyncExitStack) -> None:
     """Lock a data directory until ``closing`` exits; raise ``StartError`` if in use."""
     if not folder or fcntl is None:
         return
@@ -35,9 +35,9 @@ async def hold(folder: str, closing: contextlib.AsyncExitStack) -> None:
         os.makedirs(folder, mode=0o700, exist_ok=True)
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        raise StartError(f"failed to lock data_dir: {os_reason(error)}") from None
+        raise StartError(f"failed to lock data_dir: {format_os_error(error)}") from None
     closing.callback(os.close, file)
-    deadline = asyncio.get_running_loop().time() + PATIENCE_S
+    deadline = asyncio.get_running_loop().time() + LOCK_WAIT_S
     warned = False
     while not _try_lock(file):
         holder = os.pread(file, 20, 0).decode("ascii", "replace").strip() or "unknown"
@@ -62,5 +62,5 @@ def _try_lock(file: int) -> bool:
         return False
     except OSError as error:
         # Some network file systems have no locks; Consul does not start there either.
-        raise StartError(f"failed to lock data_dir: {os_reason(error)}") from None
+        raise StartError(f"failed to lock data_dir: {format_os_error(error)}") from None
     return True

@@ -18,12 +18,12 @@ from typing import Any
 
 from pyconsul.agent.cluster.auto_config import fetch_auto_config
 from pyconsul.agent.components import Components, Shutdown
-from pyconsul.agent.data_dir import hold
+from pyconsul.agent.data_dir import lock_data_dir
 from pyconsul.agent.host import host_node_id
 from pyconsul.agent.logs.output import LogOutput
-from pyconsul.agent.preflight import read_startable
+from pyconsul.agent.preflight import validate_config
 from pyconsul.config.model import AgentConfig
-from pyconsul.types.errors import ConsulError, StartError, os_reason
+from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_client.system.atomic_files import replace_file
 from pyconsul_client.tool.notify import Notifier, for_this_process
 
@@ -44,7 +44,9 @@ def node_id(config: AgentConfig) -> str:
         except FileNotFoundError:
             pass
         except OSError as error:
-            raise StartError(f"failed to setup node ID: {os_reason(error)}") from None
+            raise StartError(
+                f"failed to setup node ID: {format_os_error(error)}"
+            ) from None
         except ValueError:
             raise StartError(
                 f"failed to setup node ID: {path} is damaged: write the node's ID into "
@@ -59,7 +61,9 @@ def node_id(config: AgentConfig) -> str:
             os.makedirs(config.data_dir, mode=0o700, exist_ok=True)
             replace_file(path, chosen.encode())
         except OSError as error:
-            raise StartError(f"failed to setup node ID: {os_reason(error)}") from None
+            raise StartError(
+                f"failed to setup node ID: {format_os_error(error)}"
+            ) from None
     return chosen
 
 
@@ -96,7 +100,7 @@ class Lifecycle:
             except ConsulError as error:
                 raise StartError(str(error)) from error
             except OSError as error:
-                raise StartError(os_reason(error)) from error
+                raise StartError(format_os_error(error)) from error
             if parts is not None:
                 log.info("Consul agent running!")
                 await parts.run()
@@ -123,10 +127,10 @@ class Lifecycle:
     async def _start(self, closing: contextlib.AsyncExitStack) -> Components:
         config = self._config
         warning_texts = list(config.warnings)
-        watches = read_startable(config, warning_texts)
+        watches = validate_config(config, warning_texts)
         for warning in warning_texts:
             log.warning("%s", warning)
-        await hold(config.data_dir, closing)
+        await lock_data_dir(config.data_dir, closing)
         auto_config: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):
             auto_config = await fetch_auto_config(config)
@@ -156,7 +160,7 @@ class Lifecycle:
         def reload() -> None:
             if _has_started(starting):
                 log.info("Caught: signal=hangup")
-                starting.result().reload_and_say()
+                starting.result().reload_and_log()
             else:
                 early = "cannot reload before agent started"
                 log.error('Caught: signal=hangup error="%s"', early)
@@ -209,7 +213,7 @@ def _write_pid(path: str) -> None:
         with open(path, "w", encoding="ascii") as file:
             file.write(f"{os.getpid()}\n")
     except OSError as error:
-        raise StartError(f"Could not open pid file: {os_reason(error)}") from None
+        raise StartError(f"Could not open pid file: {format_os_error(error)}") from None
 
 
 def _remove(path: str) -> None:

@@ -15,7 +15,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.dns.options import DnsOptions
 from pyconsul.http.options import DEFAULT_HEAD_BYTES, HttpOptions
 from pyconsul.types.durations import SECOND
-from pyconsul.types.errors import StartError, os_reason
+from pyconsul.types.errors import StartError, format_os_error
 from pyconsul_client.formats.host_port import split_host_port
 
 
@@ -107,7 +107,7 @@ def listening(network: str, host: str, port: int) -> Generator[None]:
         raise StartError(f"listen {network} {where}: bind: {reason}") from None
 
 
-def own_socket(path: str, settings: Mapping[str, Any]) -> None:
+def set_socket_permissions(path: str, settings: Mapping[str, Any]) -> None:
     """Apply the ``unix_sockets`` owner and mode to a socket; raises ``StartError``."""
     failing = "Failed setting up socket"
     user, group = settings.get("user"), settings.get("group")
@@ -118,7 +118,7 @@ def own_socket(path: str, settings: Mapping[str, Any]) -> None:
         if mode:
             os.chmod(path, _mode(mode))
     except OSError as error:
-        raise StartError(f"{failing}: {os_reason(error, 'chown')}") from None
+        raise StartError(f"{failing}: {format_os_error(error, 'chown')}") from None
     except ValueError as error:
         raise StartError(f"{failing}: unix_sockets.{error}") from None
 

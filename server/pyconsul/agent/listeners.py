@@ -11,7 +11,7 @@ from pyconsul.agent.listener_options import (
     dns_options,
     http_options,
     listening,
-    own_socket,
+    set_socket_permissions,
     ui_path,
 )
 from pyconsul.agent.local.tokens import AgentTokens
@@ -55,8 +55,8 @@ class Listeners:
         if config.enable_debug or config.dev_mode:
             debug.add_routes(routes, agent)
         self.http = HttpServer(caller, routes, options)
-        self.http.app.leads = delegate.may_keep
-        self.http.app.contact_ms = delegate.kept_contact_ms
+        self.http.app.has_lease = delegate.can_serve_cached
+        self.http.app.contact_ms = delegate.cached_contact_ms
         collectors.add_http(self.http)
         self._tokens = tokens
         self._dns: list[DnsServer] = []
@@ -80,9 +80,9 @@ class Listeners:
         return replace(dns_options(config), token=self._tokens.dns)
 
     def _clear_caches(self) -> None:
-        self.http.app.forget()
+        self.http.app.invalidate_cache()
         for server in self._dns:
-            server.hot.clear()
+            server.cache.clear()
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
         """Open all listeners until ``closing`` exits; raises ``StartError``."""
@@ -100,7 +100,7 @@ class Listeners:
                 path = address.removeprefix("unix://")
                 with listening("unix", path, 0):
                     await self.http.start_unix(path)
-                own_socket(path, config.raw.get("unix_sockets") or {})
+                set_socket_permissions(path, config.raw.get("unix_sockets") or {})
                 continue
             host = address.strip("[]")
             with listening("tcp", host, port):
@@ -134,7 +134,7 @@ class Listeners:
             discovery_max_stale=config.discovery_max_stale,
         )
         cache = config.cache
-        app.recent.limit(cache.entry_fetch_rate, cache.entry_fetch_max_burst)
-        app.forget()
+        app.agent_cache.limit(cache.entry_fetch_rate, cache.entry_fetch_max_burst)
+        app.invalidate_cache()
         for server in self._dns:
             server.reconfigure(self._dns_options(config))

@@ -15,8 +15,12 @@ from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import ParsedFlags
 from pyconsul.config.model import AgentConfig
-from pyconsul.config.tls import signs_agents, tls_settings, wants_certificate
-from pyconsul.types.errors import ConfigError, ConsulError, os_reason
+from pyconsul.config.tls import (
+    issues_agent_certificates,
+    tls_settings,
+    wants_certificate,
+)
+from pyconsul.types.errors import ConfigError, ConsulError, format_os_error
 from pyconsul_client.system.terminal import hint
 
 if TYPE_CHECKING:
@@ -82,7 +86,7 @@ def _run(config: AgentConfig, load_config: LoadConfig) -> int:
     try:
         output = open_logs(config, stdout)
     except OSError as error:
-        return _fail(f"==> Could not open log file: {os_reason(error)}")
+        return _fail(f"==> Could not open log file: {format_os_error(error)}")
     except ValueError as error:
         return _fail(f"==> {error}")
 
@@ -124,7 +128,7 @@ def banner(config: AgentConfig) -> str:
     clients = " ".join(config.client_addrs)
     encrypted = "true" if config.encrypt else "false"
     tls = tls_settings(config.raw, "internal_rpc")
-    auto = wants_certificate(config.raw) or signs_agents(config.raw)
+    auto = wants_certificate(config.raw) or issues_agent_certificates(config.raw)
     rows = (
         ("Version", f"'{CONSUL_VERSION}'"),
         ("Node ID", f"'{config.node_id}'"),
@@ -158,7 +162,7 @@ def validate_main(flags: ParsedFlags) -> int:
     """Check configuration files; return the exit status."""
     from dataclasses import replace
 
-    from pyconsul.agent.preflight import read_startable
+    from pyconsul.agent.preflight import validate_config
 
     kind = flags.options.get("config_format", "")
     if kind not in ("", "hcl", "json"):
@@ -177,7 +181,7 @@ def validate_main(flags: ParsedFlags) -> int:
     try:
         config = build(flags, facts)
         warning_texts = list(config.warnings)
-        read_startable(replace(config, enable_local_script_checks=True), warning_texts)
+        validate_config(replace(config, enable_local_script_checks=True), warning_texts)
     except ConsulError as error:
         return _fail(f"Config validation failed: {error}")
     if not flags.options.get("quiet"):

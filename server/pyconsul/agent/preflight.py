@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul.agent.cluster.bootstrap_entries import BootstrapEntries
-from pyconsul.agent.local.from_files import refuse_definitions
+from pyconsul.agent.local.from_files import validate_definitions
 from pyconsul.agent.watches.plans import read_watches
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.errors import StartError
 from pyconsul_client.watches.plans import WatchPlan
 
 
-def read_startable(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:
+def validate_config(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:
     """Validate a configuration and return its watch plans.
 
     Warnings are appended to ``warnings``. Raises ``StartError``.
@@ -21,7 +21,7 @@ def read_startable(config: AgentConfig, warnings: list[str]) -> list[WatchPlan]:
     plans = read_watches(config.watches, warnings)
     _validate_policies(config)
     BootstrapEntries(config)
-    refuse_definitions(config)
+    validate_definitions(config)
     return plans
 
 

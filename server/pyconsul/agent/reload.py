@@ -18,7 +18,7 @@ from pyconsul.config.model import AgentConfig, Limits
 from pyconsul.types.errors import StartError
 
 log = logging.getLogger("agent")
-TAKEN = frozenset(
+RELOADABLE = frozenset(
     {
         "acl_tokens",
         "auto_reload_config",
@@ -41,7 +41,7 @@ TAKEN = frozenset(
     }
 )
 """The ``AgentConfig`` fields that a reload applies."""
-TAKEN_LIMITS = frozenset(
+RELOADABLE_LIMITS = frozenset(
     {
         "http_max_conns_per_client",
         "rpc_client_timeout",
@@ -71,8 +71,8 @@ def reloaded(old: AgentConfig, fresh: AgentConfig) -> AgentConfig:
     """Return ``old`` with its reloadable settings replaced by the values in
     ``fresh``.
     """
-    limits = {name: getattr(fresh.limits, name) for name in TAKEN_LIMITS}
-    changes = {name: getattr(fresh, name) for name in TAKEN - {"limits"}}
+    limits = {name: getattr(fresh.limits, name) for name in RELOADABLE_LIMITS}
+    changes = {name: getattr(fresh, name) for name in RELOADABLE - {"limits"}}
     raw = {key: value for key, value in old.raw.items() if key not in _RELOADABLE_RAW}
     raw |= {key: value for key, value in fresh.raw.items() if key in _RELOADABLE_RAW}
     return replace(old, **changes, limits=replace(old.limits, **limits), raw=raw)
@@ -83,7 +83,7 @@ def needs_restart(old: AgentConfig, fresh: AgentConfig) -> list[str]:
     found: list[str] = []
     for one in fields(AgentConfig):
         name = one.name
-        if name in _DERIVED or (name in TAKEN and name != "limits"):
+        if name in _DERIVED or (name in RELOADABLE and name != "limits"):
             continue
         before, now = getattr(old, name), getattr(fresh, name)
         if before != now:
@@ -102,7 +102,7 @@ def _differing(name: str, before: Any, now: Any) -> list[str]:
     shown = _SHOWN.get(name, name)
     if not is_dataclass(before):
         return [shown]
-    skip = TAKEN_LIMITS if isinstance(before, Limits) else frozenset[str]()
+    skip = RELOADABLE_LIMITS if isinstance(before, Limits) else frozenset[str]()
     return [
         f"{shown}.{part.name}"
         for part in fields(before)
@@ -118,8 +118,8 @@ class Reloader:
     agent: FullAgent
     output: LogOutput
     watches: ConfiguredWatches
-    faces: Listeners
-    side: AgentDelegate
+    listeners: Listeners
+    delegate: AgentDelegate
     tls: AgentTls
 
     def reload(self, old: AgentConfig, fresh: AgentConfig) -> AgentConfig:
@@ -147,9 +147,9 @@ class Reloader:
             )
         self.output.set_level(config.log_level)
         self.watches.configure(plans)
-        self.tls.take(tls)
-        self.faces.reconfigure(config)
-        self.side.reconfigure(config)
+        self.tls.apply(tls)
+        self.listeners.reconfigure(config)
+        self.delegate.reconfigure(config)
         self.agent.telemetry.use_filter(
             telemetry_settings(config.raw, config.prometheus_retention)
         )

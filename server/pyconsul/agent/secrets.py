@@ -42,7 +42,7 @@ def _hide_in_url(text: str) -> str:
     return _PARAMETER.sub(shown, hide_password(text))
 
 
-def hide_words(text: str) -> str:
+def redact_join_entry(text: str) -> str:
     """Return a join entry with the values of its secret settings hidden."""
     if "provider=" not in text:
         return text

@@ -15,7 +15,7 @@ from pyconsul.config.tls import (
     tls_settings,
     wants_certificate,
 )
-from pyconsul.net.tls import MadeCertificate, OutgoingTls, TlsFiles
+from pyconsul.net.tls import IssuedCertificate, OutgoingTls, TlsFiles
 from pyconsul.types.errors import StartError
 
 log = logging.getLogger("agent")
@@ -23,12 +23,12 @@ RPC = "internal_rpc"
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class ReceivedTls:
     """The TLS material that an agent receives from servers, in addition to its
     files.
     """
 
-    certificate: MadeCertificate | None = None
+    certificate: IssuedCertificate | None = None
     servers: str = ""
     """The PEM CA certificates that sign the servers' certificates."""
     agents: str = ""
@@ -62,7 +62,7 @@ def _grpc_files(config: AgentConfig) -> TlsFiles:
 
 
 def server_names(
-    config: AgentConfig, datacenter: str, given: Given | None = None
+    config: AgentConfig, datacenter: str, given: ReceivedTls | None = None
 ) -> Sequence[str] | None:
     """Return the names that the certificate of a datacenter's servers must match.
 
@@ -83,10 +83,10 @@ class LoadedTls:
     """A consistent set of TLS contexts that were loaded together."""
 
     config: AgentConfig
-    given: Given
+    given: ReceivedTls
     https: ssl.SSLContext
     grpc: ssl.SSLContext
-    grpc_asks: bool
+    grpc_verifies_clients: bool
     """Whether gRPC clients must present a certificate."""
     incoming: ssl.SSLContext
     newcomers: ssl.SSLContext
@@ -97,13 +97,13 @@ class LoadedTls:
 class AgentTls:
     """Holds the current TLS contexts for all of the agent's listeners and clients.
 
-    ``load`` reads the files and can fail. ``take`` then switches all new connections
+    ``load`` reads the files and can fail. ``apply`` then switches all new connections
     atomically, so a half-written certificate and key pair has no effect.
     """
 
-    def __init__(self, config: AgentConfig, given: Given | None = None) -> None:
+    def __init__(self, config: AgentConfig, given: ReceivedTls | None = None) -> None:
         """Load all TLS files; raises ``StartError`` with Consul's error message."""
-        self._current = load(config, given or Given())
+        self._current = load(config, given or ReceivedTls())
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that run after the TLS contexts are replaced."""
 
@@ -113,23 +113,23 @@ class AgentTls:
         """
         return load(config, self._current.given)
 
-    def take(self, loaded: LoadedTls) -> None:
+    def apply(self, loaded: LoadedTls) -> None:
         """Switch to newly loaded TLS contexts and run the change callbacks."""
         self._current = loaded
         for changed in self.on_change:
             changed()
 
-    def take_given(self, given: Given) -> None:
+    def apply_received(self, given: ReceivedTls) -> None:
         """Apply TLS material received from the servers; raises ``StartError``."""
         if given != self._current.given:
-            self.take(load(self._current.config, given))
+            self.apply(load(self._current.config, given))
 
-    def read_again(self) -> None:
+    def reload(self) -> None:
         """Reload and apply the TLS files; raises ``StartError``."""
-        self.take(self.load(self._current.config))
+        self.apply(self.load(self._current.config))
 
     @property
-    def given(self) -> Given:
+    def given(self) -> ReceivedTls:
         """The TLS material that was received from the servers."""
         return self._current.given
 
@@ -154,9 +154,9 @@ class AgentTls:
         return self._current.grpc
 
     @property
-    def grpc_asks(self) -> bool:
+    def grpc_verifies_clients(self) -> bool:
         """Whether gRPC clients must present a certificate."""
-        return self._current.grpc_asks
+        return self._current.grpc_verifies_clients
 
     @property
     def answers(self) -> bool:
@@ -193,7 +193,7 @@ class AgentTls:
         return OutgoingTls(self, lambda host, port: self.names())
 
 
-def load(config: AgentConfig, given: Given) -> LoadedTls:
+def load(config: AgentConfig, given: ReceivedTls) -> LoadedTls:
     """Load all TLS files; raises ``StartError`` with Consul's error message."""
     made = given.certificate
     https = tls_files(config, "https")
@@ -209,7 +209,7 @@ def load(config: AgentConfig, given: Given) -> LoadedTls:
             given,
             https=https.https_context(),
             grpc=grpc.https_context("h2"),
-            grpc_asks=grpc.verify_incoming,
+            grpc_verifies_clients=grpc.verify_incoming,
             incoming=incoming.server_context(),
             newcomers=incoming.server_context(newcomers=True),
             outgoing=outgoing.client_context(),

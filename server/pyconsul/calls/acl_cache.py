@@ -23,7 +23,7 @@ from pyconsul.types.acl import (
     ACLRoleBatchGetRequest,
     ACLToken,
     ACLTokenGetRequest,
-    TokenAnswer,
+    TokenResponse,
 )
 from pyconsul.types.errors import (
     AclNotFoundError,
@@ -57,7 +57,7 @@ class AclCacheSettings:
 class _CacheEntry:
     """A cached token lookup and its time; no authorizer means an unknown token."""
 
-    rights: Authorizer | None
+    authorizer: Authorizer | None
     at: float
 
 
@@ -77,7 +77,7 @@ class CachingAclResolver:
     ) -> None:
         """``home`` is the datacenter to query; it defaults to the local one."""
         self.settings = settings
-        self.known: Mapping[str, Authorizer] = {}
+        self.local_tokens: Mapping[str, Authorizer] = {}
         """Authorizers of tokens that resolve locally, without a server."""
         self._caller = caller
         self._datacenter = datacenter
@@ -92,12 +92,12 @@ class CachingAclResolver:
         """Policies by ID, with their fetch time; ``None`` marks a missing policy."""
         self._roles: dict[str, tuple[float, ACLRole | None]] = {}
 
-    def rights(self, token: str) -> Authorizer | Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Return the token's authorizer, or a future of it if a lookup is needed.
 
         Raises ``PermissionDeniedError`` if the token is cached as unknown.
         """
-        if (known := self.known.get(token)) is not None:
+        if (known := self.local_tokens.get(token)) is not None:
             return known
         token = token or ANONYMOUS
         entry = self._cache.get(token)
@@ -110,14 +110,14 @@ class CachingAclResolver:
                 return _authorizer_or_raise(entry)
         return asyncio.shield(self._start_lookup(token))
 
-    def ask_anew(self) -> None:
+    def expire_all(self) -> None:
         """Mark all cached tokens as expired, because another server is available."""
         for entry in self._cache.values():
             entry.at = -math.inf
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
         """Return the pending lookup of a token, or ``None`` if it is cached."""
-        found = self.rights(token)
+        found = self.get_authorizer(token)
         if not isinstance(found, Authorizer):
             return found
         self._latest[token or ANONYMOUS] = found
@@ -130,7 +130,7 @@ class CachingAclResolver:
             raise AclNotFoundError
         return authorizer
 
-    def lasts(self, token: str) -> bool:
+    def is_cacheable(self, token: str) -> bool:
         """Return false, because servers do not notify this cache of ACL changes."""
         return False
 
@@ -175,7 +175,7 @@ class CachingAclResolver:
         }
         at = self._clock()
         request = ACLTokenGetRequest(token_id=secret, token_id_type="secret", **args)
-        response: TokenAnswer = (await self._call("ACL.TokenRead", request)).value
+        response: TokenResponse = (await self._call("ACL.TokenRead", request)).value
         token = response.token
         if token and token.local and response.source_datacenter != self._datacenter:
             # A local token is valid only in the datacenter that created it.
@@ -205,7 +205,7 @@ class CachingAclResolver:
             lambda role: roles[role][1],
             self._datacenter,
         )
-        authorizer = rules.shared_rights(
+        authorizer = rules.shared_authorizer(
             self._authorizers, default_allow=self.settings.default_allow
         )
         times = [at for at, _ in (*roles.values(), *policies.values())]
@@ -255,6 +255,6 @@ class CachingAclResolver:
 
 
 def _authorizer_or_raise(entry: _CacheEntry) -> Authorizer:
-    if entry.rights is None:
+    if entry.authorizer is None:
         raise AclNotFoundError
-    return entry.rights
+    return entry.authorizer

@@ -5,8 +5,8 @@ reply, subscribes once to the watch cells that the query read, and is evaluated 
 when they fire, however many waiters it has. A waiter costs a future, a timer and one
 small object. Nothing runs until the data that the query read has changed.
 
-Reads that only the leader may serve have a ``Role``. When leadership is lost, their
-waiters are forwarded to the next leader with the remaining wait time.
+Reads that only the leader may serve have a ``LeaderGate``. When leadership is lost,
+their waiters are forwarded to the next leader with the remaining wait time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from random import Random
 from typing import Protocol
 
 from pyconsul.lib.futures import EagerFuture, fail, link_futures, succeed
-from pyconsul.lib.timer_wheel import GRAIN_S, TimerWheel
+from pyconsul.lib.timer_wheel import RESOLUTION_S, TimerWheel
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Cell, Reply
 
@@ -30,15 +30,16 @@ JITTER_FRACTION = 16
 Evaluate = Callable[[], Reply]
 
 
-class Role(Protocol):
+class LeaderGate(Protocol):
     """Decides whether this server may serve a query, and forwards it otherwise."""
 
-    def may_answer(self) -> bool:
+    def can_serve(self) -> bool:
         """Return whether this server may serve the query from its own state now."""
         ...
 
-    def ask_again(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Forward the query to the leader, blocking for at most ``left_s`` seconds."""
+    def forward(self, min_index: int, left_s: float) -> Future[Reply]:
+        """Forward the query to the leader, blocking for at most ``remaining_wait_s``
+        seconds."""
         ...
 
 
@@ -58,10 +59,10 @@ class _Waiter:
         if self.future.done():
             return
         group = self.group
-        if group.role is None or group.role.may_answer():
+        if group.role is None or group.role.can_serve():
             self.future.set_result(group.reply)
         else:
-            group.hand_over(self, group.role)
+            group.forward_waiter(self, group.role)
 
     def on_done(self, _: Future[Reply]) -> None:
         """Remove the waiter from its group when it completes or is cancelled."""
@@ -88,7 +89,7 @@ class _Group:
         key: bytes,
         evaluate: Evaluate,
         reply: Reply,
-        role: Role | None,
+        role: LeaderGate | None,
     ) -> None:
         self.role = role
         self._owner = owner
@@ -124,7 +125,7 @@ class _Group:
         except ConsulError as error:
             # The group no longer watches any cell, so new queries must not join it.
             self._watch(())
-            self._owner.forget(self)
+            self._owner.remove_group(self)
             for waiter in self.waiters:
                 fail(waiter.future, error)
             return
@@ -134,19 +135,19 @@ class _Group:
         self._watch(reply.cells)
         due = [w for w in self.waiters if restored or reply.index > w.min_index]
         role = self.role
-        if role is not None and due and not role.may_answer():
+        if role is not None and due and not role.can_serve():
             for waiter in due:
-                self.hand_over(waiter, role)
+                self.forward_waiter(waiter, role)
             return
         for waiter in due:
             succeed(waiter.future, reply)
 
-    def hand_over(self, waiter: _Waiter, role: Role) -> None:
+    def forward_waiter(self, waiter: _Waiter, role: LeaderGate) -> None:
         """Forward a waiter's query to another server with its remaining wait time."""
-        left_s = waiter.slot * GRAIN_S - self._owner.loop.time()
+        left_s = waiter.slot * RESOLUTION_S - self._owner.loop.time()
         self.leave(waiter)
         if not waiter.future.done():
-            link_futures(role.ask_again(waiter.min_index, left_s), waiter.future)
+            link_futures(role.forward(waiter.min_index, left_s), waiter.future)
 
     def release(self) -> None:
         """Re-evaluate the query and complete all waiters immediately."""
@@ -160,7 +161,7 @@ class _Group:
         self.waiters.pop(waiter, None)
         if not self.waiters:
             self._watch(())
-            self._owner.forget(self)
+            self._owner.remove_group(self)
 
 
 class BlockingQueries:
@@ -203,7 +204,7 @@ class BlockingQueries:
         reply: Reply,
         min_index: int,
         max_query_time_ns: int,
-        role: Role | None = None,
+        role: LeaderGate | None = None,
     ) -> Reply | Future[Reply]:
         """Return ``reply`` if its index exceeds ``min_index``, or a future of a later
         one.
@@ -233,17 +234,17 @@ class BlockingQueries:
         future.add_done_callback(waiter.on_done)
         return future
 
-    def forget(self, group: _Group) -> None:
+    def remove_group(self, group: _Group) -> None:
         """Unregister a group so that new queries no longer join it."""
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 
-    def hand_over_all(self) -> None:
+    def forward_leader_queries(self) -> None:
         """Forward all queries that need the leader, after leadership was lost."""
         for group in list(self._groups.values()):
             if group.role is not None:
                 for waiter in list(group.waiters):
-                    group.hand_over(waiter, group.role)
+                    group.forward_waiter(waiter, group.role)
 
     def release_all(self) -> None:
         """Complete all blocked queries, after a snapshot restore or at shutdown."""

@@ -75,7 +75,7 @@ class _RoundTrip:
         if self.now:
             self.start()
         else:
-            self._owner.forget(self._key)
+            self._owner.remove_trip(self._key)
         copy_outcome(readers, done)
 
 
@@ -131,7 +131,7 @@ class _Group:
 
     def start(self, args: QueryOptions) -> Future[Reply]:
         """Send the upstream request; the first reader uses its future directly."""
-        self._expires_at = self._owner.loop.time() + self._owner.times.wait_s(
+        self._expires_at = self._owner.loop.time() + self._owner.timeouts.wait_s(
             args.max_query_time
         )
         upstream = self._upstream = self._owner.start(self._method, args)
@@ -144,7 +144,7 @@ class _Group:
         """
         owner = self._owner
         loop = owner.loop
-        wait = owner.times.wait_s(args.max_query_time)
+        wait = owner.timeouts.wait_s(args.max_query_time)
         wait += owner.random.random() * wait / JITTER_FRACTION
         future: Future[Reply] = loop.create_future()
         read = _JoinedRead(self, future, loop.time() + wait)
@@ -165,7 +165,7 @@ class _Group:
         upstream = self._upstream
         if not self.joined and self._for_joined and upstream is not None:
             self._upstream = None
-            self._owner.forget_group(self)
+            self._owner.remove_group(self)
             upstream.cancel()
 
     def _on_reply(self, done: Future[Reply]) -> None:
@@ -174,13 +174,13 @@ class _Group:
         owner = self._owner
         self._upstream = None
         if not self.joined:
-            owner.forget_group(self)
+            owner.remove_group(self)
             return
         if done.cancelled() or self._only_timed_out(done):
             # The first reader cancelled or had a shorter wait time.
             self._resend_for_joined()
             return
-        owner.forget_group(self)
+        owner.remove_group(self)
         share_with_all = done.exception() is not None or self._args.allow_stale
         late: list[Future[Reply]] = []
         for read in list(self.joined):
@@ -218,7 +218,7 @@ class ReadCoalescer:
         hold_s: float = RPC_HOLD_TIMEOUT_S,
         times: RpcTimeouts | None = None,
     ) -> None:
-        self.times = times or RpcTimeouts()
+        self.timeouts = times or RpcTimeouts()
         self.start = start
         self.hold_s = hold_s
         self.random = random
@@ -247,11 +247,11 @@ class ReadCoalescer:
         trip.next.append((self.loop.time(), reader))
         return reader
 
-    def forget(self, key: Any) -> None:
+    def remove_trip(self, key: Any) -> None:
         """Unregister a round trip that has no more readers."""
         self._trips.pop(key, None)
 
-    def forget_group(self, group: _Group) -> None:
+    def remove_group(self, group: _Group) -> None:
         """Unregister a group so that new blocking reads no longer join it."""
         if self._groups.get(group.key) is group:
             del self._groups[group.key]

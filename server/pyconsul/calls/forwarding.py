@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import msgspec
 
 from pyconsul.lib.futures import fail
-from pyconsul.types.errors import RELAYED, ConsulError, NoLeaderError
+from pyconsul.types.errors import RELAY_PREFIX, ConsulError, NoLeaderError
 from pyconsul.types.messages import Reply
 
 RPC_HOLD_TIMEOUT_S = 7.0
@@ -30,7 +30,7 @@ RPC_TIMEOUT_S = 60.0
 HOLD_FRACTION = 16
 """A call sleeps for up to 1/16 of the hold timeout between attempts."""
 
-REPEATABLE = frozenset(("Session.Renew", "Coordinate.Update"))
+IDEMPOTENT_WRITES = frozenset(("Session.Renew", "Coordinate.Update"))
 """Writes that are idempotent and therefore safe to retry."""
 
 GRACE_S = 1.0
@@ -75,13 +75,13 @@ class RpcTimeouts:
     """Timeouts for RPC calls to other agents, in seconds.
 
     ``default_wait_s`` is ``default_query_time`` and ``max_wait_s`` is
-    ``max_query_time``. ``answer_s`` is ``limits.rpc_client_timeout``, which a reload
+    ``max_query_time``. ``reply_s`` is ``limits.rpc_client_timeout``, which a reload
     can change.
     """
 
     default_wait_s: float = 300.0
     max_wait_s: float = 600.0
-    answer_s: float = RPC_TIMEOUT_S
+    reply_s: float = RPC_TIMEOUT_S
 
     def wait_s(self, max_query_time: int) -> float:
         """Convert a requested wait in ns to the effective seconds, without jitter."""
@@ -91,7 +91,7 @@ class RpcTimeouts:
     def timeout_s(self, args: Any, hold_s: float) -> float:
         """Return the seconds after which a call with these arguments times out."""
         if not getattr(args, "min_query_index", 0):
-            return self.answer_s
+            return self.reply_s
         wait = self.wait_s(args.max_query_time)
         return wait + wait / HOLD_FRACTION + hold_s
 
@@ -111,7 +111,7 @@ class ForwardedCall:
         "args",
         "future",
         "method",
-        "repeats",
+        "retryable",
         "tries",
     )
 
@@ -123,7 +123,7 @@ class ForwardedCall:
         self._owner = owner
         self.method = method
         self.args = args
-        self.repeats = repeats
+        self.retryable = repeats
         self.address = ""
         self.tries = 0
         self.future: Future[Reply] = loop.create_future()
@@ -135,12 +135,12 @@ class ForwardedCall:
         self._hold_until = now + owner.hold_s
         if getattr(args, "min_query_index", 0):
             # A blocking query's hold timeout starts at its first failure.
-            wait = owner.times.wait_s(args.max_query_time)
+            wait = owner.timeouts.wait_s(args.max_query_time)
             self._wait_deadline = now + wait + wait / HOLD_FRACTION
             self._hold_until = 0.0
         self.future.add_done_callback(self._on_settled)
 
-    def go(self) -> None:
+    def send_attempt(self) -> None:
         """Send the next attempt, unless the call has already completed."""
         if self.future.done():
             return
@@ -164,12 +164,12 @@ class ForwardedCall:
         self._owner.in_flight[self] = None
         attempt.add_done_callback(self._on_attempt)
 
-    def leave(self, error: ConsulError) -> None:
+    def abandon(self, error: ConsulError) -> None:
         """Abandon the current server, then retry the call or fail it with ``error``.
 
         A call that is unsafe to retry first waits ``GRACE_S`` for a reply in transit.
         """
-        if not self.repeats:
+        if not self.retryable:
             loop = self.future.get_loop()
             loop.call_later(GRACE_S, self._expire, self._attempt, error)
             return
@@ -178,7 +178,7 @@ class ForwardedCall:
         if attempt is not None:
             attempt.cancel()
         self.tries += 1
-        self.go()
+        self.send_attempt()
 
     def _expire(self, attempt: Future[Reply] | None, error: ConsulError) -> None:
         if self._attempt is attempt:
@@ -202,7 +202,7 @@ class ForwardedCall:
             self.fail(self._error)
         else:
             self._sent_at = self._now()
-            self.go()
+            self.send_attempt()
 
     def _now(self) -> float:
         return self.future.get_loop().time()
@@ -252,7 +252,7 @@ class ForwardedCall:
             self._hold_until = now + hold_s
         self.tries += 1
         if sent is not None and self._owner.target.lost(self):
-            self.future.get_loop().call_soon(self.go)
+            self.future.get_loop().call_soon(self.send_attempt)
         elif now >= self._hold_until:
             self.fail(error)
         else:
@@ -260,7 +260,7 @@ class ForwardedCall:
 
     def _can_retry(self, error: BaseException, sent: bool | None) -> bool:
         if sent is not None:
-            return self.repeats or not sent
+            return self.retryable or not sent
         if isinstance(error, NoLeaderError):
             return True
         if not isinstance(error, ConsulError):
@@ -268,7 +268,7 @@ class ForwardedCall:
         text = str(error)
         if any(known in text for known in _NOT_APPLIED_ERRORS):
             return True
-        return self.repeats and LEADERSHIP_LOST in text
+        return self.retryable and LEADERSHIP_LOST in text
 
     def _park(self, error: BaseException) -> None:
         """Delay the next attempt by a random pause, or until a new server appears."""
@@ -307,7 +307,7 @@ class ForwardedCalls:
         self.datacenter = datacenter
         """The local datacenter; errors from other datacenters are marked as relayed."""
         self.target = target
-        self.times = times or RpcTimeouts()
+        self.timeouts = times or RpcTimeouts()
         self.random = random
         self.hold_s = hold_s
         self.parked: dict[ForwardedCall, None] = {}
@@ -328,9 +328,9 @@ class ForwardedCalls:
         ``repeats`` marks the call as safe to retry. ``first`` is an attempt that is
         already in flight.
         """
-        call = ForwardedCall(self, method, args, repeats or method in REPEATABLE)
+        call = ForwardedCall(self, method, args, repeats or method in IDEMPOTENT_WRITES)
         if first is None:
-            call.go()
+            call.send_attempt()
         else:
             call.wait_for(first)
         return call.future
@@ -341,21 +341,21 @@ class ForwardedCalls:
         for call in parked:
             call.wake()
 
-    def leave(self, address: str) -> None:
+    def abandon_server(self, address: str) -> None:
         """Abandon the calls in flight to ``address``, because that server has left."""
         for call in [one for one in self.in_flight if one.address == address]:
-            call.leave(_AbortedError("EOF"))
+            call.abandon(_AbortedError("EOF"))
 
-    def turn_from(self, address: str) -> None:
+    def retry_elsewhere(self, address: str) -> None:
         """Resend the retryable calls in flight to ``address`` to other servers."""
         for call in [one for one in self.in_flight if one.address == address]:
-            if call.repeats:
-                call.leave(_AbortedError("EOF"))
+            if call.retryable:
+                call.abandon(_AbortedError("EOF"))
 
-    def leave_all_but(self, address: str) -> None:
+    def abandon_all_except(self, address: str) -> None:
         """Abandon the calls in flight to any server but the new leader ``address``."""
         for call in [one for one in self.in_flight if one.address != address]:
-            call.leave(ConsulError(LEADERSHIP_LOST))
+            call.abandon(ConsulError(LEADERSHIP_LOST))
 
     def stop(self) -> None:
         """Fail all parked and in-flight calls.
@@ -366,7 +366,7 @@ class ForwardedCalls:
         for call in list(self.parked):
             call.fail(NoLeaderError())
         for call in list(self.in_flight):
-            call.fail(NoLeaderError() if call.repeats else _AbortedError("EOF"))
+            call.fail(NoLeaderError() if call.retryable else _AbortedError("EOF"))
 
 
 def _relayed(error: BaseException) -> BaseException:
@@ -375,7 +375,7 @@ def _relayed(error: BaseException) -> BaseException:
         return error
     # Some error constructors take no message.
     relayed = error.__class__.__new__(error.__class__)
-    relayed.args = (RELAYED * (error.relays + 1) + str(error),)
+    relayed.args = (RELAY_PREFIX * (error.relays + 1) + str(error),)
     return relayed
 
 
@@ -388,7 +388,7 @@ def _client_error(error: BaseException) -> BaseException:
     if (
         sent or text in _CONNECTION_ERRORS
     ):  # The connection broke here or on a relaying server.
-        return ConsulError(RELAYED + text)
+        return ConsulError(RELAY_PREFIX + text)
     if sent is None:
         return error
     return ConsulError(f"rpc error getting client: failed to get conn: {text}")

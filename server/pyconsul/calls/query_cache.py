@@ -20,10 +20,10 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, Reply
 from pyconsul_client.limits import Limit
 
-FOLLOWED = frozenset(("Health.ServiceNodes", "Catalog.NodeServices"))
+CACHED_METHODS = frozenset(("Health.ServiceNodes", "Catalog.NodeServices"))
 """The RPC methods that are cached; they cover nearly all DNS lookups."""
 
-FOLLOWED_MAX = Limit(1024, "dns_followed")
+CACHED_QUERIES_MAX = Limit(1024, "dns_followed")
 """Results that `dns_config.use_cache` caches and refreshes in the background; other
 lookups go to a server each time.
 """
@@ -32,7 +32,7 @@ IDLE_S = 600.0
 RETRY_MAX_S = 60.0
 
 
-class Version:
+class VersionCell:
     """A watch ``Cell`` that fires once, when its cached reply becomes invalid."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class CachedQuery:
         self._method = method
         self._args = args
         self.reply = reply
-        self.version = Version()
+        self.version = VersionCell()
         self.stale_since: float | None = None
         """When the reply was last confirmed, or ``None`` while it is current."""
         self.used_at = owner.clock()
@@ -97,7 +97,7 @@ class CachedQuery:
         changed = fresh.index != self.reply.index or self.stale_since is not None
         self.reply, self.stale_since = fresh, None
         if changed:
-            old, self.version = self.version, Version()
+            old, self.version = self.version, VersionCell()
             old.fire()
 
     def current_reply(self) -> Reply:
@@ -148,7 +148,7 @@ class QueryCache:
         if not isinstance(found, Future):
             return found
         reply = await found
-        if key in self._entries or FOLLOWED_MAX.is_full(len(self._entries)):
+        if key in self._entries or CACHED_QUERIES_MAX.is_full(len(self._entries)):
             return Reply(reply.value, reply.index)
         entry = self._entries[key] = CachedQuery(self, method, args, reply)
         entry.task = asyncio.get_running_loop().create_task(entry.refresh_loop())

@@ -19,8 +19,10 @@ BURST_S = 10.0
 """The bucket capacity, in seconds' worth of requests."""
 LOG_INTERVAL_S = 1.0
 
-ELSEWHERE = "rate limit exceeded, try again later or against a different server"
-LATER = (
+RETRY_ELSEWHERE_ERROR = (
+    "rate limit exceeded, try again later or against a different server"
+)
+RETRY_LATER_ERROR = (
     "rate limit exceeded for operation that can only be performed by the leader, "
     "try again later"
 )
@@ -104,8 +106,8 @@ class RequestLimiter:
         if not self._enforcing:
             return
         if writes and leads:
-            raise TryLaterError(LATER)
-        raise TooManyRequestsError(ELSEWHERE)
+            raise TryLaterError(RETRY_LATER_ERROR)
+        raise TooManyRequestsError(RETRY_ELSEWHERE_ERROR)
 
     def _log_excess(self, bucket: _Bucket, method: str, now: float, kind: str) -> None:
         """Log the excess at most once a second, so that a flood cannot fill the

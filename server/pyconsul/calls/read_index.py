@@ -24,13 +24,13 @@ from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.operator import RaftStats
 
 STATS_METHOD = "Status.RaftStats"
-LEADS = "0"
+LEADER_LAST_CONTACT = "0"
 """The ``last_contact`` of a leader that holds its lease and has applied its log."""
 
-PATIENCE_S = 1.0
+INDEX_TIMEOUT_S = 1.0
 """Seconds to wait for the leader to report its applied index."""
 
-Answer = Callable[[str, Any], "Reply | Future[Reply]"]
+ReadHandler = Callable[[str, Any], "Reply | Future[Reply]"]
 
 _Read = tuple[str, Any, "Future[Reply]"]
 
@@ -46,8 +46,8 @@ class ReadIndexBatcher:
     def __init__(
         self,
         ask: Callable[[str, Any], Future[Reply] | None],
-        here: Answer,
-        otherwise: Answer,
+        here: ReadHandler,
+        otherwise: ReadHandler,
         applied: Callable[[], int],
     ) -> None:
         self._call_leader = ask
@@ -67,7 +67,7 @@ class ReadIndexBatcher:
             self._check_index()
         return future
 
-    def give_up(self) -> None:
+    def cancel_check(self) -> None:
         """Cancel the in-flight index check, because the leader has changed."""
         if self._in_flight is not None:
             self._in_flight.cancel()
@@ -80,7 +80,7 @@ class ReadIndexBatcher:
             return
         self._in_flight = check
         # One lost check must not stall all reads.
-        self._timer = check.get_loop().call_later(PATIENCE_S, check.cancel)
+        self._timer = check.get_loop().call_later(INDEX_TIMEOUT_S, check.cancel)
         check.add_done_callback(partial(self._on_index, reads))
 
     def _on_index(self, reads: list[_Read], done: Future[Reply]) -> None:
@@ -92,11 +92,14 @@ class ReadIndexBatcher:
         equal = False
         if not done.cancelled() and done.exception() is None:
             stats: RaftStats = done.result().value
-            equal = stats.last_contact == LEADS and stats.last_index == self._applied()
+            equal = (
+                stats.last_contact == LEADER_LAST_CONTACT
+                and stats.last_index == self._applied()
+            )
         self._serve(reads, self._serve_locally if equal else self._forward)
 
     @staticmethod
-    def _serve(reads: list[_Read], serve: Answer) -> None:
+    def _serve(reads: list[_Read], serve: ReadHandler) -> None:
         for method, args, future in reads:
             if future.done():
                 continue  # The caller cancelled.

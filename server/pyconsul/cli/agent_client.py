@@ -44,7 +44,7 @@ def quoted(text: str) -> str:
     return "".join(chr(b) if b in _UNQUOTED else f"%{b:02X}" for b in data)
 
 
-class Answer:
+class AgentResponse:
     """The status and body of an HTTP response; the body is decoded on demand."""
 
     __slots__ = ("_failing", "body", "status")
@@ -67,7 +67,7 @@ class Answer:
         """Decode the body as a list of JSON objects; null gives an empty list."""
         return [one for one in self._as_list() if isinstance(one, dict)]
 
-    def texts(self) -> list[str]:
+    def strings(self) -> list[str]:
         """Decode the body as a list of strings; null gives an empty list."""
         return [one for one in self._as_list() if isinstance(one, str)]
 
@@ -120,7 +120,7 @@ class AgentClient:
         failing: str,
         terse: bool = False,
         absent_ok: bool = False,
-    ) -> Answer:
+    ) -> AgentResponse:
         """Send a GET request to ``path`` and return the response."""
         query = dict(query or {})
         if self._options.stale:
@@ -137,11 +137,11 @@ class AgentClient:
         *,
         failing: str,
         absent_ok: bool = False,
-    ) -> Answer:
+    ) -> AgentResponse:
         """Send a PUT request to ``path`` and return the response."""
         return self._request("PUT", path, query, body, failing, absent_ok=absent_ok)
 
-    def upload(self, path: str, file: BinaryIO, *, failing: str) -> Answer:
+    def upload(self, path: str, file: BinaryIO, *, failing: str) -> AgentResponse:
         """PUT the contents of a file to ``path`` without loading it into memory."""
         return self._request("PUT", path, {}, file, failing)
 
@@ -153,13 +153,13 @@ class AgentClient:
         body: bytes,
         *,
         failing: str,
-    ) -> Answer:
+    ) -> AgentResponse:
         """Send a request with the given HTTP method and return the response."""
         return self._request(method, path, query, body, failing)
 
     def delete(
         self, path: str, query: Mapping[str, str | list[str]], *, failing: str
-    ) -> Answer:
+    ) -> AgentResponse:
         """Send a DELETE request to ``path`` and return the response."""
         return self._request("DELETE", path, query, b"", failing)
 
@@ -197,14 +197,14 @@ class AgentClient:
         *,
         terse: bool = False,
         absent_ok: bool = False,
-    ) -> Answer:
+    ) -> AgentResponse:
         target = self._target(path, query)
         try:
             status, _, content = request(method, target, body, options=self._options)
         except (TransportError, OptionsError) as error:
             raise _connection_error(failing, error) from None
         if 200 <= status < 300 or (status == 404 and (terse or absent_ok)):
-            return Answer(status, content, failing)
+            return AgentResponse(status, content, failing)
         error = _status_error(failing, status, None if terse else content)
         if (
             terse

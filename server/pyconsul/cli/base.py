@@ -86,9 +86,9 @@ class Command(commandline.Command):
         except ClientError as error:
             raise CommandError(str(error)) from error
         except OSError as error:
-            from pyconsul.types.errors import os_reason
+            from pyconsul.types.errors import format_os_error
 
-            raise CommandError(os_reason(error)) from error
+            raise CommandError(format_os_error(error)) from error
         except KeyboardInterrupt:
             ctx.exit(1)
 
@@ -113,7 +113,7 @@ def wants_json(flags: Flags, failing: str = "") -> bool:
     return form == "json"
 
 
-def exactly(flags: Flags, count: int, missing: str = "") -> list[str]:
+def require_arguments(flags: Flags, count: int, missing: str = "") -> list[str]:
     """Return the positional arguments; raise unless there are exactly ``count``."""
     operands = flags.operands
     if len(operands) > count:

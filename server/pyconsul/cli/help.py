@@ -136,7 +136,7 @@ _SYNOPSES = {
 }
 
 
-ALSO = {
+SUGGESTIONS = {
     "kv del": "kv delete",
     "kv list": "kv get -keys",
     "kv ls": "kv get -keys",

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import sys
 
-from pyconsul_client.commandline import HELP, Group, did_you_mean, end, run
-from pyconsul_client.system.terminal import guard
+from pyconsul_client.commandline import HELP, Group, did_you_mean, exit_process, run
+from pyconsul_client.system.terminal import escape_terminal_output
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ class Commands(Group):
         """Print the command list and a suggestion for an unknown ``word``, then
         exit.
         """
-        from .help import ALSO
+        from .help import SUGGESTIONS
 
         text = self.get_help(ctx)
         if word:
@@ -194,12 +194,12 @@ class Commands(Group):
             if not self.path:
                 # A bare subcommand such as "get" suggests a group that has it.
                 known |= {name.split()[-1]: name for name in COMMANDS}
-            for alias, command in ALSO.items():
+            for alias, command in SUGGESTIONS.items():
                 group, _, name = alias.rpartition(" ")
                 if group == self.path:
                     known[name] = command
-            known |= {name: self.below(name) for name in self.list_commands(ctx)}
-            text += f'\n\nThere is no command "{self.below(word)}"'
+            known |= {name: self.full_name(name) for name in self.list_commands(ctx)}
+            text += f'\n\nThere is no command "{self.full_name(word)}"'
             text += did_you_mean(word, known)
         self._exit_with(ctx, text, status)
 
@@ -237,13 +237,13 @@ PYCONSUL = Commands(COMMANDS)
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command in ``argv`` (without the program name); return its status."""
-    guard()
+    escape_terminal_output()
     return run(PYCONSUL, "pyconsul", argv)
 
 
 def program() -> NoReturn:
     """Run the process's command line and exit; this is the console entry point."""
-    end(main())
+    exit_process(main())
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@ def go_json(value: object, indent: int | str) -> str:
     return text.translate(_ESCAPES)
 
 
-def in_columns(text: str) -> str:
+def align_columns(text: str) -> str:
     """Align tab-separated cells in columns six spaces apart, like Go's ``tabwriter``.
 
     A column's width is computed over adjacent lines. The last cell of a line is not
@@ -84,7 +84,7 @@ STATES = {
 """Colours for the states of members, Raft peers and replication."""
 
 
-def colours() -> bool:
+def use_colour() -> bool:
     """Return whether to use colour: on a capable terminal without ``NO_COLOR``."""
     return (
         sys.stdout.isatty()
@@ -93,7 +93,7 @@ def colours() -> bool:
     )
 
 
-def painted(text: str, code: str) -> str:
+def colourize(text: str, code: str) -> str:
     """Wrap text in the ANSI escape sequences for the colour ``code``."""
     return f"\x1b[{code}m{text}\x1b[0m" if code and text else text
 
@@ -112,13 +112,13 @@ def table(
         cells = [[printable(cell) for cell in row] for row in cells]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
-    if colours():
-        lines[0] = painted(lines[0], _BOLD)
+    if use_colour():
+        lines[0] = colourize(lines[0], _BOLD)
         for at, row in enumerate(cells[1:], 1):
             shown: list[str] = []
             for column, (cell, width) in enumerate(zip(row, widths, strict=True)):
                 code = (coloured or {}).get(column, {}).get(cell, "")
-                shown.append(painted(cell, code) + " " * (width - len(cell)))
+                shown.append(colourize(cell, code) + " " * (width - len(cell)))
             lines[at] = "  ".join(shown).rstrip()
     for one in lines:
         sys.stdout.buffer.write(one.encode("utf-8", "surrogateescape") + b"\n")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from pyconsul.config.definitions import refuse_problems
+from pyconsul.config.definitions import raise_config_errors
 from pyconsul.config.model import Segment
 from pyconsul.config.sockaddr import TemplateError, evaluate
 from pyconsul.types.errors import ConfigError
@@ -33,7 +33,7 @@ class HostFacts:
     """The process's limit on open files, or 0 if it is unknown."""
 
 
-class Addresses:
+class AddressResolver:
     """Resolves the address keys of the merged configuration ``raw``."""
 
     def __init__(self, raw: Mapping[str, Any], host: HostFacts) -> None:
@@ -46,13 +46,15 @@ class Addresses:
         raw = self._raw
         bind = self._bind()
         advertise = self._advertise(bind)
-        wan = self.one("advertise_addr_wan") or advertise
+        wan = self.single_address("advertise_addr_wan") or advertise
         for name, value in (("", advertise), ("WAN ", wan)):
             if value in ANY:
                 raise ConfigError(
                     f"Advertise {name}address cannot be 0.0.0.0, :: or [::]"
                 )
-        client = self.several("client_addr", str(raw.get("client_addr", "127.0.0.1")))
+        client = self.parse_addresses(
+            "client_addr", str(raw.get("client_addr", "127.0.0.1"))
+        )
         if not client:
             self.warnings.append(
                 "client_addr is empty, client services (DNS, HTTP, HTTPS, GRPC) "
@@ -61,12 +63,15 @@ class Addresses:
         extra: Mapping[str, Any] = raw.get("addresses", {})
 
         def listen(name: str) -> tuple[str, ...]:
-            return self.several(f"addresses.{name}", str(extra.get(name, ""))) or client
+            return (
+                self.parse_addresses(f"addresses.{name}", str(extra.get(name, "")))
+                or client
+            )
 
         dns = listen("dns")
         if any(address.startswith(UNIX) for address in dns):
             raise ConfigError("DNS address cannot be a unix socket")
-        serf = {name: self.one(name) for name in ("serf_lan", "serf_wan")}
+        serf = {name: self.single_address(name) for name in ("serf_lan", "serf_wan")}
         found: dict[str, Any] = {key: value for key, value in serf.items() if value}
         for name in (
             "retry_join",
@@ -75,7 +80,7 @@ class Addresses:
             "start_join_wan",
         ):
             if raw.get(name):
-                found[name] = self.listed(name)
+                found[name] = self.list_entries(name)
         return found | {
             "bind_addr": bind,
             "advertise_addr": advertise,
@@ -130,7 +135,7 @@ class Addresses:
             raise ConfigError("bind_addr cannot be empty") from None
 
     def _advertise(self, bind: str) -> str:
-        given = self.one("advertise_addr")
+        given = self.single_address("advertise_addr")
         if given:
             return given
         if bind == "0.0.0.0":
@@ -139,19 +144,19 @@ class Addresses:
             return _detect_single(self._host.public_ipv6, "public IPv6")
         return bind
 
-    def one(self, name: str) -> str:
+    def single_address(self, name: str) -> str:
         """Return the single address of key ``name``, or "" if the key is not set."""
         return self._single(name, str(self._raw.get(name, "")))
 
     def _single(self, name: str, text: str) -> str:
-        words = self.several(name, text)
+        words = self.parse_addresses(name, text)
         if len(words) > 1:
             raise ConfigError(f"{name}: multiple addresses found: {' '.join(words)}")
         if words and words[0].startswith(UNIX):
             raise ConfigError(f"{name} cannot be a unix socket")
         return str(ipaddress.ip_address(words[0].strip("[]"))) if words else ""
 
-    def several(self, name: str, text: str) -> tuple[str, ...]:
+    def parse_addresses(self, name: str, text: str) -> tuple[str, ...]:
         """Return the space-separated addresses in ``text``, which may be a template."""
         words = tuple(self._evaluate(name, text).split())
         for word in words:
@@ -160,10 +165,10 @@ class Addresses:
             try:
                 ipaddress.ip_address(word.strip("[]"))
             except ValueError:
-                refuse_problems([f"{name}: invalid ip address: {word}"])
+                raise_config_errors([f"{name}: invalid ip address: {word}"])
         return words
 
-    def listed(self, name: str) -> tuple[str, ...]:
+    def list_entries(self, name: str) -> tuple[str, ...]:
         """Return the entries of the list key ``name``, with templates expanded.
 
         A template can expand to several entries. Host names and ports are not validated
@@ -186,7 +191,7 @@ class Addresses:
             raise ConfigError(f'{name}: error parsing "{text}": {error}') from None
 
     def _recursors(self) -> tuple[str, ...]:
-        found = self.listed("recursors")
+        found = self.list_entries("recursors")
         for one in found:
             if one.startswith(UNIX):
                 raise ConfigError(f"DNS Recursors cannot be unix sockets: {one}")
@@ -202,7 +207,7 @@ class Addresses:
         for key, prefix in (("lan", "advertise_addr"), ("wan", "advertise_addr_wan")):
             for version in (4, 6):
                 name = f"{prefix}_ipv{version}"
-                address = self.one(name)
+                address = self.single_address(name)
                 if not address:
                     continue
                 if ipaddress.ip_address(address).version != version:

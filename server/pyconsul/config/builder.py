@@ -13,10 +13,10 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from pyconsul.config.addresses import Addresses, HostFacts
+from pyconsul.config.addresses import AddressResolver, HostFacts
 from pyconsul.config.definitions import (
     check_from_config,
-    refuse_problems,
+    raise_config_errors,
     service_from_config,
 )
 from pyconsul.config.flags import ParsedFlags
@@ -31,8 +31,8 @@ from pyconsul.config.model import (
     Ports,
 )
 from pyconsul.config.sources import merge, parse_text, read_sources
-from pyconsul.config.tls import signs_agents
-from pyconsul.config.unsupported import idle_warnings
+from pyconsul.config.tls import issues_agent_certificates
+from pyconsul.config.unsupported import unsupported_key_warnings
 from pyconsul.config.validation import is_cidr, validate, warnings
 from pyconsul.types.durations import (
     DNS_TTL_S_MAX,
@@ -130,9 +130,9 @@ class _Builder:
             for text in raw.get("http_config", {}).get("allow_write_http_from", ())
             if not is_cidr(text)
         ]
-        refuse_problems(self._problems)
+        raise_config_errors(self._problems)
         self._drop_zeroes(result_fields)
-        addresses = Addresses(raw, self._host)
+        addresses = AddressResolver(raw, self._host)
         result_fields |= addresses.fields()
         self._warnings += addresses.warnings
         result_fields |= self._derived()
@@ -146,7 +146,9 @@ class _Builder:
             result_fields |= {"bootstrap": True, "bootstrap_expect": 0}
         validate(result_fields, raw, expect, self._host.max_files)
         self._warnings += warnings(result_fields, raw, expect)
-        self._warnings += idle_warnings(raw, self._harmless_values(result_fields))
+        self._warnings += unsupported_key_warnings(
+            raw, self._harmless_values(result_fields)
+        )
         result_fields["warnings"] = tuple(self._warnings)
         return result_fields
 
@@ -199,7 +201,7 @@ class _Builder:
             ),
             "acl_tokens": tokens,
             # Agent certificates are signed by the service mesh CA.
-            "connect_enabled": signs_agents(raw)
+            "connect_enabled": issues_agent_certificates(raw)
             or bool(raw.get("connect", {}).get("enabled", self._dev)),
             "central_service_config": raw.get("enable_central_service_config", True),
             "raw": raw,

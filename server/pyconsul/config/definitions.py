@@ -243,7 +243,7 @@ def service_from_config(
     if reason:
         problems.append(f"Invalid port of service {name}: {reason}")
     if "proxy" in fields:
-        fields["proxy"] = pascal(fields["proxy"])
+        fields["proxy"] = to_pascal_case(fields["proxy"])
     if "connect" in fields:
         connect = dict(fields["connect"])
         if "sidecar_service" in connect:
@@ -254,7 +254,7 @@ def service_from_config(
     return ServiceDefinition(**fields)
 
 
-def dns_problem(name: str) -> str:
+def dns_name_error(name: str) -> str:
     """Return why a service, tag or node name is not usable in DNS, or "" if it is."""
     if _DNS_LABEL.fullmatch(name) is None:
         return (
@@ -266,7 +266,7 @@ def dns_problem(name: str) -> str:
     return ""
 
 
-def refuse_problems(problems: list[str]) -> None:
+def raise_config_errors(problems: list[str]) -> None:
     """Raise ``ConfigError`` with all of ``problems``, if there are any."""
     if problems:
         word = "error" if len(problems) == 1 else "errors"
@@ -285,16 +285,16 @@ def _duration(text: str, path: str, problems: list[str]) -> int:
 _WORDS = {"id": "ID", "http": "HTTP", "tls": "TLS"}
 
 
-def pascal(raw: Any) -> Any:
+def to_pascal_case(raw: Any) -> Any:
     """Convert configuration keys to the API's PascalCase, except within ``Config``."""
     if isinstance(raw, dict):
         given = cast("dict[str, Any]", raw)
         return {
-            _pascal_word(key): value if key == "config" else pascal(value)
+            _pascal_word(key): value if key == "config" else to_pascal_case(value)
             for key, value in given.items()
         }
     if isinstance(raw, list):
-        return [pascal(one) for one in cast("list[Any]", raw)]
+        return [to_pascal_case(one) for one in cast("list[Any]", raw)]
     return raw
 
 

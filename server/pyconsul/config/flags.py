@@ -10,8 +10,8 @@ from pyconsul.types.errors import ConfigError
 from pyconsul_client import errors
 from pyconsul_client.commandline import (
     BOOL,
+    DIRECTORY,
     FILE,
-    FOLDER,
     INT,
     TEXT,
     Flag,
@@ -121,7 +121,7 @@ AGENT_FLAGS = _by_name(
         "Path to a directory to read configuration files from. This will read every "
         "file ending in '.json' or '.hcl' as configuration in this directory in "
         "alphabetical order. Can be specified multiple times.",
-        FOLDER,
+        DIRECTORY,
         multiple=True,
     ),
     Setting(
@@ -140,7 +140,10 @@ AGENT_FLAGS = _by_name(
         _FORMAT,
     ),
     Setting(
-        "data-dir", "data_dir", "Path to a data directory to store agent state.", FOLDER
+        "data-dir",
+        "data_dir",
+        "Path to a data directory to store agent state.",
+        DIRECTORY,
     ),
     Setting("datacenter", "datacenter", "Datacenter of the agent."),
     Setting(
@@ -358,7 +361,10 @@ AGENT_FLAGS = _by_name(
         "URL path at which the web UI is served. The default is /ui/.",
     ),
     Setting(
-        "ui-dir", "ui_dir", "Path to directory containing the web UI resources.", FOLDER
+        "ui-dir",
+        "ui_dir",
+        "Path to directory containing the web UI resources.",
+        DIRECTORY,
     ),
 )
 VALIDATE_FLAGS = _by_name(

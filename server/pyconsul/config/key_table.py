@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul.config.flags import AGENT_FLAGS
 from pyconsul.config.key_types import (
-    WORKS,
+    SUPPORTED,
     KeySupport,
     ListOf,
     MapOf,
@@ -118,10 +118,10 @@ _COLUMNS = "| Key | Flag | Type | Default | Description |\n|---|---|---|---|---|
 
 
 def leaves(
-    spec: Spec = SCHEMA, path: str = "", support: KeySupport = WORKS
+    spec: Spec = SCHEMA, path: str = "", support: KeySupport = SUPPORTED
 ) -> Iterator[tuple[str, Spec, KeySupport]]:
     """Yield the path, type and support status of each key, sorted by path."""
-    support = spec.support if support is WORKS else support
+    support = spec.support if support is SUPPORTED else support
     if not isinstance(spec, Obj) or path in _WHOLE:
         yield path, spec, support
         return
@@ -140,7 +140,7 @@ def table() -> str:
     for path, spec, support in leaves():
         details = (
             f"{_default(path, spec)} | {spec.about}"
-            if support is WORKS
+            if support is SUPPORTED
             else f" | *{support.kind}*: {support.reason}"
         )
         rows[_topic(path)].append(

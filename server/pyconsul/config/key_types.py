@@ -1,7 +1,8 @@
 """Types and documentation of configuration keys, as data.
 
 A schema entry is a type called with a description: ``port=I("Port to listen on.")``. A
-second argument, such as ``MESH`` or ``idle("reason")``, marks a key that has no effect.
+second argument, such as ``MESH`` or ``no_effect("reason")``, marks a key that has no
+effect.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class KeySupport:
 
 NOT_IMPLEMENTED = "not implemented"
 
-WORKS = KeySupport()
+SUPPORTED = KeySupport()
 ACL = KeySupport(NOT_IMPLEMENTED, "access control")
 GRPC = KeySupport(NOT_IMPLEMENTED, "gRPC server tuning")
 MESH = KeySupport(NOT_IMPLEMENTED, "this service mesh setting")
@@ -32,7 +33,7 @@ ENTERPRISE = KeySupport("Enterprise", "ignored with a warning")
 """Marks a key that has no effect in Consul's community edition either."""
 
 
-def idle(reason: str) -> KeySupport:
+def no_effect(reason: str) -> KeySupport:
     """Mark a key that is accepted for compatibility and has no effect by design."""
     return KeySupport("no effect", reason)
 
@@ -41,13 +42,13 @@ def idle(reason: str) -> KeySupport:
 class _Row:
     about: str = ""
     """The key's description in the configuration reference."""
-    support: KeySupport = WORKS
+    support: KeySupport = SUPPORTED
     """Whether the key has an effect. Nested keys inherit this value."""
     default: str = ""
     """The default to document when ``model.py`` has no value for the key."""
 
     def __call__(
-        self, about: str, support: KeySupport = WORKS, *, default: str = ""
+        self, about: str, support: KeySupport = SUPPORTED, *, default: str = ""
     ) -> Self:
         """Return a copy of this type with a description, for use as a schema entry."""
         return replace(self, about=about, support=support, default=default)
@@ -106,7 +107,7 @@ MS = MapOf(S)
 
 def obj(
     aliases: Mapping[str, str] | None = None,
-    support: KeySupport = WORKS,
+    support: KeySupport = SUPPORTED,
     **fields: Spec,
 ) -> Obj:
     """Return an object type whose keys are ``fields``."""

@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 
 from pyconsul.config.json_text import JsonTextError, loads
 from pyconsul_client.formats.gobase64 import decode
-from pyconsul_client.formats.kv_maps import Written, keys_below, written
+from pyconsul_client.formats.kv_maps import SourceScalar, flatten_keys, source_scalar
 from pyconsul_client.formats.yaml_load import parse_yaml
 from pyconsul_client.system.text_file import decoded
 
@@ -33,7 +33,7 @@ def entries(data: bytes) -> list[Entry]:
         return []
     if given and isinstance(given, dict):
         return [
-            Entry(key, 0, value) for key, value in keys_below(cast("object", given))
+            Entry(key, 0, value) for key, value in flatten_keys(cast("object", given))
         ]
     if isinstance(given, list):
         return [_entry(item) for item in cast("list[object]", given)]
@@ -45,13 +45,14 @@ def _unmarshal_error(why: str) -> ValueError:
 
 
 def _parse(text: str) -> object:
-    """Parse JSON or YAML, keeping the source text of scalars in ``Written`` values."""
+    """Parse JSON or YAML, keeping the source text of scalars in ``SourceScalar``
+    values."""
     try:
-        return loads(text, number=lambda word: Written(word, json.loads(word)))
+        return loads(text, number=lambda word: SourceScalar(word, json.loads(word)))
     except JsonTextError:
         if text.lstrip()[:1] in ("{", "["):
             raise
-        found = parse_yaml(text, written)
+        found = parse_yaml(text, source_scalar)
         if not isinstance(found, (dict, list)):
             raise
         return cast("object", found)
@@ -67,7 +68,7 @@ def _entry(item: object) -> Entry:
     }
     key, value = fields.get("key") or "", fields.get("value") or ""
     number = fields.get("flags") or 0
-    if isinstance(number, Written):
+    if isinstance(number, SourceScalar):
         number = number.value
     if not isinstance(key, str) or not isinstance(value, str):
         raise _unmarshal_error("key and value must be strings")

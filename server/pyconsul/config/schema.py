@@ -28,12 +28,12 @@ from pyconsul.config.key_types import (
     Obj,
     S,
     Spec,
-    idle,
+    no_effect,
     obj,
 )
 from pyconsul.config.schema_services import CHECK, SERVICE
 
-_NOT_SENT = idle("metrics are not sent to Circonus")
+_NOT_SENT = no_effect("metrics are not sent to Circonus")
 _TELEMETRY = Obj(
     {
         **{
@@ -46,7 +46,7 @@ _TELEMETRY = Obj(
             )
         },
         "disable_compat_1.9": B(
-            "", idle("metric names deprecated in Consul 1.9 are never emitted")
+            "", no_effect("metric names deprecated in Consul 1.9 are never emitted")
         ),
         "disable_hostname": B(
             "Omits the host name from the names of gauge metrics.", default="false"
@@ -75,7 +75,7 @@ _TELEMETRY = Obj(
             default="0s",
         ),
         "retry_failed_connection": B(
-            "", idle("connections to metric sinks are always retried")
+            "", no_effect("connections to metric sinks are always retried")
         ),
         "statsd_address": S(
             "Address (`host:port`) of a StatsD server that receives metrics over UDP."
@@ -168,10 +168,10 @@ _TLS = obj(
             **_listener_overrides("HTTPS"),
             "verify_incoming": _VERIFY_HTTPS,
             "verify_outgoing": B(
-                "", idle("the HTTPS listener makes no outgoing connections")
+                "", no_effect("the HTTPS listener makes no outgoing connections")
             ),
             "verify_server_hostname": B(
-                "", idle("the HTTPS listener makes no outgoing connections")
+                "", no_effect("the HTTPS listener makes no outgoing connections")
             ),
         },
         {},
@@ -185,14 +185,14 @@ _TLS = obj(
                 default="false",
             ),
             "verify_outgoing": B(
-                "", idle("the gRPC listeners make no outgoing connections")
+                "", no_effect("the gRPC listeners make no outgoing connections")
             ),
             "verify_server_hostname": B(
-                "", idle("the gRPC listeners make no outgoing connections")
+                "", no_effect("the gRPC listeners make no outgoing connections")
             ),
             "use_auto_cert": B(
                 "",
-                idle(
+                no_effect(
                     "the certificate issued by the servers is used if "
                     "`cert_file` is not set"
                 ),
@@ -233,7 +233,7 @@ _AUTO_CONFIG = obj(
     authorization=obj(
         enabled=B("Makes this server accept auto-config requests from client agents."),
         static=obj(
-            allow_reuse=B("", idle("an intro token can always be reused")),
+            allow_reuse=B("", no_effect("an intro token can always be reused")),
             claim_mappings=MS(
                 "Maps JWT claims to the names used in `claim_assertions`."
             ),
@@ -279,7 +279,7 @@ _AUTO_CONFIG = obj(
     ),
 )
 _LOG_STORE = obj(
-    support=idle("the Raft log uses pyconsul's own storage format"),
+    support=no_effect("the Raft log uses pyconsul's own storage format"),
     backend=S,
     disable_log_cache=B,
     boltdb=obj(no_freelist_sync=B),
@@ -339,8 +339,8 @@ SCHEMA = obj(
             "How long client agents cache a token's permissions, as a duration.",
             default="30s",
         ),
-        policy_ttl=S("", idle("`token_ttl` also applies to a token's policies")),
-        role_ttl=S("", idle("`token_ttl` also applies to a token's roles")),
+        policy_ttl=S("", no_effect("`token_ttl` also applies to a token's policies")),
+        role_ttl=S("", no_effect("`token_ttl` also applies to a token's roles")),
         enable_key_list_policy=B("Requires `list` permission to list KV keys."),
         enable_token_replication=B(
             "In a secondary datacenter, replicates global tokens from "
@@ -388,7 +388,7 @@ SCHEMA = obj(
     acl_master_token=S("Legacy name of `acl.tokens.initial_management`."),
     acl_replication_token=S("Legacy name of `acl.tokens.replication`."),
     acl_enable_key_list_policy=B("Legacy name of `acl.enable_key_list_policy`."),
-    acl_enforce_version_8=B("", idle("deprecated; the agent logs a warning")),
+    acl_enforce_version_8=B("", no_effect("deprecated; the agent logs a warning")),
     enable_acl_replication=B("Legacy name of `acl.enable_token_replication`."),
     addresses=obj(
         dns=S(
@@ -503,7 +503,7 @@ SCHEMA = obj(
         "separated by spaces.",
         default="127.0.0.1",
     ),
-    cloud=ANY("", idle("linking to HCP is not supported")),
+    cloud=ANY("", no_effect("linking to HCP is not supported")),
     config_entries=obj(
         bootstrap=ListOf(ANY)(
             "Config entries that a new leader creates if they do not exist."
@@ -534,7 +534,7 @@ SCHEMA = obj(
     default_query_time=DURATION(
         "How long a blocking query waits if it has no `wait` parameter."
     ),
-    disable_anonymous_signature=B("", idle("pyconsul sends no usage data")),
+    disable_anonymous_signature=B("", no_effect("pyconsul sends no usage data")),
     disable_coordinates=B(
         "Disables network coordinates, which `rtt` and `?near` depend on."
     ),
@@ -550,7 +550,7 @@ SCHEMA = obj(
         "Keeps gossip encryption keys only in memory, without writing a keyring file."
     ),
     disable_remote_exec=B("Ignores remote execution requests from `pyconsul exec`."),
-    disable_update_check=B("", idle("pyconsul never checks for updates")),
+    disable_update_check=B("", no_effect("pyconsul never checks for updates")),
     discard_check_output=B(
         "Discards the output of health checks, to avoid writes when it changes often."
     ),
@@ -635,7 +635,7 @@ SCHEMA = obj(
         "Encrypts outgoing gossip. Set it to false while enabling encryption on "
         "a running cluster."
     ),
-    experiments=LS("", idle("pyconsul has no experimental features")),
+    experiments=LS("", no_effect("pyconsul has no experimental features")),
     gossip_lan=_gossip("3", "200ms", "1s", "500ms", "4", "4"),
     gossip_wan=_gossip("4", "500ms", "5s", "3s", "6", "4"),
     http_config=obj(
@@ -702,7 +702,9 @@ SCHEMA = obj(
         ),
     ),
     locality=obj(
-        support=idle("the node's locality is not reported or used"), region=S, zone=S
+        support=no_effect("the node's locality is not reported or used"),
+        region=S,
+        zone=S,
     ),
     log_file=S(
         "Also writes logs to this file. If the path is a directory, log files with "
@@ -755,8 +757,8 @@ SCHEMA = obj(
         ),
         http=PORT("Port of the HTTP API. -1 disables it."),
         https=PORT("Port of the HTTPS API. -1 disables it."),
-        proxy_max_port=I("", idle("Consul does not use it either")),
-        proxy_min_port=I("", idle("Consul does not use it either")),
+        proxy_max_port=I("", no_effect("Consul does not use it either")),
+        proxy_min_port=I("", no_effect("Consul does not use it either")),
         serf_lan=PORT("Port for LAN gossip (UDP and TCP)."),
         serf_wan=PORT(
             "Port for WAN gossip between the servers of different datacenters. "
@@ -775,10 +777,10 @@ SCHEMA = obj(
     ),
     primary_gateways=LS("", WAN_GATEWAYS),
     primary_gateways_interval=S("", WAN_GATEWAYS),
-    protocol=I("", idle("gossip always supports protocol versions 2 and 3")),
+    protocol=I("", no_effect("gossip always supports protocol versions 2 and 3")),
     raft_logstore=_LOG_STORE,
     raft_prevote_disabled=B(
-        "", idle("pre-vote is always used with servers that support it")
+        "", no_effect("pre-vote is always used with servers that support it")
     ),
     raft_protocol=I("Raft protocol version. Only 3 is supported.", default="3"),
     raft_snapshot_interval=DURATION(
@@ -820,7 +822,7 @@ SCHEMA = obj(
         "retries indefinitely."
     ),
     rpc=obj(
-        support=idle(
+        support=no_effect(
             "identical blocking queries share one request to the servers instead"
         ),
         enable_streaming=B,
@@ -859,7 +861,7 @@ SCHEMA = obj(
     ),
     snapshot_agent=ANY(
         "",
-        idle(
+        no_effect(
             "accepted so that a configuration directory can be shared with the "
             "snapshot agent"
         ),
@@ -879,7 +881,7 @@ SCHEMA = obj(
     tls_cipher_suites=_CIPHERS,
     tls_min_version=_MIN_VERSION,
     tls_prefer_server_cipher_suites=B(
-        "", idle("deprecated; the TLS library chooses the order")
+        "", no_effect("deprecated; the TLS library chooses the order")
     ),
     translate_wan_addrs=B(
         "Returns `wan` addresses in responses about other datacenters."
@@ -894,7 +896,7 @@ SCHEMA = obj(
         user=S("User that owns the HTTP Unix sockets, as a name or UID."),
     ),
     use_streaming_backend=B(
-        "", idle("identical blocking queries share one request instead")
+        "", no_effect("identical blocking queries share one request instead")
     ),
     verify_incoming=_VERIFY_INCOMING,
     verify_incoming_https=_VERIFY_HTTPS,

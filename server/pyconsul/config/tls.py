@@ -88,7 +88,7 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
     )
 
 
-def signs_agents(raw: Mapping[str, Any]) -> bool:
+def issues_agent_certificates(raw: Mapping[str, Any]) -> bool:
     """Return whether this server issues TLS certificates to client agents."""
     auto_config = raw.get("auto_config", {}).get("authorization", {})
     return bool(
@@ -118,7 +118,7 @@ def openssl_ciphers(suites: str) -> str:
     return ":".join(CIPHERS[name] for name in _names(suites))
 
 
-def tls_problems(raw: Mapping[str, Any]) -> Iterator[str]:
+def tls_errors(raw: Mapping[str, Any]) -> Iterator[str]:
     """Yield an error message, in Consul's wording, for each invalid TLS setting."""
     auto_issued = wants_certificate(raw)
     for listener in LISTENERS:

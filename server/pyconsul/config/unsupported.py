@@ -8,7 +8,7 @@ from typing import Any, cast
 from pyconsul.config.key_types import (
     ENTERPRISE,
     NOT_IMPLEMENTED,
-    WORKS,
+    SUPPORTED,
     KeySupport,
     Obj,
 )
@@ -17,7 +17,9 @@ from pyconsul.config.schema import SCHEMA
 _WARNED_ELSEWHERE = frozenset({"read_replica"})
 
 
-def idle_warnings(raw: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:
+def unsupported_key_warnings(
+    raw: Mapping[str, Any], defaults: Mapping[str, Any]
+) -> Iterator[str]:
     """Yield a warning for each unimplemented or Enterprise key that is set.
 
     Disabled keys (false, empty or negative) are skipped, and so are unimplemented keys
@@ -44,7 +46,11 @@ def _set_keys(
 ) -> Iterator[tuple[str, Any, KeySupport]]:
     for key, inner in value.items():
         row = spec.fields[key]
-        if isinstance(row, Obj) and isinstance(inner, dict) and row.support is WORKS:
+        if (
+            isinstance(row, Obj)
+            and isinstance(inner, dict)
+            and row.support is SUPPORTED
+        ):
             yield from _set_keys(cast("dict[str, Any]", inner), row, f"{prefix}{key}.")
         else:
             yield prefix + key, inner, row.support

@@ -12,9 +12,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from pyconsul.config.definitions import dns_problem, validate_meta
+from pyconsul.config.definitions import dns_name_error, validate_meta
 from pyconsul.config.model import Ports, Segment
-from pyconsul.config.tls import tls_problems, tls_settings
+from pyconsul.config.tls import tls_errors, tls_settings
 from pyconsul.types.config_entries import KINDS
 from pyconsul.types.durations import HOUR, DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError, ConfigError
@@ -66,7 +66,7 @@ def _problems(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
     yield from _cluster(fields, raw, expect)
     yield from _settings(fields, raw)
     yield from _connect(fields, raw)
-    yield from tls_problems(raw)
+    yield from tls_errors(raw)
     yield from _ports(fields)
 
 
@@ -408,7 +408,7 @@ def warnings(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
             "https://www.consul.io/docs/internals/consensus.html#deployment-table"
         )
     name: str = fields["node_name"]
-    if problem := dns_problem(name):
+    if problem := dns_name_error(name):
         yield f'Node name "{name}" will not be discoverable via DNS {problem}'
     if "acl_datacenter" in raw:
         yield (

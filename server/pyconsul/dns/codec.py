@@ -92,7 +92,7 @@ class Query:
         return b".".join(self.labels).decode("latin-1").lower()
 
 
-class Service(msgspec.Struct, frozen=True, gc=False):
+class SrvData(msgspec.Struct, frozen=True, gc=False):
     """Data of an SRV record."""
 
     priority: int
@@ -102,7 +102,7 @@ class Service(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(slots=True, frozen=True)
-class Authority:
+class SoaData:
     """Data of an SOA record; times in seconds."""
 
     primary: str
@@ -114,7 +114,7 @@ class Authority:
     minimum: int
 
 
-Data = bytes | str | Service | Authority
+Data = bytes | str | SrvData | SoaData
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -341,7 +341,7 @@ def _glue(
             first.setdefault(record.name, record)
     found: list[Record] = []
     for record in kept:
-        if isinstance(record.data, Service):
+        if isinstance(record.data, SrvData):
             glue = first.get(record.data.target)
             if glue is not None:
                 found.append(glue)
@@ -402,7 +402,7 @@ def _put_data(
         out += data
     elif isinstance(data, str):
         _put_name(out, data, offsets, compress)
-    elif isinstance(data, Service):
+    elif isinstance(data, SrvData):
         out += _SRV.pack(data.priority, data.weight, data.port)
         # RFC 2782: the target is not compressed (others may point at it).
         _put_name(out, data.target, offsets, compress=False)

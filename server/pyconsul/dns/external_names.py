@@ -12,7 +12,7 @@ from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.result import CHAIN_RECORDS_MAX
 
 
-async def outside_addresses(recursor: Recursor, name: str, ttl: int) -> list[Record]:
+async def resolve_external(recursor: Recursor, name: str, ttl: int) -> list[Record]:
     """Query the recursors for the A records of ``name``, including CNAME records."""
     # This path is rare, so dnslib is imported lazily. It has no type annotations.
     dnslib: Any = import_module("dnslib")

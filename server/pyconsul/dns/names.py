@@ -25,7 +25,7 @@ class Lookup:
 NOTHING = Lookup("none")
 
 
-def below(name: str, domain: str) -> str | None:
+def strip_domain(name: str, domain: str) -> str | None:
     """Return the part of ``name`` left of ``domain``; ``None`` when outside."""
     if name == domain:
         return ""
@@ -69,13 +69,13 @@ def _lookup(kind: str, parts: list[str], datacenter: str) -> Lookup:
 
 def parse_reverse(name: str) -> IPv4Address | IPv6Address | None:
     """Return the address a ``*.arpa`` name stands for, or ``None``."""
-    prefix = below(name, "in-addr.arpa")
+    prefix = strip_domain(name, "in-addr.arpa")
     if prefix:
         try:
             return IPv4Address(".".join(reversed(prefix.split("."))))
         except ValueError:
             return None
-    prefix = below(name, "ip6.arpa")
+    prefix = strip_domain(name, "ip6.arpa")
     if prefix:
         nibbles = prefix.split(".")
         if len(nibbles) != 32 or any(len(n) != 1 for n in nibbles):

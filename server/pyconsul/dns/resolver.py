@@ -12,16 +12,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.calls.query_cache import FOLLOWED, QueryCache
+from pyconsul.calls.query_cache import CACHED_METHODS, QueryCache
 from pyconsul.dns import codec
-from pyconsul.dns.codec import Answer, Authority, Query, Record
-from pyconsul.dns.external_names import outside_addresses
+from pyconsul.dns.codec import Answer, Query, Record, SoaData
+from pyconsul.dns.external_names import resolve_external
 from pyconsul.dns.names import (
     Lookup,
-    below,
     parse_address,
     parse_name,
     parse_reverse,
+    strip_domain,
 )
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.records import (
@@ -36,8 +36,8 @@ from pyconsul.dns.result import CHAIN_RECORDS_MAX, Resolved
 from pyconsul.dns.service_records import (
     address_records,
     ip_versions,
-    seen_from,
     service_records,
+    translate_addresses,
     usable,
 )
 from pyconsul.types.durations import SECOND, DurationError, parse_duration
@@ -89,10 +89,10 @@ class Resolver:
         outside.
         """
         domain = self._domain_of(name)
-        return None if domain is None else below(name, domain)
+        return None if domain is None else strip_domain(name, domain)
 
     def _domain_of(self, name: str) -> str | None:
-        inside = (one for one in self._domains if below(name, one) is not None)
+        inside = (one for one in self._domains if strip_domain(name, one) is not None)
         return next(inside, None)
 
     async def resolve(self, query: Query, client: str = "") -> Resolved | None:
@@ -104,7 +104,7 @@ class Resolver:
         if query.qtype == codec.AXFR:
             return Resolved(Answer(codec.NOTIMP), None)
         try:
-            if below(name, "arpa") is not None:
+            if strip_domain(name, "arpa") is not None:
                 return await self._resolve_arpa(name, query.qtype)
             prefix = self.zone_of(name)
             if prefix is None:
@@ -130,7 +130,11 @@ class Resolver:
     # -- shared helpers
 
     async def _call(self, method: str, args: Any, resolved: Resolved) -> Any:
-        if self._query_cache is not None and method in FOLLOWED and args.allow_stale:
+        if (
+            self._query_cache is not None
+            and method in CACHED_METHODS
+            and args.allow_stale
+        ):
             reply = await self._query_cache.get(
                 method, args, self._options.cache_max_age_s
             )
@@ -154,7 +158,7 @@ class Resolver:
 
     def _soa(self) -> Record:
         o = self._options
-        data = Authority(
+        data = SoaData(
             f"ns.{o.domain}",
             f"hostmaster.{o.domain}",
             int(self._unix_time()),
@@ -171,7 +175,7 @@ class Resolver:
         """Return NXDOMAIN or NODATA with the zone's SOA."""
         resolved = resolved or Resolved(Answer())
         resolved.answer = Answer(rcode, authority=[self._soa()])
-        resolved.has_clock = True
+        resolved.has_soa = True
         return resolved
 
     async def _resolve_zone(
@@ -216,7 +220,7 @@ class Resolver:
         if qtype == codec.SOA:
             resolved.answer.answers = [self._soa()]
             resolved.answer.authority = servers
-            resolved.has_clock = True
+            resolved.has_soa = True
         else:
             resolved.answer.answers = servers
         return resolved
@@ -289,7 +293,7 @@ class Resolver:
         if prefix is not None:
             if depth > CNAME_DEPTH_MAX:
                 return []
-            inner = await resolved.outlast(
+            inner = await resolved.await_watching(
                 self._resolve_zone(prefix, name, codec.ANY, depth)
             )
             resolved.contact_s = max(resolved.contact_s, inner.contact_s)
@@ -305,7 +309,7 @@ class Resolver:
         if not self._recursor:
             return []
         resolved.cells = None
-        return await outside_addresses(self._recursor, name, ttl)
+        return await resolve_external(self._recursor, name, ttl)
 
     def _address(self, digits: str, qtype: int) -> Resolved:
         """Resolve a ``<hex>.addr`` name to the address that it encodes.
@@ -343,7 +347,7 @@ class Resolver:
             allow_stale=o.allow_stale,
         )
         rows: list[Row] = await self._call("Health.ServiceNodes", args, to)
-        return await to.in_turns(usable(rows, o.only_passing))
+        return await to.await_sliced(usable(rows, o.only_passing))
 
     async def _translate_addresses(
         self,
@@ -352,10 +356,10 @@ class Resolver:
         qtype: int,
         resolved: Resolved,
     ) -> list[CheckServiceNode]:
-        seen = seen_from(
+        seen = translate_addresses(
             instances, ip_versions(qtype), is_far=self._uses_wan(datacenter)
         )
-        return await resolved.in_turns(seen)
+        return await resolved.await_sliced(seen)
 
     async def _service(
         self, lookup: Lookup, name: str, qtype: int, depth: int, resolved: Resolved
@@ -437,7 +441,7 @@ class Resolver:
     ) -> None:
         answers = resolved.answer.answers
         work = address_records(instances, name, qtype, ttl, answers)
-        hosts = await resolved.in_turns(work)
+        hosts = await resolved.await_sliced(work)
         if not answers and hosts and qtype != codec.MX:
             # A name can have only one CNAME, so use the first instance.
             found = await self._target_records(
@@ -456,7 +460,7 @@ class Resolver:
         depth: int,
         resolved: Resolved,
     ) -> None:
-        found = await resolved.in_turns(
+        found = await resolved.await_sliced(
             service_records(
                 instances, name, ttl, resolved.answer.answers, self._options
             )
@@ -539,7 +543,7 @@ def _move_zone(answer: Answer, domain: str, queried: str) -> None:
         if old.type == codec.NS and isinstance(data, str):
             moved.add(data)
             data = name(data)
-        elif isinstance(data, Authority):
+        elif isinstance(data, SoaData):
             data = dataclasses.replace(
                 data, primary=name(data.primary), mailbox=name(data.mailbox)
             )

@@ -31,17 +31,17 @@ class Resolved:
     """Seconds since the responding server last had contact with the leader."""
     chain_max: int = CHAIN_RECORDS_MAX
     """The maximum number of records to include from a host name's CNAME chain."""
-    has_clock: bool = False
+    has_soa: bool = False
     """Whether the response contains an SOA record, whose serial is the current time."""
 
-    async def in_turns(self, work: SlicedWork[T]) -> T:
+    async def await_sliced(self, work: SlicedWork[T]) -> T:
         """Run time-sliced work and return its result, watching for data changes."""
         result = run_sliced(work)
         if isinstance(result, Future):
-            return await self.outlast(cast("Future[T]", result))
+            return await self.await_watching(cast("Future[T]", result))
         return result
 
-    async def outlast(self, wait: Awaitable[T]) -> T:
+    async def await_watching(self, wait: Awaitable[T]) -> T:
         """Await ``wait``; if the data changes meanwhile, mark the response
         uncacheable.
         """

@@ -2,8 +2,8 @@
 
 A cache entry is keyed by the query's bytes after the ID, and holds several encoded
 responses with different record orders. It is dropped when one of its watch cells fires.
-One order is reshuffled every ``HITS_A_DRAW`` hits to keep the order random. A cache hit
-costs one lookup and one ``sendto``.
+One order is reshuffled every ``HITS_PER_SHUFFLE`` hits to keep the order random. A
+cache hit costs one lookup and one ``sendto``.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.result import Resolved
-from pyconsul.dns.udp import Where, client, exchange
+from pyconsul.dns.udp import ReplyAddress, client, exchange
 from pyconsul.types.messages import Caller, Cell
 from pyconsul_client.limits import Limit
-from pyconsul_client.system.listen import peer_address, place
+from pyconsul_client.system.listen import listen_arguments, peer_address
 
 log = logging.getLogger("pyconsul.dns")
 
 UDP_BUFFER_BYTES = 65535
 BURST_MAX = 64
 """The maximum number of datagrams to read before yielding to the event loop."""
-KEPT_ANSWERS_MAX = 4096
-KEPT_BYTES_MAX = 2048
+CACHE_ENTRIES_MAX = 4096
+CACHED_RESPONSE_BYTES_MAX = 2048
 """Encoded responses larger than this are not cached."""
 ORDERS = 16
-HITS_A_DRAW = 32
-CLOCK_ANSWER_S = 1.0
+HITS_PER_SHUFFLE = 32
+SOA_CACHE_S = 1.0
 """The maximum cache lifetime of a response with an SOA serial, which is the time."""
 PENDING_MAX = Limit(2048, "dns_pending")
 """DNS queries being resolved concurrently. Additional UDP queries are dropped, and
@@ -106,7 +106,7 @@ class DnsResponseCache:
         hits = entry.hits = entry.hits + 1
         orders = entry.orders
         count = len(orders)
-        if (count < ORDERS or not hits % HITS_A_DRAW) and entry.has_orders:
+        if (count < ORDERS or not hits % HITS_PER_SHUFFLE) and entry.has_orders:
             self._add_order(entry)
             count = len(orders)
         return data[:2] + orders[hits % count]
@@ -122,13 +122,13 @@ class DnsResponseCache:
             return
         entry = _CacheEntry(self, key, query, resolved)
         self._add_order(entry)
-        if len(entry.orders[0]) > KEPT_BYTES_MAX:
+        if len(entry.orders[0]) > CACHED_RESPONSE_BYTES_MAX:
             return
         # After this time, the response could be staler than ``max_stale`` allows.
         entry.expires = now + self._max_stale_s - resolved.contact_s
-        if resolved.has_clock:
-            entry.expires = min(entry.expires, now + CLOCK_ANSWER_S)
-        if len(self._entries) >= KEPT_ANSWERS_MAX:
+        if resolved.has_soa:
+            entry.expires = min(entry.expires, now + SOA_CACHE_S)
+        if len(self._entries) >= CACHE_ENTRIES_MAX:
             self.drop(next(iter(self._entries.values())))
         self._entries[key] = entry
         for cell in entry.cells:
@@ -209,7 +209,7 @@ class DnsServer:
             compress=not options.disable_compression,
             recursion_available=bool(options.recursors),
         )
-        self.hot = DnsResponseCache(self._packing, self._random, options.max_stale_s)
+        self.cache = DnsResponseCache(self._packing, self._random, options.max_stale_s)
 
     @property
     def pending(self) -> int:
@@ -237,7 +237,7 @@ class DnsServer:
             udp.bind((host, port))
             bound = udp.getsockname()[1]
             self._tcp = await asyncio.start_server(
-                self._serve_tcp, **place(host, bound)
+                self._serve_tcp, **listen_arguments(host, bound)
             )
         except OSError:
             udp.close()
@@ -260,10 +260,10 @@ class DnsServer:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self.hot.clear()
+        self.cache.clear()
 
     def _read_burst(self) -> None:
-        receive, send, get = self._receive, self._send_back, self.hot.get
+        receive, send, get = self._receive, self._send_back, self.cache.get
         now = time.monotonic()
         began = time.perf_counter()
         cache_hits = received = 0
@@ -289,7 +289,7 @@ class DnsServer:
             each = (time.perf_counter() - began) / received
             self.measure(cache_hits, each * 1000, False)
 
-    def _answer_udp(self, data: bytes, where: Where) -> None:
+    def _answer_udp(self, data: bytes, where: ReplyAddress) -> None:
         try:
             query = codec.parse_query(data)
         except FormatError as error:
@@ -305,11 +305,13 @@ class DnsServer:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _resolve_udp(self, data: bytes, query: Query, where: Where) -> None:
+    async def _resolve_udp(
+        self, data: bytes, query: Query, where: ReplyAddress
+    ) -> None:
         reply = await self._reply(data, query, client(where), tcp=False)
         self._send(reply, where)
 
-    def _send(self, reply: bytes, where: Where) -> None:
+    def _send(self, reply: bytes, where: ReplyAddress) -> None:
         if self._socket is None or self._closed:
             return
         try:
@@ -339,7 +341,7 @@ class DnsServer:
         if resolved is None:
             return await self._recurse(data, query, tcp=tcp)
         if not tcp:
-            self.hot.put(data, query, resolved, time.monotonic())
+            self.cache.put(data, query, resolved, time.monotonic())
         return codec.pack(query, resolved.answer, self._packing, self._random, tcp=tcp)
 
     async def _recurse(self, data: bytes, query: Query, *, tcp: bool) -> bytes:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from pyconsul.dns import codec
-from pyconsul.dns.codec import Record, Service
+from pyconsul.dns.codec import Record, SrvData
 from pyconsul.dns.names import hex_name, parse_address
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.records import (
@@ -75,7 +75,7 @@ def ip_versions(qtype: int) -> tuple[int, ...]:
     return {codec.A: (4,), codec.AAAA: (6,)}.get(qtype, VERSIONS)
 
 
-def seen_from(
+def translate_addresses(
     instances: list[CheckServiceNode], versions: tuple[int, ...], *, is_far: bool
 ) -> SlicedWork[list[CheckServiceNode]]:
     """Return the instances with their addresses translated for the LAN or the WAN."""
@@ -127,7 +127,7 @@ def service_records(
                 target = f"{hex_name(address)}.addr.{datacenter}.{o.domain}"
         if not codec.is_encodable(target):
             continue
-        data = Service(1, weight(instance), service.port, target)
+        data = SrvData(1, weight(instance), service.port, target)
         answers.append(Record(None, codec.SRV, ttl, data))
         glue = [] if address is None else [address_record(target, address, ttl)]
         if o.enable_additional_node_meta_txt and codec.is_encodable(owner):

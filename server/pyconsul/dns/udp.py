@@ -15,10 +15,10 @@ from typing import Any
 
 from pyconsul_client.system.listen import peer_address
 
-Where = tuple[Any, ...]
+ReplyAddress = tuple[Any, ...]
 """A reply destination: the peer address, optionally paired with packet info."""
-Receive = Callable[[int], tuple[bytes, Where]]
-Send = Callable[[bytes, Where], object]
+Receive = Callable[[int], tuple[bytes, ReplyAddress]]
+Send = Callable[[bytes, ReplyAddress], object]
 
 _IP_PKTINFO = 8  # <bits/in.h>; Python 3.11 has no name for it
 _V4 = struct.Struct("=i4s4s")
@@ -35,18 +35,18 @@ def exchange(udp: socket.socket, host: str) -> tuple[Receive, Send]:
     else:
         udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
-    def receive(size: int) -> tuple[bytes, Where]:
+    def receive(size: int) -> tuple[bytes, ReplyAddress]:
         data, control, _, address = udp.recvmsg(size, _CONTROL_BYTES)
         return data, (address, [_reply_pktinfo(*item) for item in control])
 
-    def send(data: bytes, where: Where) -> object:
+    def send(data: bytes, where: ReplyAddress) -> object:
         address, control = where
         return udp.sendmsg([data], control, 0, address)
 
     return receive, send
 
 
-def client(where: Where) -> str:
+def client(where: ReplyAddress) -> str:
     """Return the IP address of the client that sent the query."""
     return peer_address(where if isinstance(where[0], str) else where[0])
 

@@ -14,11 +14,15 @@ import uuid
 from asyncio import Future
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.bindings import Facts, fill, selector
+from pyconsul.acl.bindings import IdentityAttributes, compile_selector, interpolate
 from pyconsul.acl.identities import node_rules
 from pyconsul.endpoints.acl.tokens import store
-from pyconsul.endpoints.authmethod.validators import example_of, identify
-from pyconsul.endpoints.connect.ca import CAContext, known_roots, trusted_authorities
+from pyconsul.endpoints.authmethod.validators import identify, sample_identity
+from pyconsul.endpoints.connect.ca import (
+    CAContext,
+    public_roots,
+    server_ca_certificates,
+)
 from pyconsul.endpoints.context import AutoConfigOptions
 from pyconsul.types.acl import ACLAuthMethod, ACLNodeIdentity, ACLToken
 from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
@@ -36,15 +40,17 @@ def check(options: AutoConfigOptions) -> None:
     if not options.enabled:
         return
     try:
-        example_of(ACLAuthMethod(type="jwt", config=dict(options.method)))
+        sample_identity(ACLAuthMethod(type="jwt", config=dict(options.method)))
         for text in options.assertions:
-            selector(fill(text, _assertion_variables("node", "segment")), "jwt")
+            compile_selector(
+                interpolate(text, _assertion_variables("node", "segment")), "jwt"
+            )
     except ConsulError as error:
         where = "auto_config.authorization.static"
         raise ConsulError(f"{where} has invalid configuration: {error}") from None
 
 
-def _assertion_variables(node: str, segment: str) -> Facts:
+def _assertion_variables(node: str, segment: str) -> IdentityAttributes:
     """Return the ``${node}`` and ``${segment}`` variables for claim assertions."""
     return {"node": {"": node}, "segment": {"": segment}}
 
@@ -87,12 +93,12 @@ async def _configure_agent(server: CAContext, args: AutoConfigRequest) -> Reply:
     certificate = None
     if args.csr:
         by = _node_authorizer(server, identity)
-        certificate = await server.signing.sign(args.csr, by, agents_only=True)
+        certificate = await server.leaf_signer.sign(args.csr, by, agents_only=True)
     response = AutoConfigResponse(
         config=config,
-        ca_roots=known_roots(server.authority),
+        ca_roots=public_roots(server.ca),
         certificate=certificate,
-        extra_ca_certificates=await trusted_authorities(server.options.connect),
+        extra_ca_certificates=await server_ca_certificates(server.options.connect),
     )
     return Reply(response)
 
@@ -101,11 +107,11 @@ async def _authorize(server: CAContext, args: AutoConfigRequest) -> None:
     """Validate the request's JWT and check the claim assertions for its node."""
     options = server.options.auto_config
     method = ACLAuthMethod(name="auto_config", type="jwt", config=dict(options.method))
-    found = identify(method, args.jwt, server.key_sets)
+    found = identify(method, args.jwt, server.jwks_cache)
     facts = await found if isinstance(found, Future) else found
     variables = _assertion_variables(args.node, args.segment)
     for text in options.assertions:
-        if not selector(fill(text, variables), "jwt")(facts):
+        if not compile_selector(interpolate(text, variables), "jwt")(facts):
             raise PermissionDeniedError("Permission denied: Failed JWT claim assertion")
 
 

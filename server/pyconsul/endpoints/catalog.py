@@ -105,18 +105,18 @@ def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -
     rows: list[Row] = read.value
     if args.connect and not authz.service_read(args.service_name):
         rows = []
-    read.value = [row for row in rows if may_see(authz, row.record)]
+    read.value = [row for row in rows if can_read_instance(authz, row.record)]
     return read
 
 
-def may_see_check(authz: Authorizer, check: HealthCheck) -> bool:
+def can_read_check(authz: Authorizer, check: HealthCheck) -> bool:
     """Return whether the token may read a check's node and, if set, its service."""
     return authz.node_read(check.node) and (
         not check.service_name or authz.service_read(check.service_name)
     )
 
 
-def may_see(authz: Authorizer, instance: Any) -> bool:
+def can_read_instance(authz: Authorizer, instance: Any) -> bool:
     """Return whether the token may read both an instance's node and its service."""
     return authz.node_read(instance.node.node) and authz.service_read(
         instance.service.service

@@ -10,23 +10,23 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from pyconsul.state.memdb.journal import News
+from pyconsul.state.memdb.journal import RecordChange
 from pyconsul.state.memdb.watch import Cell, CellIndex
 from pyconsul.state.store import StateStore
 from pyconsul.types.internal import Change
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 from pyconsul_client.limits import Limit
 
-CHANGES = 500
+CHANGES_MAX = 500
 """The number of recent changes to keep, and separately the number of changed keys."""
 
-SINCE = Limit(20_000, "remembered_checks")
+TRACKED_CHECKS_MAX = Limit(20_000, "remembered_checks")
 """Checks whose last status change time a server remembers; the oldest are dropped."""
 
 _SIDECAR = "connect-proxy"
 
 
-class History:
+class ChangeHistory:
     """The recent changes that this server has applied, with their times."""
 
     def __init__(self, state: StateStore, now: Callable[[], int]) -> None:
@@ -40,7 +40,7 @@ class History:
         self.started = now()
         self.index = 1
         self.since: dict[str, int] = {}
-        self._changes: deque[Change] = deque(maxlen=CHANGES)
+        self._changes: deque[Change] = deque(maxlen=CHANGES_MAX)
         self._keys: dict[str, Change] = {}
         """The last change of each key, so that one busy key cannot evict the others."""
 
@@ -51,7 +51,7 @@ class History:
 
     # -- recording
 
-    def leads(self, address: str, last_index: int) -> None:
+    def on_leader_change(self, address: str, last_index: int) -> None:
         """Record a leader change; the first call also marks the end of the old log."""
         if self._startup_index is None:
             self._startup_index = last_index
@@ -63,7 +63,7 @@ class History:
                 )
                 self._fire()
 
-    def take(self, index: int, changes: Sequence[News]) -> None:
+    def record(self, index: int, changes: Sequence[RecordChange]) -> None:
         """Record the changes made by the command at ``index``."""
         if self._startup_index is None or index <= self._startup_index:
             return
@@ -110,7 +110,7 @@ class History:
         name = f"{new.node}/{new.check_id}"
         before = self.since.pop(name, 0)
         self.since[name] = now
-        if SINCE.is_below(len(self.since)):
+        if TRACKED_CHECKS_MAX.is_below(len(self.since)):
             del self.since[next(iter(self.since))]
         if old is None:
             return
@@ -138,9 +138,9 @@ class History:
         self._keys[one.key] = Change(
             at=now, kind=kind, state=state, name=one.key, node=holder
         )
-        if len(self._keys) > CHANGES:
+        if len(self._keys) > CHANGES_MAX:
             del self._keys[next(iter(self._keys))]
 
     def _fire(self) -> None:
-        for waiter in self._waiting.take(self.cell.name):
+        for waiter in self._waiting.pop_waiters(self.cell.name):
             waiter.fire()

@@ -17,7 +17,7 @@ from pyconsul.calls.acl_cache import AclCacheSettings
 from pyconsul.calls.forwarding import RPC_HOLD_TIMEOUT_S
 from pyconsul.calls.rate_limit import NO_LIMITS, RequestLimits
 from pyconsul.endpoints.authmethod.jwks import JwksCache
-from pyconsul.endpoints.change_history import History
+from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
@@ -103,7 +103,7 @@ class Log(Protocol):
 
 
 @dataclass(slots=True, frozen=True)
-class FirstToken:
+class InitialToken:
     """A token created at ACL bootstrap, with a policy of the same name."""
 
     name: str
@@ -115,23 +115,23 @@ class FirstToken:
 class AclOptions:
     """The server's ACL settings."""
 
-    asked: AclCacheSettings = field(default_factory=AclCacheSettings)
+    cache: AclCacheSettings = field(default_factory=AclCacheSettings)
     """The token cache settings for servers in secondary datacenters."""
 
     enabled: bool = False
     default_allow: bool = True
     """Whether the default ACL policy is ``allow``."""
-    copies_tokens: bool = False
+    replicates_tokens: bool = False
     """Whether a secondary datacenter replicates global tokens and allows local tokens
     (``enable_token_replication``).
     """
-    key_lists: bool = False
+    key_list_policy: bool = False
     """Whether listing keys requires the ``list`` permission
     (``enable_key_list_policy``).
     """
     initial_management: str = ""
     """The secret of the initial management token, which the first leader creates."""
-    first_tokens: Sequence[FirstToken] = ()
+    initial_tokens: Sequence[InitialToken] = ()
     """Additional tokens that are created once, when the ACL system is bootstrapped."""
     reset_file: str = ""
     """The file in which an operator writes the reset index to bootstrap ACLs again."""
@@ -145,7 +145,7 @@ class ConnectOptions:
     provider: str = "consul"
     ca_config: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The initial CA configuration; after initialization the stored one applies."""
-    signs_agents: bool = False
+    auto_encrypt_tls: bool = False
     """Whether the server issues TLS certificates to agents
     (``auto_encrypt.allow_tls``).
     """
@@ -209,8 +209,8 @@ class Context(Protocol):
     options: ServerOptions
     resolver: Resolver
     lock_delays: LockDelays
-    key_sets: JwksCache
-    history: History
+    jwks_cache: JwksCache
+    history: ChangeHistory
 
     def now(self) -> float:
         """Return the current time in seconds on a monotonic clock."""

@@ -25,8 +25,8 @@ from pyconsul.types.coordinates import (
     Coordinate,
     CoordinateUpdateRequest,
     DatacenterMap,
-    MeasuredTrips,
     RoundTripsRequest,
+    RttStats,
     origin,
 )
 from pyconsul.types.errors import (
@@ -149,7 +149,7 @@ def list_datacenters(
     server without any such pool reports only itself, at the origin.
     """
     found: list[DatacenterMap] = []
-    for area_id, pool in server.cluster.paths().items():
+    for area_id, pool in server.cluster.wan_pools().items():
         places: dict[str, list[Coordinate]] = {}
         for member in sorted(pool.members(), key=lambda member: member.name):
             coord = pool.coordinate_of(member.name)
@@ -163,7 +163,7 @@ def list_datacenters(
             DatacenterMap(datacenter=name, area_id=area_id, coordinates=servers)
             for name, servers in sorted(places.items())
         ]
-    if not server.cluster.paths():
+    if not server.cluster.wan_pools():
         options = server.options
         only_self = Coordinate(node=options.node_name, coord=origin())
         found.append(
@@ -189,12 +189,12 @@ def round_trips(
                 address, method = found.address, "Coordinate.RoundTrips"
                 return remote.call(address, method, args, timeout_s=_RPC_TIMEOUT_S)
         raise NotFoundError(f'No server "{args.node}" in the WAN pool')
-    pools = cluster.paths().values()
+    pools = cluster.wan_pools().values()
     trips = sorted(trip for pool in pools for trip in pool.round_trips_to(args.peer))
     if not trips:
-        return Reply(MeasuredTrips())
+        return Reply(RttStats())
     return Reply(
-        MeasuredTrips(
+        RttStats(
             samples=len(trips),
             median=trips[len(trips) // 2],
             p99=trips[math.ceil(len(trips) * 0.99) - 1],

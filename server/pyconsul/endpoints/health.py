@@ -5,7 +5,7 @@ health.
 from __future__ import annotations
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.catalog import apply_filter, filter_by_acl, may_see_check
+from pyconsul.endpoints.catalog import apply_filter, can_read_check, filter_by_acl
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.filter import CHECK_SERVICE_NODE, HEALTH_CHECK
@@ -19,7 +19,7 @@ from pyconsul.types.messages import (
 
 def _checks(read: Read, expression: str, authz: Authorizer) -> Read:
     if not authz.allows_all:
-        read.value = [row for row in read.value if may_see_check(authz, row.record)]
+        read.value = [row for row in read.value if can_read_check(authz, row.record)]
     return apply_filter(read, expression, HEALTH_CHECK)
 
 

@@ -8,7 +8,7 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.catalog import apply_filter, may_see
+from pyconsul.endpoints.catalog import apply_filter, can_read_instance
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import (
     FederationContext,
@@ -71,7 +71,7 @@ def service_dump(server: Context, args: DCSpecificRequest, authz: Authorizer) ->
     read, linked = server.state.service_dump(), server.state.all_gateway_services()
     gateways: list[GatewayService] = linked.value
     if not authz.allows_all:
-        read.value = [row for row in read.value if may_see(authz, row.record)]
+        read.value = [row for row in read.value if can_read_instance(authz, row.record)]
         gateways = [
             one
             for one in gateways
@@ -112,7 +112,7 @@ def gateway_service_dump(
                 gateway_service=one,
             )
             for row in instances.value
-            if authz.allows_all or may_see(authz, row.record)
+            if authz.allows_all or can_read_instance(authz, row.record)
         ] or [ServiceInfo(gateway_service=one)]
     read.value = found
     return read
@@ -128,7 +128,7 @@ def event_fire(
     if not authz.event_write(args.name):
         raise PermissionDeniedError
     try:
-        server.cluster.tell(EVENT_PREFIX + args.name, args.payload)
+        server.cluster.broadcast_event(EVENT_PREFIX + args.name, args.payload)
     except TooLargeError as error:
         # Report a generic error, in Consul's multi-error format for one segment.
         raise ConsulError(

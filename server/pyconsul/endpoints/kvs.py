@@ -13,7 +13,7 @@ from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
-from pyconsul.state.tables.kv import HIDDEN
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import (
     KeyListRequest,
@@ -33,19 +33,25 @@ _OPERATIONS = frozenset(
 
 def may_read(authz: Authorizer, key: str) -> bool:
     """Return whether the token may read a key; internal keys need ``operator:read``."""
-    return authz.operator_read() if key.startswith(HIDDEN) else authz.key_read(key)
+    return (
+        authz.operator_read() if key.startswith(HIDDEN_PREFIX) else authz.key_read(key)
+    )
 
 
 def may_write(authz: Authorizer, key: str) -> bool:
     """Return whether the token may write a key; internal keys need
     ``operator:write``.
     """
-    return authz.operator_write() if key.startswith(HIDDEN) else authz.key_write(key)
+    return (
+        authz.operator_write()
+        if key.startswith(HIDDEN_PREFIX)
+        else authz.key_write(key)
+    )
 
 
 def _check_list(server: Context, prefix: str, authz: Authorizer) -> None:
     """Require the ``list`` permission if ``enable_key_list_policy`` is set."""
-    if server.options.acl.key_lists and not authz.key_list(prefix):
+    if server.options.acl.key_list_policy and not authz.key_list(prefix):
         raise PermissionDeniedError
 
 
@@ -60,7 +66,7 @@ def list_entries(server: Context, args: KeyRequest, authz: Authorizer) -> Read:
     """``KVS.List``: return the rows of the readable keys under a prefix."""
     _check_list(server, args.key, authz)
     read = server.state.kv_list(args.key)
-    if not authz.allows_all or args.key.startswith(HIDDEN):
+    if not authz.allows_all or args.key.startswith(HIDDEN_PREFIX):
         _filter_read(read, lambda row: may_read(authz, row.record.key))
     return read
 
@@ -110,7 +116,7 @@ def apply(
         allowed = may_write(authz, entry.key)
     if not allowed:
         raise PermissionDeniedError
-    if args.op == "lock" and server.lock_delays.delays(entry.key):
+    if args.op == "lock" and server.lock_delays.is_delayed(entry.key):
         return Reply(False)
     command = commands.encode_kvs(args)
     if args.op == "delete-tree" and (

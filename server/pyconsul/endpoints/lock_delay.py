@@ -34,7 +34,7 @@ class LockDelays:
         for key in keys:
             self._until[key] = now + delay_s
 
-    def delays(self, key: str) -> bool:
+    def is_delayed(self, key: str) -> bool:
         """Return whether a lock-delay currently prevents locking ``key``."""
         until = self._until.get(key)
         if until is None:

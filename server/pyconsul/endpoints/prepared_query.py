@@ -11,9 +11,12 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.config.definitions import validate_meta
-from pyconsul.endpoints.catalog import may_see
+from pyconsul.endpoints.catalog import can_read_instance
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.prepared_query_failover import FederationContext, look_elsewhere
+from pyconsul.endpoints.prepared_query_failover import (
+    FederationContext,
+    execute_failover,
+)
 from pyconsul.endpoints.rtt_sort import sort_items
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state import commands
@@ -191,7 +194,7 @@ def execute(
         query.service.failover.datacenters or query.service.failover.nearest_n
     ):
         here = _result(server, query, nodes, args.limit)
-        failover_result = look_elsewhere(server, query, args, here)
+        failover_result = execute_failover(server, query, args, here)
         return then(
             asyncio.ensure_future(failover_result), lambda found: Reply(found, 1)
         )
@@ -221,7 +224,9 @@ def _matching_instances(
     if query.token:
         authz = server.resolver.resolve(query.token)
     nodes = [row.record for row in rows if selects(wanted, row.record)]
-    nodes = [found for found in nodes if authz.allows_all or may_see(authz, found)]
+    nodes = [
+        found for found in nodes if authz.allows_all or can_read_instance(authz, found)
+    ]
     _shuffle(nodes)
     return nodes
 

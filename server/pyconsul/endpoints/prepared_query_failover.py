@@ -37,7 +37,7 @@ def targets(failover: QueryFailover, known: list[str]) -> Iterator[str]:
             yield name
 
 
-async def look_elsewhere(
+async def execute_failover(
     server: FederationContext,
     query: PreparedQuery,
     args: PreparedQueryExecuteRequest,

@@ -2,10 +2,10 @@
 
 Every request passes the same checks in the same order: the method exists, the
 datacenter is local, there is a leader (or stale reads are allowed) and the token
-resolves. A blocking query then waits for a change. ``routed`` (``calls/forwarding.py``)
-forwards the requests that this server cannot serve to the leader, or holds them until a
-leader is known. All requests for other datacenters leave through
-``_forward_to_datacenter``.
+resolves. A blocking query then waits for a change. ``forwarded_calls``
+(``calls/forwarding.py``) forwards the requests that this server cannot serve to the
+leader, or holds them until a leader is known. All requests for other datacenters leave
+through ``_forward_to_datacenter``.
 
 A request cannot loop between two servers that each consider the other the leader. Each
 would have to know a leader from a later term than the other, so every hop would need an
@@ -26,7 +26,7 @@ import msgspec
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.resolver import OpenResolver, Resolver
+from pyconsul.acl.resolver import AllowAllResolver, Resolver
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.blocking import BlockingQueries
 from pyconsul.calls.coalescing import ReadCoalescer
@@ -64,9 +64,9 @@ from pyconsul.endpoints.acl.replication import (
     RoleReplicator,
     TokenReplicator,
 )
-from pyconsul.endpoints.acl.resolver import TokenResolver, accessor_of, rights_cells
+from pyconsul.endpoints.acl.resolver import TokenResolver, accessor_of, acl_cells
 from pyconsul.endpoints.authmethod.jwks import JwksCache
-from pyconsul.endpoints.change_history import History
+from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.connect import (
     ca,
     config_entry,
@@ -93,7 +93,7 @@ from pyconsul.lib.timeslice import LazyValue, run_sliced
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
-    NO_METHOD,
+    UNKNOWN_METHOD_PREFIX,
     ConsulError,
     NoPathToDatacenterError,
     PermissionDeniedError,
@@ -189,13 +189,13 @@ LOCAL: dict[str, WriteHandler] = {
     **disabled.LOCAL,
 }
 """Methods that any server handles locally, whether or not it is the leader."""
-OF_PRIMARY = (
-    config_entry.OF_PRIMARY
-    | intention_apply.OF_PRIMARY
+PRIMARY_ONLY = (
+    config_entry.PRIMARY_ONLY
+    | intention_apply.PRIMARY_ONLY
     | acl_legacy.READS.keys()
     | acl_legacy.WRITES.keys()
     | acl_policies.WRITES.keys()
-    | federation_state.OF_PRIMARY
+    | federation_state.PRIMARY_ONLY
 )
 """Methods that the primary datacenter handles, whichever one the request specifies."""
 # To add an endpoint module, import it above and add it to each table that it defines.
@@ -261,35 +261,40 @@ class Server:
         times = times or RpcTimeouts(
             options.default_query_time_s, options.max_query_time_s
         )
-        self.routed = ForwardedCalls(_LeaderTarget(self), random, hold_s, times)
+        self.forwarded_calls = ForwardedCalls(
+            _LeaderTarget(self), random, hold_s, times
+        )
         self.limiter = RequestLimiter(options.request_limits)
-        self.shared = ReadCoalescer(self._start_read, random, hold_s, times)
+        self.read_coalescer = ReadCoalescer(self._start_read, random, hold_s, times)
         self.follower_reads = ReadIndexBatcher(
-            self.ask_leader, self._serve_read, self.shared.call, self._applied_index
+            self.call_leader,
+            self._serve_read,
+            self.read_coalescer.call,
+            self._applied_index,
         )
         self.lock_delays = LockDelays(self.now)
-        self.key_sets = JwksCache()
+        self.jwks_cache = JwksCache()
         self.session_timers = SessionTimers(self)
         self.tombstones = TombstoneReaper(self)
         self.cluster = ClusterTasks(self)
         self.coordinates = CoordinateBatches(self)
-        self.authority = CAManager(self)
-        self.signing = LeafSigner(self, self.authority)
+        self.ca = CAManager(self)
+        self.leaf_signer = LeafSigner(self, self.ca)
         self.intentions = IntentionMigration(self)
         self.replication = Replication(self, self._replicators())
         self.gateways = GatewaySync(self)
-        self.duties: list[LeaderRoutine] = [
+        self.leader_routines: list[LeaderRoutine] = [
             self.tombstones,
             self.cluster,
             self.replication,
             acl_bootstrap.AclInitializer(self),
-            self.authority,
+            self.ca,
             self.intentions,
             self.gateways,
         ]
         """The leader routines; more can be added before the Raft log starts."""
-        self.history = History(state, time.time_ns)
-        state.on_changes = self.history.take
+        self.history = ChangeHistory(state, time.time_ns)
+        state.on_changes = self.history.record
         state.on_session_invalidated = self._on_session_invalidated
         state.run_deferred = run_sliced
         log.on_leader_change.append(self._on_leader_change)
@@ -298,18 +303,20 @@ class Server:
     def _resolver(self) -> Resolver:
         acl, datacenter = self.options.acl, self.options.datacenter
         if not acl.enabled:
-            return OpenResolver()
+            return AllowAllResolver()
         if self._primary != datacenter:
-            settings = replace(acl.asked, default_allow=acl.default_allow)
+            settings = replace(acl.cache, default_allow=acl.default_allow)
             remote = CachingAclResolver(self, datacenter, settings, self._primary)
-            if not acl.copies_tokens:
+            if not acl.replicates_tokens:
                 return remote
             own = TokenResolver(self.state, datacenter, default_allow=acl.default_allow)
             return acl_secondary.SecondaryAclResolver(self.state, own, remote)
         resolver = TokenResolver(
             self.state, datacenter, default_allow=acl.default_allow
         )
-        resolver.ask = LeaderTokenLookup(self.state, resolver, self.ask_leader).find
+        resolver.lookup_remote = LeaderTokenLookup(
+            self.state, resolver, self.call_leader
+        ).find
         return resolver
 
     def _replicators(self) -> list[list[Replicator]]:
@@ -319,11 +326,11 @@ class Server:
             [config_entry.ConfigEntryReplicator(self.intentions)]
         ]
         if self.options.connect.enabled:
-            groups.append([CAReplicator(self.authority)])
+            groups.append([CAReplicator(self.ca)])
             groups.append([federation_state.FederationStateReplicator()])
         if acl.enabled:
             groups.append([PolicyReplicator(), RoleReplicator()])
-            if acl.copies_tokens:
+            if acl.replicates_tokens:
                 groups[-1].append(TokenReplicator())
         return groups
 
@@ -337,7 +344,7 @@ class Server:
         """
         if args.token and method in _TOKEN_IGNORED:
             args = msgspec.structs.replace(args, token="")
-        if method in OF_PRIMARY:
+        if method in PRIMARY_ONLY:
             args = msgspec.structs.replace(args, datacenter=self._primary)
         if args.datacenter and args.datacenter != self.options.datacenter:
             return self._forward_to_datacenter(method, args)
@@ -366,17 +373,19 @@ class Server:
                 if confirmed.done() and confirmed.exception() is None:
                     return self._serve_read(method, args)
                 first = then(confirmed, lambda _: self._serve_read(method, args))
-                return self.routed.start(method, args, repeats=True, first=first)
-            return self.shared.call(method, args)
+                return self.forwarded_calls.start(
+                    method, args, repeats=True, first=first
+                )
+            return self.read_coalescer.call(method, args)
         write = WRITES.get(method)
         if write is not None:
             # Unlike ``is_leader``, a lease also means that no step-down is in progress.
             if log.has_lease():
                 return self._write(method, write, args)
-            return self.routed.start(method, args)
+            return self.forwarded_calls.start(method, args)
         local = LOCAL.get(method)
         if local is None:
-            raise ConsulError(f"{NO_METHOD}{method}")
+            raise ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}")
         return self._call_authorized(method, local, args, args.token)
 
     def _call_authorized(
@@ -384,11 +393,13 @@ class Server:
     ) -> T:
         """Call a handler with the token's authorizer, and log any permission denial."""
         authz = self.resolver.resolve(token)
-        authz.refused = None
+        authz.last_denied = None
         try:
             return handler(self, args, authz)
         except PermissionDeniedError:
-            denial_log.tell(authz, f"method={method}", accessor_of(self.state, token))
+            denial_log.log_denial(
+                authz, f"method={method}", accessor_of(self.state, token)
+            )
             raise
 
     def stale_contact_ms(self) -> int:
@@ -409,7 +420,7 @@ class Server:
         args = msgspec.structs.replace(args, datacenter=self._primary)
         return self._forward_to_datacenter(method, args)
 
-    def lead(self, method: str, args: Any) -> Reply | Future[Reply]:
+    def serve_as_leader(self, method: str, args: Any) -> Reply | Future[Reply]:
         """Serve a call as the leader, first confirming leadership if there is no lease.
 
         A leader that was paused may have been replaced, and would otherwise decide on
@@ -427,9 +438,9 @@ class Server:
         return self._serve_read(method, args)
 
     def _start_read(self, method: str, args: Any) -> Future[Reply]:
-        return self.routed.start(method, args, repeats=True)
+        return self.forwarded_calls.start(method, args, repeats=True)
 
-    def ask_leader(self, method: str, args: Any) -> Future[Reply] | None:
+    def call_leader(self, method: str, args: Any) -> Future[Reply] | None:
         """Send one call to the leader, or return ``None`` if no other server is
         leader.
         """
@@ -487,12 +498,12 @@ class Server:
         reply.
         """
         found = self._call_authorized(method, read, args, args.token)
-        index, cells, cacheable = found.index or 1, found.cells, found.keeps
+        index, cells, cacheable = found.index or 1, found.cells, found.cacheable
         if self.options.acl.enabled and cells and not args.min_query_index:
             # Cached responses must also be invalidated by ACL changes. Blocking queries
             # do not watch ACLs, because every login would wake all of them.
-            cells = (*cells, *rights_cells(self.state))
-            cacheable = cacheable and self.resolver.lasts(args.token)
+            cells = (*cells, *acl_cells(self.state))
+            cacheable = cacheable and self.resolver.is_cacheable(args.token)
         reply = Reply(found.value, index, cells, cacheable=cacheable)
         return self._set_consistency(reply, args)
 
@@ -509,32 +520,34 @@ class Server:
     # -- leadership
 
     def _on_leader_change(self, leads: bool) -> None:
-        self.follower_reads.give_up()
+        self.follower_reads.cancel_check()
         if leads:
             self._start_routines()
-            self.routed.leave_all_but(self.address)
-            self.routed.wake()
+            self.forwarded_calls.abandon_all_except(self.address)
+            self.forwarded_calls.wake()
         else:
-            self.blocking.hand_over_all()
+            self.blocking.forward_leader_queries()
             self.session_timers.stop()
-            for routine in self.duties:
+            for routine in self.leader_routines:
                 routine.stop()
             self.coordinates.stop()
 
     def _on_leader_known(self, address: str) -> None:
-        self.history.leads(address, int(self.log.stats().get("last_log_index", "0")))
-        self.follower_reads.give_up()
+        self.history.on_leader_change(
+            address, int(self.log.stats().get("last_log_index", "0"))
+        )
+        self.follower_reads.cancel_check()
         if address and address != self.address:
-            self.routed.leave_all_but(address)
-            self.routed.wake()
+            self.forwarded_calls.abandon_all_except(address)
+            self.forwarded_calls.wake()
 
     def _start_routines(self) -> None:
         self.session_timers.arm_all()
-        for routine in self.duties:
+        for routine in self.leader_routines:
             routine.start()
 
     def _on_session_invalidated(self, invalidated: Any, keys: Any) -> None:
-        self.session_timers.forget(invalidated.id)
+        self.session_timers.cancel(invalidated.id)
         self.lock_delays.add(invalidated, keys)
 
     def on_restored(self) -> None:
@@ -546,11 +559,11 @@ class Server:
     def stop(self) -> None:
         """Stop the leader routines and complete or fail all pending calls."""
         self.session_timers.stop()
-        for routine in self.duties:
+        for routine in self.leader_routines:
             routine.stop()
         self.coordinates.stop()
         self.blocking.release_all()
-        self.routed.stop()
+        self.forwarded_calls.stop()
 
 
 def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
@@ -586,18 +599,18 @@ class _BlockingRead:
         """Re-run the query against the current state."""
         return self._server.evaluate(self._method, self._read, self._args)
 
-    def may_answer(self) -> bool:
+    def can_serve(self) -> bool:
         """Return whether this server holds the leader lease."""
         return self._server.log.has_lease()
 
-    def ask_again(self, min_index: int, left_s: float) -> Future[Reply]:
+    def forward(self, min_index: int, left_s: float) -> Future[Reply]:
         """Forward the query to the current leader, blocking only if time remains."""
         again = msgspec.structs.replace(
             self._args,
             min_query_index=min_index if left_s > 0 else 0,
             max_query_time=max(int(left_s * 1e9), 1) if left_s > 0 else 0,
         )
-        return self._server.shared.call(self._method, again)
+        return self._server.read_coalescer.call(self._method, again)
 
 
 class _LeaderTarget:
@@ -611,9 +624,9 @@ class _LeaderTarget:
         server = self._server
         if server.log.is_leader:
             call.address = server.address
-            return server.lead(call.method, call.args)
+            return server.serve_as_leader(call.method, call.args)
         call.address = server.log.leader_address
-        return server.ask_leader(call.method, call.args)
+        return server.call_leader(call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
         """Return false, because there is no alternative to the leader."""

@@ -115,7 +115,7 @@ def renew(
     for session in found:
         if not authz.session_write(session.node):
             raise PermissionDeniedError
-        if server.session_timers.is_ending(session.id):
+        if server.session_timers.is_expiring(session.id):
             return Reply([])
         server.session_timers.arm(session)
     return Reply(found)

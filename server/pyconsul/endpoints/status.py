@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.calls.read_index import LEADS
+from pyconsul.calls.read_index import LEADER_LAST_CONTACT
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader import autopilot
 from pyconsul.types.messages import EmptyRequest, Reply
@@ -31,7 +31,7 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     log = server.log
     stats = autopilot.raft_stats(log)
     settled = log.has_lease() and log.applied_index == stats.last_index
-    if stats.last_contact == LEADS and not settled:
+    if stats.last_contact == LEADER_LAST_CONTACT and not settled:
         stats = replace(stats, last_contact="never")
     return Reply(stats)
 

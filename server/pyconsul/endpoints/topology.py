@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.catalog import may_see
+from pyconsul.endpoints.catalog import can_read_instance
 from pyconsul.endpoints.context import Context
 from pyconsul.mesh.chain import ChainError, CompileRequest
 from pyconsul.mesh.entries import TCP
-from pyconsul.mesh.intentions import Default, decide
+from pyconsul.mesh.intentions import DefaultPolicy, decide
 from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.types.discovery_chain import CompiledDiscoveryChain
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
@@ -67,7 +67,7 @@ class _TopologyBuilder:
         self._cells: dict[Cell, None] = {}
         self._hidden = False
         acl = server.options.acl
-        self._default = Default(allows=acl.default_allow, has_acls=acl.enabled)
+        self._default = DefaultPolicy(allows=acl.default_allow, has_acls=acl.enabled)
         self._intentions: dict[str, list[Intention]] = {}
         for one in self._track(server.state.intentions()):
             self._intentions.setdefault(one.destination_name, []).append(one)
@@ -170,7 +170,7 @@ class _TopologyBuilder:
         for proxy in self._downstream_proxies(self._service):
             if self._service in self._registered(proxy):
                 found[_destination(proxy)] = REGISTERED
-        for routed in self._track_names(self._state.routed_to(self._service)):
+        for routed in self._track_names(self._state.services_routing_to(self._service)):
             for proxy in self._downstream_proxies(routed):
                 found.setdefault(_destination(proxy), ROUTED)
         for proxy in self._downstream_proxies(""):
@@ -182,7 +182,7 @@ class _TopologyBuilder:
 
     def _downstream_proxies(self, service: str) -> list[NodeService]:
         """Return the proxies with this upstream; ``""`` selects transparent proxies."""
-        return self._track_services(self._state.callers(service))
+        return self._track_services(self._state.downstream_proxies(service))
 
     # -- state reads
 
@@ -221,7 +221,7 @@ class _TopologyBuilder:
         return found
 
     def _may_see(self, instance: CheckServiceNode) -> bool:
-        return self._authz.allows_all or may_see(self._authz, instance)
+        return self._authz.allows_all or can_read_instance(self._authz, instance)
 
     # -- intention decisions
 

@@ -11,8 +11,8 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.catalog import (
     ANY_ADDRESSES,
     NAMELESS_CHECK,
+    can_read_check,
     check_type,
-    may_see_check,
     node_problem,
     with_defaults,
 )
@@ -114,7 +114,7 @@ def _problem(server: Context, op: TxnOp) -> str:
         # Only delete-tree accepts an empty key, which means all keys.
         if not key and op.kv.verb != "delete-tree":
             return "Must provide key"
-        if op.kv.verb == "lock" and server.lock_delays.delays(key):
+        if op.kv.verb == "lock" and server.lock_delays.is_delayed(key):
             return f'failed to lock key "{key}" due to lock delay'
     if op.node is not None and op.node.verb != "get":
         return node_problem(op.node.node.node, op.node.node.id)
@@ -173,7 +173,7 @@ def _can_read(result: TxnResult, authz: Authorizer) -> bool:
         return authz.node_read(result.node.node)
     if result.service is not None:
         return authz.service_read(result.service.service)
-    return result.check is None or may_see_check(authz, result.check)
+    return result.check is None or can_read_check(authz, result.check)
 
 
 WRITES = {"Txn.Apply": apply}

@@ -168,7 +168,7 @@ class Memberlist:
         messages = self._outbox.broadcasts()
         if not messages:
             return
-        for node in candidates.turns(self._rng, settings.gossip_nodes):
+        for node in candidates.pick_round_robin(self._rng, settings.gossip_nodes):
             # Take a new set for each node, so that each send is counted.
             messages = messages or self._outbox.broadcasts()
             if not messages:
@@ -252,14 +252,14 @@ class Memberlist:
         try:
             return self._serve(message, now)
         except DecodeError as error:
-            return self._outbox.answer(encode_error(str(error)))
+            return self._outbox.encode_reply(encode_error(str(error)))
 
     def _serve(self, message: bytes, now: float) -> bytes | None:
         kind, body = message[0], message[1:]
         if kind == _PUSH_PULL:
             remote = decode_push_pull(body)
             # Build the reply first, so it holds the state from before the merge.
-            answer = self._outbox.answer(self._merger.local_message(remote.join))
+            answer = self._outbox.encode_reply(self._merger.local_message(remote.join))
             try:
                 self._merger.merge(remote, now)
             except MergeRefusedError as error:
@@ -269,7 +269,7 @@ class Memberlist:
             ping = decode_ping(body)
             if ping.node and ping.node != self.local.name:
                 return None
-            return self._outbox.answer(encode_ack(Ack(ping.seq)))
+            return self._outbox.encode_reply(encode_ack(Ack(ping.seq)))
         if kind == _USER:
             self._delegate.on_message(decode_user_stream(body))
             return None

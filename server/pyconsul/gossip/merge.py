@@ -97,7 +97,7 @@ class Merger:
         rules = self._rules
         if node.state is NodeState.ALIVE:
             # The common case; checking first avoids building the message.
-            if rules.is_old_news(node.name, node.incarnation, node.host, node.port):
+            if rules.is_stale(node.name, node.incarnation, node.host, node.port):
                 return
             alive = Alive(
                 node.incarnation,

@@ -82,7 +82,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     retransmit_mult: int = 4
     """A broadcast is sent ``retransmit_mult * ceil(log10(n + 1))`` times.
 
-    Events and queries can be sent more often; see ``queue.sure_limit``.
+    Events and queries can be sent more often; see ``queue.reliable_retransmit_limit``.
     """
     suspicion_mult: int = 4
     """Minimum suspicion timeout: ``suspicion_mult * log10(n) * probe_interval``."""

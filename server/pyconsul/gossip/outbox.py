@@ -98,6 +98,6 @@ class Outbox:
         )
         return self._streams
 
-    def answer(self, message: bytes) -> bytes:
+    def encode_reply(self, message: bytes) -> bytes:
         """Encode ``message`` as the reply on an inbound stream."""
         return seal_stream(message, self._keyring, self._settings, dialing=False)

@@ -43,7 +43,7 @@ RELAYS_MAX = Limit(4096, "gossip_relays")
 ignored.
 """
 SEQ_MAX = 0xFFFFFFFF
-NACK_PART = 0.8
+NACK_TIMEOUT_FRACTION = 0.8
 """The fraction of the probe timeout after which a relay sends a nack.
 
 The figure is from the Lifeguard paper. After a full timeout, the nack would arrive just
@@ -257,7 +257,9 @@ class Prober:
             relay.timer = self._timers.at(now + timeout_s, expire)
 
         if request.nack:
-            relay.timer = self._timers.at(now + NACK_PART * timeout_s, send_nack)
+            relay.timer = self._timers.at(
+                now + NACK_TIMEOUT_FRACTION * timeout_s, send_nack
+            )
         else:
             relay.timer = self._timers.at(now + timeout_s, expire)
 

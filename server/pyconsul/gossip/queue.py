@@ -17,7 +17,7 @@ def retransmit_limit(retransmit_mult: int, node_count: int) -> int:
     return retransmit_mult * math.ceil(math.log10(node_count + 1))
 
 
-def sure_limit(retransmit_mult: int, node_count: int) -> int:
+def reliable_retransmit_limit(retransmit_mult: int, node_count: int) -> int:
     """Return how many times to send a Serf event, query or intent.
 
     The result is at least ``retransmit_limit``, which is too low for messages that

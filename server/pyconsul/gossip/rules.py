@@ -79,7 +79,7 @@ class StateRules:
         if alive.node == self._local.name:
             self._alive_self(alive)
             return
-        if self.is_old_news(alive.node, alive.incarnation, alive.host, alive.port):
+        if self.is_stale(alive.node, alive.incarnation, alive.host, alive.port):
             return
         versions = alive.versions
         if not 0 < versions[0] <= versions[1] or not alive.host or not alive.node:
@@ -100,7 +100,7 @@ class StateRules:
             return
         self._accept(node, alive, now)
 
-    def is_old_news(self, name: str, incarnation: int, host: str, port: int) -> bool:
+    def is_stale(self, name: str, incarnation: int, host: str, port: int) -> bool:
         """Return whether an alive message about another node would change nothing."""
         node = self._table.nodes.get(name)
         return (

@@ -14,7 +14,8 @@ class RandomSet:
         self._items: list[Node] = []
         self._at: dict[str, int] = {}
         self._dealt = 0
-        """The number of leading items that ``turns`` returned in this round."""
+        """The number of leading items that ``pick_round_robin`` returned in this
+        round."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -51,7 +52,7 @@ class RandomSet:
             picks = [node for node in picks if node is not skip]
         return picks[:count]
 
-    def turns(self, rng: random.Random, count: int) -> list[Node]:
+    def pick_round_robin(self, rng: random.Random, count: int) -> list[Node]:
         """Return up to ``count`` random nodes, repeating none until all were returned.
 
         A message is sent only a few times, so independent draws would occasionally miss

@@ -1,7 +1,7 @@
 """The sans-IO HTTP application, which turns a parsed request into a response.
 
 ``HttpApp.open`` resolves a target to a ``Request``, and sets its ``early`` response if
-no handler is needed. ``HttpApp.answer`` runs the handler. ``HttpApp.render`` serializes
+no handler is needed. ``HttpApp.handle`` runs the handler. ``HttpApp.render`` serializes
 the headers and body.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from ipaddress import ip_address
 
-from pyconsul.http.cross_origin import is_foreign, is_rebound
+from pyconsul.http.cross_origin import is_cross_origin_write, is_dns_rebinding
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.response_cache import AgentCache, ResponseCache
@@ -21,7 +21,7 @@ from pyconsul.http.routing import (
     DEFAULT_BODY_LIMIT,
     NO_QUERY,
     TEXT,
-    Answer,
+    HandlerResult,
     MalformedPath,
     MalformedQuery,
     Query,
@@ -52,13 +52,13 @@ STATUS_LINES = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode()
     for status in HTTPStatus
 }
-FOREIGN = (
+CROSS_ORIGIN_MESSAGE = (
     "Request rejected: cross-origin writes from a browser are not allowed. To allow "
     "them, set Access-Control-Allow-Origin in http_config.response_headers to the "
     "page's origin."
 )
 
-REBOUND = (
+DNS_REBINDING_MESSAGE = (
     "Request rejected: possible DNS rebinding. A browser on the agent's machine used a "
     "public host name over plain HTTP. Use localhost or HTTPS, or set "
     "Access-Control-Allow-Origin in http_config.response_headers to http://NAME:PORT."
@@ -68,21 +68,21 @@ REBOUND = (
 class HttpApp:
     """The routes, options and response caches of the HTTP API, on top of a ``Caller``.
 
-    ``default_token`` (the agent's token) can be set at any time. ``hot`` and ``recent``
-    are response caches. The agent calls ``forget()`` when leadership, tokens or
-    settings change.
+    ``default_token`` (the agent's token) can be set at any time. ``response_cache`` and
+    ``agent_cache`` are response caches. The agent calls ``invalidate_cache()`` when
+    leadership, tokens or settings change.
     """
 
     def __init__(self, caller: Caller, routes: Routes, options: HttpOptions) -> None:
         self.caller = caller
         self.routes = routes
-        self.hot = ResponseCache()
-        self.recent = AgentCache(
+        self.response_cache = ResponseCache()
+        self.agent_cache = AgentCache(
             time.monotonic,
             rate=options.cache_fetch_rate,
             burst=options.cache_fetch_burst,
         )
-        self.leads: Callable[[], bool] = lambda: False
+        self.has_lease: Callable[[], bool] = lambda: False
         """Returns whether this agent's server holds the leader lease, so that cached
         responses can serve default reads. Called at most once per millisecond.
         """
@@ -90,7 +90,7 @@ class HttpApp:
         """Returns the milliseconds since the last contact with the leader, for cached
         stale reads, or -1 if there is no known leader and the cache must not be used.
         """
-        self.on_forget: Callable[[], None] | None = None
+        self.on_invalidate: Callable[[], None] | None = None
         """Called after the response cache is cleared."""
         self._default_token = ""
         self.options = options
@@ -121,13 +121,13 @@ class HttpApp:
     def default_token(self, token: str) -> None:
         if token != self._default_token:
             self._default_token = token
-            self.forget()
+            self.invalidate_cache()
 
-    def forget(self) -> None:
+    def invalidate_cache(self) -> None:
         """Clear the response cache."""
-        self.hot.clear()
-        if self.on_forget is not None:
-            self.on_forget()
+        self.response_cache.clear()
+        if self.on_invalidate is not None:
+            self.on_invalidate()
 
     def open(
         self,
@@ -186,14 +186,14 @@ class HttpApp:
         self, method: str, path: str, headers: Mapping[bytes, bytes], answer: Response
     ) -> Request:
         request = Request(self, method, path, NO_QUERY, headers)
-        request.early = answer
+        request.early_response = answer
         return request
 
-    def answer(self, request: Request) -> Answer:
+    def handle(self, request: Request) -> HandlerResult:
         """Run the request's handler, converting any exception to an error response."""
         route = request.route
         if route is None:
-            return request.early or Response(404)
+            return request.early_response or Response(404)
         if self._has_restrictions:
             refusal = self._check_restrictions(request)
             if refusal is not None:
@@ -201,18 +201,18 @@ class HttpApp:
         if (
             b"origin" in request.headers
             and not route.own_forms
-            and is_foreign(
+            and is_cross_origin_write(
                 request.method,
                 request.headers,
                 self.options.response_headers,
                 request.remote,
             )
         ):
-            return text_response(403, FOREIGN)
-        if b"accept-language" in request.headers and is_rebound(
+            return text_response(403, CROSS_ORIGIN_MESSAGE)
+        if b"accept-language" in request.headers and is_dns_rebinding(
             request.headers, self.options.response_headers, request.remote
         ):
-            return text_response(403, REBOUND)
+            return text_response(403, DNS_REBINDING_MESSAGE)
         handler = route.handlers.get(request.method) or route.other
         if handler is None:
             allow = b"Allow: " + route.allow + b"\r\n"
@@ -267,7 +267,7 @@ class HttpApp:
         v1 = route is not None and route.v1
         body = response.body
         lines = self._v1_headers if v1 else self._other_headers
-        packed = response.packed
+        packed = response.gzipped
         if not packed and len(body) >= GZIP_MIN and v1 and accepts_gzip(request):
             body = gzip.compress(body, 1, mtime=0)
             packed = True

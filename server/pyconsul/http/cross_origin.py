@@ -16,7 +16,7 @@ _PRIVATE = frozenset((b"consul", b"internal", b"lan", b"local", b"localhost", b"
 """Top-level domains that cannot be registered publicly."""
 
 
-def is_foreign(
+def is_cross_origin_write(
     method: str,
     headers: Mapping[bytes, bytes],
     allowed: Mapping[str, str],
@@ -48,7 +48,7 @@ def is_foreign(
     return True
 
 
-def is_rebound(
+def is_dns_rebinding(
     headers: Mapping[bytes, bytes], allowed: Mapping[str, str], remote: str
 ) -> bool:
     """Return whether a request from a local browser looks like DNS rebinding.

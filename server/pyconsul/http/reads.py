@@ -14,11 +14,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.http.bodies.encoding import body_response, encode
-from pyconsul.http.bodies.json_stream import JsonStream, list_listing
+from pyconsul.http.bodies.json_stream import JsonStream, array_stream
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.errors import error_response
 from pyconsul.http.response_cache import ANY_CONTACT
-from pyconsul.http.routing import Answer, Request, Response
+from pyconsul.http.routing import HandlerResult, Request, Response
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import (
@@ -26,7 +26,7 @@ from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.messages import NOWHERE, QueryOptions, QuerySource, Reply, Row
+from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, Reply, Row
 
 _MS = 1_000_000
 _QUERY = "PreparedQuery."
@@ -46,7 +46,7 @@ _INDEXED_ERROR_METHODS = (
 _TRUE = ("1", "t", "T", "TRUE", "true", "True")
 _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
-View = Callable[[Request, Reply, bytes], Answer]
+View = Callable[[Request, Reply, bytes], HandlerResult]
 """Builds a response from a request, an RPC reply and the read's header lines."""
 
 
@@ -166,8 +166,8 @@ def wait_options(request: Request) -> dict[str, Any]:
             options["max_query_time"] = max(parse_duration(wait), 0)
         except DurationError:
             raise BadRequestError("Invalid wait time") from None
-    if request.left_s:
-        options["max_query_time"] = int(request.left_s * 1e9)
+    if request.remaining_wait_s:
+        options["max_query_time"] = int(request.remaining_wait_s * 1e9)
     return options
 
 
@@ -199,7 +199,7 @@ def source_of(request: Request) -> QuerySource:
     """Return the node that ``?near`` sorts by RTT from; ``_agent`` is this agent."""
     near = request.query.get("near") if request.query else ""
     if not near:
-        return NOWHERE
+        return NO_SOURCE
     options = request.app.options
     return QuerySource(
         datacenter=request.query.get("dc") or options.datacenter,
@@ -246,7 +246,7 @@ def read(
     *,
     discovery: bool = False,
     cacheable: bool = False,
-) -> Answer:
+) -> HandlerResult:
     """Make a read RPC and return the response that ``view`` builds, or its future.
 
     ``discovery`` adds the consistency header. ``cacheable`` honours ``?cached``.
@@ -284,15 +284,15 @@ def _allow_coalescing(request: Request, args: QueryOptions) -> None:
     if not (args.allow_stale or args.require_consistent):
         options = request.app.options
         wait = args.max_query_time or options.default_query_time
-        request.shares_s = min(wait, options.max_query_time) / 1e9
+        request.coalesce_s = min(wait, options.max_query_time) / 1e9
 
 
 def _read_bounded(
     request: Request, method: str, args: QueryOptions, view: View, discovery: bool
-) -> Answer:
+) -> HandlerResult:
     """Make a stale read, and retry it on the leader if it exceeds ``max_stale``."""
 
-    def check_staleness(reply: Reply) -> Answer:
+    def check_staleness(reply: Reply) -> HandlerResult:
         if reply.last_contact_ms * _MS <= args.max_stale_duration:
             return _finish(request, args, view, discovery, reply)
         leader_args = replace(args, allow_stale=False, max_stale_duration=0)
@@ -303,15 +303,15 @@ def _read_bounded(
 
 def _finish(
     request: Request, args: QueryOptions, view: View, discovery: bool, reply: Reply
-) -> Answer:
-    request.shares_s = 0.0
+) -> HandlerResult:
+    request.coalesce_s = 0.0
     headers = meta_headers(reply, _mode(args) if discovery else None)
     response = view(request, reply, headers)
     if not isinstance(response, Response):
         return response  # still being encoded; the next request gets it immediately
     if (
         reply.cells
-        and reply.keeps
+        and reply.cacheable
         and reply.known_leader
         and not args.min_query_index
         and not args.require_consistent
@@ -329,12 +329,12 @@ def read_cached(
     args: QueryOptions,
     view: View,
     discovery: bool = False,
-) -> Answer:
+) -> HandlerResult:
     """Serve a read from the agent cache.
 
     A stale entry is refreshed, but is still served if the RPC fails or is rate limited.
     """
-    recent = request.app.recent
+    recent = request.app.agent_cache
     # A blocking query and its non-blocking form share one cache entry.
     query_key = request.query.encode(("index", "wait"))
     key = (method, request.path, query_key, token_of(request))
@@ -342,7 +342,7 @@ def read_cached(
     if cache_control(request):
         known = None
 
-    def finish(reply: Reply, age: int | None) -> Answer:
+    def finish(reply: Reply, age: int | None) -> HandlerResult:
         headers = meta_headers(reply, _mode(args) if discovery else None)
         if age is None:
             headers += b"X-Cache: MISS\r\n"
@@ -350,7 +350,7 @@ def read_cached(
             headers += b"X-Cache: HIT\r\nAge: %d\r\n" % age
         return view(request, reply, headers)
 
-    def fresh(reply: Reply) -> Answer:
+    def fresh(reply: Reply) -> HandlerResult:
         recent.put(key, reply)
         return finish(reply, None if known is None else 0)
 
@@ -372,7 +372,7 @@ def read_cached(
         return then(reply, fresh)
     last = known
 
-    def fall_back(error: BaseException) -> Answer | BaseException:
+    def fall_back(error: BaseException) -> HandlerResult | BaseException:
         """Fall back to the cached reply when the RPC fails."""
         is_client_error = isinstance(error, BadRequestError | PermissionDeniedError)
         if is_client_error or not isinstance(error, ConsulError):
@@ -388,7 +388,7 @@ def by_datacenter(near: View, far: View) -> View:
     Without ``translate_wan_addrs``, the view always uses ``near``.
     """
 
-    def view(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         options = request.app.options
         if options.translate_wan_addrs and request.query:
             datacenter = request.query.get("dc")
@@ -402,12 +402,12 @@ def by_datacenter(near: View, far: View) -> View:
 def listing_view(make: Callable[[Any], JsonStream[Any]]) -> View:
     """Return a view for a large result. Identical waiters share the encoded stream."""
 
-    def view(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         encoded: tuple[object, JsonStream[Any]] | None = reply.encoded
         if encoded is None or encoded[0] is not make:
             encoded = (make, make(reply.value))
             reply.encoded = encoded
-        return encoded[1].answer(request, headers)
+        return encoded[1].respond(request, headers)
 
     return view
 
@@ -423,7 +423,7 @@ def rows_view(encoder: Callable[[Any], bytes]) -> View:
 
 def list_view(convert: Callable[[Any], Any]) -> View:
     """Return a view that encodes ``convert(item)`` for each item as a JSON array."""
-    return listing_view(lambda items: list_listing(items, convert))
+    return listing_view(lambda items: array_stream(items, convert))
 
 
 def value_view(convert: Callable[[Any], Any]) -> View:

@@ -20,7 +20,7 @@ from pyconsul.types.messages import Cell, Reply
 MAX_REQUEST = 2048
 """Size in bytes above which a request bypasses the cache."""
 
-MAX_ANSWER = 1 << 20
+MAX_RESPONSE = 1 << 20
 """Size in bytes above which a response is not cached."""
 
 ANY_CONTACT = 1 << 62
@@ -104,7 +104,7 @@ class CachedResponse:
         """Drop this response from the cache because a watched cell changed."""
         self._owner.drop(self)
 
-    def tell(self) -> None:
+    def report_hits(self) -> None:
         """Report the hits since the last report to the request counter."""
         count = self.hits - self._reported_hits
         if count and self._counter is not None:
@@ -116,7 +116,7 @@ class ResponseCache:
     """Cached responses by request bytes, limited in size and evicted oldest first."""
 
     def __init__(self, max_bytes: int = 32 << 20) -> None:
-        self.answers: dict[bytes, CachedResponse] = {}
+        self.entries: dict[bytes, CachedResponse] = {}
         """The entries. Connections read this dict directly, for speed."""
         self._seen: set[int] = set()
         self._bytes = 0
@@ -133,7 +133,7 @@ class ResponseCache:
         tally: RequestCounter | None = None,
     ) -> None:
         """Cache a response if its request has been seen before."""
-        if len(body) > MAX_ANSWER or key in self.answers:
+        if len(body) > MAX_RESPONSE or key in self.entries:
             return
         if max_contact_ms >= 0 and _CONTACT not in head:
             # A stale response without a last-contact header cannot report its age.
@@ -151,34 +151,34 @@ class ResponseCache:
         if response.size > self._max_bytes:
             return
         while self._bytes + response.size > self._max_bytes:
-            self.drop(next(iter(self.answers.values())))
-        self.answers[key] = response
+            self.drop(next(iter(self.entries.values())))
+        self.entries[key] = response
         self._bytes += response.size
         for cell in cells:
             cell.subscribe(response)
 
     def drop(self, response: CachedResponse) -> None:
         """Remove a cached response and unsubscribe it from its cells."""
-        if self.answers.get(response.key) is not response:
+        if self.entries.get(response.key) is not response:
             return
-        del self.answers[response.key]
-        response.tell()
+        del self.entries[response.key]
+        response.report_hits()
         self._bytes -= response.size
         for cell in response.cells:
             cell.unsubscribe(response)
 
     def clear(self) -> None:
         """Remove all cached responses, after a leader change, ACL change or reload."""
-        for response in list(self.answers.values()):
+        for response in list(self.entries.values()):
             self.drop(response)
 
-    def tell(self) -> None:
+    def report_hits(self) -> None:
         """Report all cache hits to the metrics. Called once per metrics interval."""
-        for response in self.answers.values():
-            response.tell()
+        for response in self.entries.values():
+            response.report_hits()
 
     @property
-    def kept_bytes(self) -> int:
+    def size_bytes(self) -> int:
         """The current size of the cache in bytes."""
         return self._bytes
 

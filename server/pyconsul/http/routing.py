@@ -70,7 +70,7 @@ class Response:
     - ``cells`` are the watch cells of a cacheable read (see ``response_cache.py``).
     - ``max_contact_ms`` is the maximum time since leader contact at which a cached
       stale read can be served, or -1 if only the leader can serve the response.
-    - ``packed`` means that the body is already compressed.
+    - ``gzipped`` means that the body is already compressed.
     - ``stream`` replaces the body. It is called with a ``StreamSink`` after the headers
       are sent, possibly once for each of several clients.
     """
@@ -79,9 +79,9 @@ class Response:
         "body",
         "cells",
         "content_type",
+        "gzipped",
         "headers",
         "max_contact_ms",
-        "packed",
         "status",
         "stream",
     )
@@ -101,12 +101,12 @@ class Response:
         self.headers = headers
         self.cells = cells
         self.max_contact_ms = -1
-        self.packed = False
+        self.gzipped = False
         self.stream = stream
 
 
-Answer: TypeAlias = "Response | asyncio.Future[Response]"
-Handler: TypeAlias = "Callable[[Request], Answer]"
+HandlerResult: TypeAlias = "Response | asyncio.Future[Response]"
+Handler: TypeAlias = "Callable[[Request], HandlerResult]"
 
 
 def text_response(status: int, text: str) -> Response:
@@ -359,7 +359,7 @@ class AppContext(Protocol):
 
     caller: Caller
     options: HttpOptions
-    recent: AgentCache
+    agent_cache: AgentCache
 
     @property
     def default_token(self) -> str:
@@ -381,15 +381,15 @@ class Request:
         "body",
         "body_length",
         "chunked",
-        "early",
+        "coalesce_s",
+        "early_response",
         "headers",
-        "left_s",
         "method",
         "path",
         "query",
+        "remaining_wait_s",
         "remote",
         "route",
-        "shares_s",
         "upload",
     )
 
@@ -417,15 +417,15 @@ class Request:
         self.body_length = 0
         self.chunked = False
         self.route: Route | None = None
-        self.left_s = 0.0
+        self.remaining_wait_s = 0.0
         """The remaining ``wait`` of a blocking query in seconds; 0 means the full
         time.
         """
-        self.shares_s = 0.0
+        self.coalesce_s = 0.0
         """How long identical requests can be coalesced with this blocking query, in
         seconds. It is 0 for other requests, and after the state has been read.
         """
-        self.early: Response | None = None
+        self.early_response: Response | None = None
         """The response if no handler needs to run, such as a 404 or a 301."""
 
     def header(self, name: bytes) -> str:

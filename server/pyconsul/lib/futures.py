@@ -47,7 +47,7 @@ class EagerFuture(Future[Any]):
         _init(self, loop=loop)
         self._eager_callbacks: tuple[Callable[[Future[Any]], object], ...] = ()
 
-    def tell(self, callback: Callable[[Future[Any]], object]) -> None:
+    def add_eager_callback(self, callback: Callable[[Future[Any]], object]) -> None:
         """Add an eager callback, which is called with this future when it is done."""
         if self.done():
             self.add_done_callback(callback)
@@ -87,7 +87,7 @@ class EagerFuture(Future[Any]):
 def when_done(future: Future[T], callback: Callable[[Future[T]], object]) -> None:
     """Call ``callback`` when the future is done, eagerly for an ``EagerFuture``."""
     if isinstance(future, EagerFuture):
-        future.tell(callback)
+        future.add_eager_callback(callback)
     else:
         future.add_done_callback(callback)
 

@@ -1,6 +1,6 @@
 """A timer wheel that serves the deadlines of many waiters with one loop timer.
 
-Deadlines are rounded up to ``GRAIN_S`` so that waiters share a slot, and only the
+Deadlines are rounded up to ``RESOLUTION_S`` so that waiters share a slot, and only the
 earliest slot has a timer. Adding or removing a waiter is one dict operation. A timer
 per waiter would cost an allocation and an entry in the loop's heap.
 """
@@ -12,7 +12,7 @@ from heapq import heappop, heappush
 from math import ceil
 from typing import Protocol
 
-GRAIN_S = 0.02
+RESOLUTION_S = 0.02
 """The timer resolution: a waiter is woken at most this many seconds late."""
 
 
@@ -35,7 +35,7 @@ class TimerWheel:
 
     def add(self, loop: AbstractEventLoop, waiter: Waiter, delay_s: float) -> int:
         """Wake ``waiter`` after ``delay_s``; returns the slot to remove it from."""
-        slot = ceil((loop.time() + delay_s) / GRAIN_S)
+        slot = ceil((loop.time() + delay_s) / RESOLUTION_S)
         waiters = self._slots.get(slot)
         if waiters is None:
             waiters = self._slots[slot] = {}
@@ -57,14 +57,14 @@ class TimerWheel:
             self._timer = None
         if self._order:
             self._armed = self._order[0]
-            self._timer = loop.call_at(self._armed * GRAIN_S, self._run, loop)
+            self._timer = loop.call_at(self._armed * RESOLUTION_S, self._run, loop)
 
     def _run(self, loop: AbstractEventLoop) -> None:
         self._timer = None
         now = loop.time()
         # The timer can fire slightly early, so the armed slot always counts as due.
         while self._order and (
-            self._order[0] <= self._armed or self._order[0] * GRAIN_S <= now
+            self._order[0] <= self._armed or self._order[0] * RESOLUTION_S <= now
         ):
             for waiter in list(self._slots.pop(heappop(self._order))):
                 waiter.answer()

@@ -1,8 +1,8 @@
 """Cooperative time slicing for long computations on the event loop.
 
 A computation is a generator that yields wherever it can be interrupted and returns its
-result. All computations share a budget of ``TURN_S`` per loop iteration, so heartbeats,
-leases and gossip are not delayed.
+result. All computations share a budget of ``SLICE_S`` per loop iteration, so
+heartbeats, leases and gossip are not delayed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Generator
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-TURN_S = 0.003
+SLICE_S = 0.003
 
 T = TypeVar("T")
 SlicedWork = Generator[object, None, T]
@@ -75,7 +75,7 @@ class _Scheduler:
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[SlicedWork[Any], Future[Any]]] = deque()
-        self._budget_s = TURN_S
+        self._budget_s = SLICE_S
         self._armed = False
 
     def begin(self, loop: AbstractEventLoop, work: SlicedWork[T]) -> T | Future[T]:
@@ -96,7 +96,7 @@ class _Scheduler:
 
     def _run_slice(self, loop: AbstractEventLoop) -> None:
         self._armed = False
-        self._budget_s = TURN_S
+        self._budget_s = SLICE_S
         waiting = self._waiting
         while waiting and self._budget_s > 0:
             work, future = waiting.popleft()

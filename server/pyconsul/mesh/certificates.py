@@ -53,7 +53,7 @@ class Issuer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Facts:
+class CertificateInfo:
     """Metadata extracted from a certificate."""
 
     id: str
@@ -133,11 +133,11 @@ def read_certificate(pem: str) -> x509.Certificate:
         raise CertificateError(f"the certificate cannot be read: {error}") from None
 
 
-def facts_of(pem: str) -> Facts:
+def certificate_info(pem: str) -> CertificateInfo:
     """Return the metadata of a PEM certificate; raises ``CertificateError``."""
     certificate = read_certificate(pem)
     key = _public(certificate.public_key())
-    return Facts(
+    return CertificateInfo(
         id=_colons(certificate.fingerprint(hashes.SHA1())),
         serial_number=certificate.serial_number,
         serial_text=_colons(_bytes_of(certificate.serial_number)),
@@ -182,7 +182,7 @@ def _date(nanoseconds: int) -> datetime:
 # -- CA certificates
 
 
-def brought_along(settings: Settings) -> Issuer:
+def configured_root(settings: Settings) -> Issuer:
     """Validate and return the root certificate and key that the operator configured.
 
     Raises ``CertificateError``.
@@ -255,7 +255,7 @@ def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
     return _signed(builder, read_key(old.private_key))
 
 
-def sign_authority(
+def sign_intermediate(
     by: Issuer,
     request: SigningRequest,
     domain: str,
@@ -275,7 +275,7 @@ def sign_authority(
     issuer = read_certificate(by.certificate)
     name = _subject(f"sec-{_key_id(request.public_key).hex()[:7]}.consul.ca.{domain}")
     since = now - BACKDATED
-    until = min(since + ttl, facts_of(by.certificate).not_after)
+    until = min(since + ttl, certificate_info(by.certificate).not_after)
     builder = _with_ca_extensions(
         _builder(name, issuer.subject, request.public_key, serial_number, since, until),
         _subject_key_id(issuer),
@@ -360,7 +360,7 @@ def _signed(builder: x509.CertificateBuilder, key: PrivateKey) -> str:
 # -- requests
 
 
-def ask_for_authority(settings: Settings, trust_domain: str) -> tuple[str, str]:
+def make_intermediate_request(settings: Settings, trust_domain: str) -> tuple[str, str]:
     """Return a new private key and a CSR for an intermediate CA with that key."""
     pem = make_key(settings)
     # Consul's Vault provider takes the common name from the CSR and requires one.

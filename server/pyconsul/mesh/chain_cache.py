@@ -22,7 +22,7 @@ class ChainCache:
         self._chains: dict[CompileRequest, Chain] = {}
         self._parts = 0
 
-    def ask(self, question: CompileRequest) -> Chain:
+    def get(self, question: CompileRequest) -> Chain:
         """Return the cached chain or compile it; raises ``ChainError``."""
         chain = self._chains.get(question)
         if chain is not None:

@@ -28,7 +28,7 @@ from pyconsul.types.intentions import (
 from pyconsul_client.mesh import intentions as deciding
 from pyconsul_client.mesh.intentions import (
     ALLOW,
-    Default,
+    DefaultPolicy,
     NotAServiceError,
     allows,
     caller,
@@ -37,10 +37,10 @@ from pyconsul_client.mesh.intentions import (
 
 __all__ = [
     "Decision",
-    "Default",
-    "Exceptional",
+    "DefaultPolicy",
     "NotAServiceError",
     "Requests",
+    "RuleException",
     "authorize",
     "caller",
     "decide",
@@ -51,7 +51,9 @@ _NOT_IN_NAMES = frozenset("\0\r\n")
 Decision = deciding.Decision[Intention]
 
 
-def authorize(intentions: Iterable[Intention], uri: str, default: Default) -> Decision:
+def authorize(
+    intentions: Iterable[Intention], uri: str, default: DefaultPolicy
+) -> Decision:
     """Authorize a connection from the service that a certificate URI identifies.
 
     The trust domain and datacenter are ignored, because chain verification covers them.
@@ -73,7 +75,7 @@ class Requests:
 
 
 @dataclass(frozen=True, slots=True)
-class Exceptional:
+class RuleException:
     """A source whose intention action is the opposite of the default action."""
 
     source: str
@@ -86,13 +88,13 @@ class Exceptional:
 
 def exceptions(
     intentions: Iterable[Intention], *, default_allows: bool, http: bool
-) -> list[Exceptional]:
+) -> list[RuleException]:
     """Return the exceptions to the default action, in precedence order.
 
     They must be denied if ``default_allows`` is true, and allowed otherwise. ``http``
     says whether the proxy sees requests; if not, L7 permissions count as a denial.
     """
-    found: list[Exceptional] = []
+    found: list[RuleException] = []
     above: dict[str, Intention] = {}
     for one in intentions:
         if one.source_name in above:
@@ -104,9 +106,9 @@ def exceptions(
         if http and one.permissions:
             requests = _requests(one.permissions, default_allows=default_allows)
             if requests:
-                found.append(Exceptional(one.source_name, but_not, requests))
+                found.append(RuleException(one.source_name, but_not, requests))
         elif allows(one) != default_allows:
-            found.append(Exceptional(one.source_name, but_not))
+            found.append(RuleException(one.source_name, but_not))
     return found
 
 

@@ -6,7 +6,7 @@ from pyconsul_client.mesh.names import (
     ServiceName,
     SpiffeError,
     cluster_of,
-    read_name,
+    parse_spiffe_uri,
     trust_domain,
 )
 
@@ -16,6 +16,6 @@ __all__ = [
     "ServiceName",
     "SpiffeError",
     "cluster_of",
-    "read_name",
+    "parse_spiffe_uri",
     "trust_domain",
 ]

@@ -28,7 +28,7 @@ _GATEWAY = "mesh_gateway"
 """
 
 
-def question(service: NodeService) -> ServiceConfigRequest | None:
+def service_config_request(service: NodeService) -> ServiceConfigRequest | None:
     """Return the central config request for a proxy or gateway, otherwise ``None``."""
     proxy: Plain = dict(service.proxy or {})
     if service.kind in GATEWAY_KINDS:

@@ -117,7 +117,7 @@ def plain_names(config: Mapping[str, Any]) -> dict[str, Any]:
     return {_plain(name): value for name, value in config.items()}
 
 
-def without_key(config: Mapping[str, Any]) -> dict[str, Any]:
+def redact_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a provider configuration with private keys and tokens redacted."""
     return {
         name: HIDDEN if _plain(name) in _SECRETS and config[name] else config[name]
@@ -125,10 +125,11 @@ def without_key(config: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def with_key(
+def restore_secrets(
     config: Mapping[str, Any], known: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Restore the secrets that ``without_key`` redacted, taking them from ``known``."""
+    """Restore the secrets that ``redact_secrets`` redacted, taking them from
+    ``known``."""
     secrets = plain_names(known or {})
     return {
         name: secrets.get(_plain(name), "") if value == HIDDEN else value

@@ -1,7 +1,7 @@
 """Serve snapshot saves and restores locally, or route them to the right server.
 
-``ServerSnapshots`` and ``ClientSnapshots`` implement ``SnapshotPort``. Every record of
-an archive is validated before a restore changes anything, because an unknown record
+``ServerSnapshots`` and ``ClientSnapshots`` implement ``SnapshotService``. Every record
+of an archive is validated before a restore changes anything, because an unknown record
 would stop the server.
 """
 
@@ -20,7 +20,7 @@ from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.net.raft.snapshots import write_slices
 from pyconsul.net.rpc.errors import RpcConnectionError
 from pyconsul.net.rpc.server_list import ServerList
-from pyconsul.net.rpc.snapshots import PIECE, FileSnapshot, SnapshotClient
+from pyconsul.net.rpc.snapshots import CHUNK_BYTES, FileSnapshot, SnapshotClient
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.snapshot_archive import (
     ArchiveError,
@@ -50,8 +50,8 @@ class ServerSnapshots:
     """Saves and restores snapshots on a server, forwarding to the leader if needed.
 
     ``folder`` holds the temporary files. ``hold_s`` is how long a request waits for a
-    leader. ``elsewhere`` returns the RPC address of a server in another datacenter, or
-    ``""``; it can be set at any time.
+    leader. ``remote_server`` returns the RPC address of a server in another datacenter,
+    or ``""``; it can be set at any time.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class ServerSnapshots:
         folder: Path | None = None,
         hold_s: float = 7.0,
     ) -> None:
-        self.elsewhere: Callable[[str], str] = lambda _: ""
+        self.remote_server: Callable[[str], str] = lambda _: ""
         self._server = server
         self._driver = driver
         self._client = client
@@ -137,7 +137,7 @@ class ServerSnapshots:
         wanted = request.datacenter
         if not wanted or wanted == self._server.options.datacenter:
             return ""
-        address = self.elsewhere(wanted)
+        address = self.remote_server(wanted)
         if not address:
             raise NoPathToDatacenterError
         return address
@@ -218,5 +218,5 @@ def _archive_meta(
 def _pieces(file: BinaryIO) -> Iterator[bytes]:
     """Yield a file's content in chunks, starting from its beginning."""
     file.seek(0)
-    while piece := file.read(PIECE):
+    while piece := file.read(CHUNK_BYTES):
         yield piece

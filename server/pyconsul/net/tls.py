@@ -14,11 +14,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
-from pyconsul_client.options import authorities
+from pyconsul_client.options import read_ca_directory
 from pyconsul_client.system.memory_certs import load_certificate
 
 TAG_TLS = 3
-TAG_NEWCOMER = 7
+TAG_TLS_INSECURE = 7
 _EXPIRED = (9, 10)
 _UNTRUSTED = (2, 18, 19, 20, 21)
 
@@ -53,7 +53,7 @@ class DialingTls(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class MadeCertificate:
+class IssuedCertificate:
     """An in-memory certificate and key that the servers issued for this agent."""
 
     certificate: str
@@ -79,7 +79,7 @@ class TlsFiles:
     """The OpenSSL cipher list for TLS 1.2; empty selects the default list."""
     verify_incoming: bool = False
     """Whether clients must present a certificate."""
-    made: MadeCertificate | None = None
+    made: IssuedCertificate | None = None
     """The issued certificate to present if ``cert_file`` is not set."""
     roots: str = ""
     """PEM CA certificates to trust in addition to ``ca_file`` and ``ca_path``."""
@@ -160,7 +160,7 @@ class TlsFiles:
                 if path == self.ca_file:
                     context.load_verify_locations(cafile=path)
                 else:
-                    context.load_verify_locations(cadata=authorities(path))
+                    context.load_verify_locations(cadata=read_ca_directory(path))
             except ssl.SSLError:
                 hint = _utf16_hint(path) if path == self.ca_file else ""
                 raise OSError(f"failed to parse PEM {path}{hint}") from None

@@ -18,7 +18,7 @@ class PlanError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Public:
+class PublicListener:
     """The public listener's address and the address of the local service behind it."""
 
     host: str
@@ -60,8 +60,8 @@ class Plan:
     """A proxy's configuration: the service that it represents and its listeners."""
 
     service: str
-    public: Public | None = None
-    entrances: tuple[UpstreamListener, ...] = ()
+    public: PublicListener | None = None
+    upstreams: tuple[UpstreamListener, ...] = ()
 
 
 def of_registration(service: Mapping[str, Any]) -> Plan:
@@ -76,7 +76,7 @@ def of_registration(service: Mapping[str, Any]) -> Plan:
     port = _port(config, "bind_port") or int(service.get("Port") or 0)
     if port:
         host, _, local_port = str(config.get(_LOCAL) or "").rpartition(":")
-        public = Public(
+        public = PublicListener(
             host=str(config.get("bind_address") or service.get("Address") or ""),
             port=port,
             service_host=host or proxy.get("LocalServiceAddress") or LOOPBACK,
@@ -90,7 +90,7 @@ def of_registration(service: Mapping[str, Any]) -> Plan:
     return Plan(
         service=proxy.get("DestinationServiceName", ""),
         public=public,
-        entrances=tuple(
+        upstreams=tuple(
             _upstream_listener(one, mode)
             for one in upstreams
             if one.get("LocalBindPort")

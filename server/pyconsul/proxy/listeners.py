@@ -11,15 +11,15 @@ from asyncio import Task
 from collections.abc import Callable
 from contextlib import suppress
 
-from pyconsul.proxy.config import Public, UpstreamListener
+from pyconsul.proxy.config import PublicListener, UpstreamListener
 from pyconsul.proxy.metrics import Counts
 from pyconsul.proxy.tunnel import TlsSocket, Tunnel, handshake
-from pyconsul.types.errors import os_reason
+from pyconsul.types.errors import format_os_error
 from pyconsul_client.formats.host_port import join_host_port
 from pyconsul_client.mesh.authorizer import IntentionAuthorizer
 from pyconsul_client.mesh.identity import Identity, PeerError, check_peer, peer_uri
 from pyconsul_client.mesh.intentions import NotAServiceError, caller
-from pyconsul_client.mesh.upstream import Place, Upstream
+from pyconsul_client.mesh.upstream import Upstream, UpstreamAddress
 
 _log = logging.getLogger("proxy")
 BACKLOG = 1024
@@ -67,7 +67,7 @@ class Port:
                 return
             except OSError as error:
                 if error.errno in _NO_FILES:
-                    _log.error("cannot accept connections: %s", os_reason(error))
+                    _log.error("cannot accept connections: %s", format_os_error(error))
                     self._loop.remove_reader(self._sock)
                     self._loop.call_later(_PAUSE_S, self._listen)
                 return
@@ -94,7 +94,7 @@ class PublicPort(Port):
     def __init__(
         self,
         host: str,
-        plan: Public,
+        plan: PublicListener,
         identity: Identity,
         authorizer: IntentionAuthorizer,
         counts: Counts,
@@ -156,7 +156,7 @@ class PublicPort(Port):
         if not self._authorizer.decide(uri).allowed:  # intentions changed while dialing
             plain.close()
             raise ConnectionAbortedError("denied")
-        tunnel = begin(plain, secured, self._counts, pair, self._forget)
+        tunnel = start_tunnel(plain, secured, self._counts, pair, self._forget)
         if tunnel is not None:
             self._open[tunnel] = uri
 
@@ -211,7 +211,7 @@ class UpstreamPort(Port):
         upstream = self.upstream
         pair = (self._identity.service, upstream.service)
         problem: object = "no healthy instances found"
-        for place in upstream.places():
+        for place in upstream.candidates():
             try:
                 secured = await self._connect(place)
             except (OSError, TimeoutError, PeerError) as error:
@@ -223,16 +223,16 @@ class UpstreamPort(Port):
             upstream.open[where] += 1
 
             def left(_: Tunnel, where: tuple[str, int] = where) -> None:
-                upstream.left(where)
+                upstream.connection_closed(where)
 
-            if begin(sock, secured, self._counts, pair, left) is None:
-                upstream.left(where)
+            if start_tunnel(sock, secured, self._counts, pair, left) is None:
+                upstream.connection_closed(where)
             return
         self._counts.failed[pair] += 1
         _log.error('failed to dial: service=%s error="%s"', upstream.service, problem)
         sock.close()
 
-    async def _connect(self, place: Place) -> TlsSocket:
+    async def _connect(self, place: UpstreamAddress) -> TlsSocket:
         target = place.target
         async with asyncio.timeout(self.plan.connect_s or target.connect_s):
             sock = await dial(place.host, place.port)
@@ -248,7 +248,7 @@ class UpstreamPort(Port):
         return secured
 
 
-def begin(
+def start_tunnel(
     plain: socket.socket,
     secured: TlsSocket,
     counts: Counts,
@@ -312,7 +312,7 @@ def _reason(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError):
-        return os_reason(error)
+        return format_os_error(error)
     return str(error) or type(error).__name__
 
 

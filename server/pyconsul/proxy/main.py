@@ -17,7 +17,7 @@ from pyconsul_client.client import Client
 from pyconsul_client.options import from_flags
 from pyconsul_client.tool.log_handlers import StandardStream
 from pyconsul_client.tool.prometheus import CONTENT_TYPE, exposition
-from pyconsul_client.tool.status_http import PLAIN, Answer, serving
+from pyconsul_client.tool.status_http import PLAIN, StatusResponse, serving
 
 if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
@@ -60,7 +60,7 @@ async def _run(flags: Flags, plan: Plan | str) -> None:
     async with Client(options=from_flags(flags)) as client:
         proxy = Proxy(client)
 
-        def find(path: str, _: str) -> Answer:
+        def find(path: str, _: str) -> StatusResponse:
             if path != "/metrics":
                 return 404, PLAIN, b"not found\n"
             return 200, CONTENT_TYPE, exposition(proxy.counts.metrics()).encode()

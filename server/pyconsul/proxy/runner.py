@@ -12,19 +12,19 @@ from pyconsul.proxy.config import (
     LOOPBACK,
     Plan,
     PlanError,
-    Public,
+    PublicListener,
     UpstreamListener,
     of_registration,
 )
 from pyconsul.proxy.listeners import Port, PublicPort, UpstreamPort
 from pyconsul.proxy.metrics import Counts
-from pyconsul.types.errors import os_reason
+from pyconsul.types.errors import format_os_error
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.formats.host_port import join_host_port
 from pyconsul_client.mesh.authorizer import IntentionAuthorizer
 from pyconsul_client.mesh.identity import Identity
-from pyconsul_client.mesh.names import ServiceName, read_name
+from pyconsul_client.mesh.names import ServiceName, parse_spiffe_uri
 from pyconsul_client.mesh.shared_queries import SharedQueries
 from pyconsul_client.mesh.upstream import Upstream
 from pyconsul_client.queries import Query
@@ -105,18 +105,21 @@ class Proxy:
         """
         identity, authorizer = await self._load_identity(plan.service)
         is_done = await self._listen(plan.public, identity, authorizer)
-        wanted = {upstream_plan.place for upstream_plan in plan.entrances}
+        wanted = {upstream_plan.place for upstream_plan in plan.upstreams}
         for place in set(self._upstreams) - wanted:
             _log.info("Closing listener: listener=%s", place)
             port = self._upstreams.pop(place)
             port.close()
             port.upstream.stop()
-        for upstream_plan in plan.entrances:
+        for upstream_plan in plan.upstreams:
             is_done &= await self._listen_upstream(upstream_plan, identity)
         return is_done
 
     async def _listen(
-        self, plan: Public | None, identity: Identity, authorizer: IntentionAuthorizer
+        self,
+        plan: PublicListener | None,
+        identity: Identity,
+        authorizer: IntentionAuthorizer,
     ) -> bool:
         """Update the public listeners; return whether all of them are open."""
         places: dict[str, str] = {}
@@ -144,7 +147,7 @@ class Proxy:
         known = self._upstreams.get(plan.place)
         if known is not None and known.plan == plan:
             return True
-        name = read_name(identity.uri)
+        name = parse_spiffe_uri(identity.uri)
         assert isinstance(name, ServiceName)
         upstream = Upstream(
             self._queries,
@@ -175,7 +178,7 @@ class Proxy:
         try:
             return open_it()
         except OSError as error:
-            reason = os_reason(error)
+            reason = format_os_error(error)
             _log.error('listener stopped with error: "%s" error="%s"', name, reason)
             return None
 

@@ -63,19 +63,21 @@ class Raft(Node):
     def has_lease(self, now: float) -> bool:
         """Return whether this server holds the leader lease at ``now``."""
         lead = self.leadership
-        if lead is None or lead.handed_over:
+        if lead is None or lead.timeout_now_sent:
             # A transfer target can win an election while this leader is alive.
             return False
-        return lead.alone() or now - lead.lease_start < self.settings.lease_timeout
+        return (
+            lead.is_only_voter() or now - lead.lease_start < self.settings.lease_timeout
+        )
 
-    def is_current(self) -> bool:
+    def can_read_without_quorum(self) -> bool:
         """Return whether consistent reads can be served without contacting a quorum.
 
         This is true for a caught-up leader that is the only voter: it has applied every
         acknowledged write, and no other server can write.
         """
         lead = self.leadership
-        return lead is not None and lead.alone() and self.caught_up()
+        return lead is not None and lead.is_only_voter() and self.caught_up()
 
     def state_index(self) -> int:
         """Return the FSM's applied index, or 0 while a snapshot is being installed.
@@ -106,12 +108,12 @@ class Raft(Node):
         """Return when ``tick`` is next due, or ``None`` if no timer is running."""
         lead = self.leadership
         if lead is not None:
-            if lead.alone() and not lead.followers:
+            if lead.is_only_voter() and not lead.followers:
                 return None
             due = lead.heartbeat_due
             if lead.transfer_target:
                 due = min(due, lead.transfer_deadline)
-            if lead.commit_waits() and not self.held:
+            if lead.has_unsent_commit() and not self.held:
                 due = min(due, lead.commit_due)
             return due
         waits = (self.is_voter() or self.leader_id) and not self.stalled
@@ -138,7 +140,7 @@ class Raft(Node):
             return
         if lead.transfer_target and self.now >= lead.transfer_deadline:
             lead.transfer_target = ""
-        if not lead.alone() and (
+        if not lead.is_only_voter() and (
             self.now - lead.lease_start > self.settings.lease_timeout
         ):
             self.become_follower(self.term, "")
@@ -207,7 +209,7 @@ class Raft(Node):
         that is the only voter stays, because it can still serve reads.
         """
         self.stalled = True
-        if self.leadership is None or not self.leadership.alone():
+        if self.leadership is None or not self.leadership.is_only_voter():
             self.step_down()
 
     def bootstrap(self, configuration: Configuration) -> None:
@@ -250,8 +252,8 @@ class Raft(Node):
             return
         if message.term > self.term:
             if isinstance(message, VoteRequest):
-                if not message.transfer and elections.leader_is_fresh(self):
-                    elections.answer_vote(self, message, granted=False)
+                if not message.transfer and elections.has_live_leader(self):
+                    elections.respond_to_vote(self, message, granted=False)
                     return
                 if not message.pre:
                     self.become_follower(message.term, "")
@@ -261,15 +263,15 @@ class Raft(Node):
                 self.become_follower(message.term, "")
         elif message.term < self.term:
             if isinstance(message, VoteRequest):
-                elections.answer_vote(self, message, granted=False)
+                elections.respond_to_vote(self, message, granted=False)
             elif isinstance(message, _LEADER_REQUESTS):
-                follower.refuse(self, message)
+                follower.reject(self, message)
             return
         match message:
             case AppendRequest() | HeartbeatRequest() | SnapshotRequest():
                 if self.leadership is not None:
                     # Only a server that lost its state can also lead this term.
-                    follower.refuse(self, message)
+                    follower.reject(self, message)
                     return
                 follower.follow(self, message)
                 if isinstance(message, AppendRequest):
@@ -309,7 +311,7 @@ class Raft(Node):
             lead is not None
             and self._soft_state.leads
             and not lead.followers
-            and log.handed == log.last_index
+            and log.submitted == log.last_index
             and log.delivered == log.committed
             and not (self.messages or self.after_persist or self.reads)
             and not (self.lost_term or self.install or lead.has_unsent_reads())
@@ -346,7 +348,7 @@ class Raft(Node):
             ready.snapshot, self.install = self.install, None
             self.held = True
         log = self.log
-        ready.entries = log.take_unhanded()
+        ready.entries = log.take_unsubmitted()
         if log.delivered == log.applied and not self.held:
             ready.committed = log.entries(
                 log.delivered + 1,
@@ -458,7 +460,7 @@ class Raft(Node):
         if index > log.committed and index >= lead.term_start:
             log.committed = index
             lead.committed(self.now)
-            self.messages.extend(lead.farewells(self.now))
+            self.messages.extend(lead.removal_appends(self.now))
             if self.configuration_index <= index and not self.is_voter():
                 lead.commit_due = self.now
                 self.messages.extend(lead.appends(self.now, self.snapshot))
@@ -470,7 +472,7 @@ class Raft(Node):
             return
         progress = lead.followers.get(lead.transfer_target)
         if progress is not None and progress.match == self.log.last_index:
-            lead.handed_over = True
+            lead.timeout_now_sent = True
             self.messages.append(
                 TimeoutNow(sender=self.id, target=lead.transfer_target, term=self.term)
             )

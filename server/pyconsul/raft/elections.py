@@ -67,7 +67,7 @@ def _become_leader(node: Node) -> None:
     node.messages.extend(lead.begin_round(node.now))
 
 
-def leader_is_fresh(node: Node) -> bool:
+def has_live_leader(node: Node) -> bool:
     """Return whether vote requests must be rejected because a leader is live."""
     if node.role is Role.LEADER or node.now < node.promised_until:
         return True
@@ -92,10 +92,10 @@ def on_vote_request(node: Node, message: VoteRequest) -> None:
     if granted and not message.pre:
         node.vote = message.sender
         node.reset_election_timer()
-    answer_vote(node, message, granted=granted)
+    respond_to_vote(node, message, granted=granted)
 
 
-def answer_vote(node: Node, message: VoteRequest, *, granted: bool) -> None:
+def respond_to_vote(node: Node, message: VoteRequest, *, granted: bool) -> None:
     """Queue a vote response, to be sent after pending state is durable."""
     node.after_persist.append(
         VoteResponse(

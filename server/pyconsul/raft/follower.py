@@ -22,7 +22,7 @@ def follow(node: Node, message: Message) -> None:
     node.reset_election_timer()
 
 
-def refuse(node: Node, message: Message) -> None:
+def reject(node: Node, message: Message) -> None:
     """Reject a stale leader's request with a response that carries the current term."""
     prev = message.prev_index if isinstance(message, AppendRequest) else 0
     _respond(node, message, False, prev, node.log.last_index)
@@ -62,7 +62,7 @@ def on_append(node: Node, message: AppendRequest) -> None:
     fresh = entries[log.conflict(entries) :]
     if fresh:
         if fresh[0].index <= log.last_index:
-            node.forget_from(fresh[0].index)
+            node.truncate_from(fresh[0].index)
         log.append(fresh)
         for entry in fresh:
             if entry.type == CONFIGURATION:

@@ -28,8 +28,8 @@ class LogReader(Protocol):
 class RaftLog:
     """The log entries ``first_index..last_index`` and the progress markers on them.
 
-    - ``handed``: the last index given to the store.
-    - ``stable``: the last durable index, at most ``handed``.
+    - ``submitted``: the last index given to the store.
+    - ``stable``: the last durable index, at most ``submitted``.
     - ``committed``: the last index stored by a quorum.
     - ``delivered``: the last index given to the FSM.
     - ``applied``: the last index that the FSM applied, at most ``delivered``.
@@ -55,7 +55,7 @@ class RaftLog:
         self.snapshot_index = snapshot_index
         self.snapshot_term = snapshot_term
         self.stable = last_index
-        self.handed = last_index
+        self.submitted = last_index
         self.committed = snapshot_index
         self.delivered = snapshot_index
         self.applied = snapshot_index
@@ -95,7 +95,7 @@ class RaftLog:
             self._runs.pop()
         self.last_index = index - 1
         self.stable = min(self.stable, index - 1)
-        self.handed = min(self.handed, index - 1)
+        self.submitted = min(self.submitted, index - 1)
         self.last_term = self.term(index - 1) or 0
 
     def conflict(self, entries: Sequence[Entry]) -> int:
@@ -138,12 +138,12 @@ class RaftLog:
                     return found[:position]
         return found
 
-    def take_unhanded(self) -> list[Entry]:
-        """Return the entries not yet given to the store, and advance ``handed``."""
-        if self.handed == self.last_index:
+    def take_unsubmitted(self) -> list[Entry]:
+        """Return the entries not yet given to the store, and advance ``submitted``."""
+        if self.submitted == self.last_index:
             return []
-        found = self._entries[self.handed + 1 - self._cache_first :]
-        self.handed = self.last_index
+        found = self._entries[self.submitted + 1 - self._cache_first :]
+        self.submitted = self.last_index
         return found
 
     def stable_to(self, index: int, term: int) -> None:
@@ -195,7 +195,7 @@ class RaftLog:
         self._bytes = 0
         self._cache_first = index + 1
         self.first_index = index + 1
-        self.last_index = self.handed = index
+        self.last_index = self.submitted = index
         self.last_term = term
         self.snapshot_index = index
         self.snapshot_term = term

@@ -65,7 +65,7 @@ class Node:
         self._rng = rng
         self.now = now
         self.votes: dict[str, bool] = {}
-        self.handed_state = state
+        self.submitted_state = state
         self.durable_term = state.term
         """The term stored on disk; heartbeat responses never claim a later term."""
         self.lost_term = 0
@@ -178,7 +178,7 @@ class Node:
         if self.leadership is not None:
             self.leadership.adopt(configuration, self.now)
 
-    def forget_from(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         """Truncate the log from ``index`` on, and revert its membership changes."""
         self.log.truncate_from(index)
         while self._configurations[-1][0] >= index:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
-Verdict = Literal["won", "lost", "pending"]
+ElectionResult = Literal["won", "lost", "pending"]
 
 
 def majority(count: int) -> int:
@@ -13,7 +13,7 @@ def majority(count: int) -> int:
     return count // 2 + 1
 
 
-def agreed(values: Iterable[float]) -> float:
+def quorum_value(values: Iterable[float]) -> float:
     """Return the largest value that a majority has reached, or 0 without voters."""
     ordered = sorted(values, reverse=True)
     if not ordered:
@@ -21,7 +21,7 @@ def agreed(values: Iterable[float]) -> float:
     return ordered[majority(len(ordered)) - 1]
 
 
-def tally(voters: frozenset[str], votes: Mapping[str, bool]) -> Verdict:
+def tally(voters: frozenset[str], votes: Mapping[str, bool]) -> ElectionResult:
     """Return whether an election is won, lost or pending, counting only ``voters``."""
     yes = sum(1 for v in voters if votes.get(v) is True)
     no = sum(1 for v in voters if votes.get(v) is False)

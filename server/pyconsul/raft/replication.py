@@ -23,8 +23,8 @@ from pyconsul.raft.messages import (
     SnapshotMeta,
     SnapshotRequest,
 )
-from pyconsul.raft.quorum import agreed
-from pyconsul.raft.tracker import Flow, Progress
+from pyconsul.raft.quorum import quorum_value
+from pyconsul.raft.tracker import Progress, ReplicationMode
 
 
 class Leadership:
@@ -54,7 +54,7 @@ class Leadership:
         """When to send the commit index to followers if no append has carried it."""
         self.transfer_target = ""
         self.transfer_deadline = 0.0
-        self.handed_over = False
+        self.timeout_now_sent = False
         """Whether a ``TimeoutNow`` was sent, which voids the lease for this term."""
         self._rounds: deque[tuple[int, float]] = deque()
         self._unsent_reads: list[int] = []
@@ -62,7 +62,7 @@ class Leadership:
 
     def adopt(self, configuration: Configuration, now: float) -> None:
         """Apply a new membership: track added servers and retire removed servers."""
-        if self.alone():
+        if self.is_only_voter():
             # A sole voter sends no rounds, so give new voters a full lease period.
             self.lease_start = now
             self.heartbeat_due = now
@@ -80,7 +80,7 @@ class Leadership:
         """Return the highest index that a majority of voters has stored durably."""
         if len(self.voters) == 1 and self.id in self.voters:
             return self.log.stable
-        return int(agreed(self._match(v) for v in self.voters))
+        return int(quorum_value(self._match(v) for v in self.voters))
 
     def _match(self, voter: str) -> int:
         if voter == self.id:
@@ -118,7 +118,7 @@ class Leadership:
     def confirmed_reads(self) -> list[ReadState]:
         """Extend the lease to the last round a quorum confirmed; return its reads."""
         confirmed = int(
-            agreed(
+            quorum_value(
                 self.round
                 if v == self.id
                 else (p.round if (p := self.followers.get(v)) else 0)
@@ -133,7 +133,7 @@ class Leadership:
             found.append(ReadState(context, index))
         return found
 
-    def alone(self) -> bool:
+    def is_only_voter(self) -> bool:
         """Return whether this leader is the only voter."""
         return len(self.voters) == 1 and self.id in self.voters
 
@@ -144,7 +144,7 @@ class Leadership:
         if self.commit_due <= now:
             self.commit_due = now + self.settings.commit_interval
 
-    def farewells(self, now: float) -> list[Message]:
+    def removal_appends(self, now: float) -> list[Message]:
         """Return a final append for each replicating server whose removal is committed.
 
         A server that learns of its removal can leave immediately and will not campaign.
@@ -154,13 +154,13 @@ class Leadership:
             if index > self.log.committed:
                 continue
             del self._departing[peer]
-            if progress.flow is Flow.REPLICATE:
+            if progress.flow is ReplicationMode.REPLICATE:
                 message = self._append(peer, progress, now, None)
                 if message is not None:
                     out.append(message)
         return out
 
-    def commit_waits(self) -> bool:
+    def has_unsent_commit(self) -> bool:
         """Return whether any follower still needs to be sent the commit index."""
         committed = self.log.committed
         for progress in self.followers.values():
@@ -176,7 +176,7 @@ class Leadership:
             while not progress.paused():
                 behind = progress.next <= self.log.last_index
                 stale_commit = tell_commit and progress.sent_commit < self.log.committed
-                probing = progress.flow is Flow.PROBE
+                probing = progress.flow is ReplicationMode.PROBE
                 if not behind and not stale_commit and not probing:
                     break
                 message = self._append(peer, progress, now, snapshot)
@@ -228,7 +228,7 @@ class Leadership:
         if message.success:
             progress.known_commit = max(progress.known_commit, message.commit)
             return progress.accepted(min(message.index, self.log.last_index))
-        progress.refused(message.index, message.hint_index)
+        progress.rejected(message.index, message.hint_index)
         return False
 
     def on_heartbeat_response(
@@ -239,12 +239,12 @@ class Leadership:
         if progress is None:
             return None
         progress.round = max(progress.round, min(message.round, self.round))
-        if progress.flow is Flow.SNAPSHOT:
+        if progress.flow is ReplicationMode.SNAPSHOT:
             if now - progress.snapshot_sent_at >= self.settings.snapshot_retry:
                 progress.begin_probe()
             return None
         progress.probe_sent = False
-        if progress.flow is Flow.PROBE:
+        if progress.flow is ReplicationMode.PROBE:
             return None
         lost = progress.inflight and progress.match < self.log.last_index
         if not lost and progress.known_commit >= self.log.committed:

@@ -6,7 +6,7 @@ from collections import deque
 from enum import Enum
 
 
-class Flow(Enum):
+class ReplicationMode(Enum):
     """The mode in which the leader replicates to a follower."""
 
     PROBE = "probe"
@@ -41,7 +41,7 @@ class Progress:
     def __init__(self, next_index: int, max_inflight: int) -> None:
         self.match = 0
         self.next = next_index
-        self.flow = Flow.PROBE
+        self.flow = ReplicationMode.PROBE
         self.probe_sent = False
         self.inflight: deque[int] = deque()
         self.max_inflight = max_inflight
@@ -53,15 +53,15 @@ class Progress:
 
     def paused(self) -> bool:
         """Return whether sending to the follower must wait for a response."""
-        if self.flow is Flow.PROBE:
+        if self.flow is ReplicationMode.PROBE:
             return self.probe_sent
-        if self.flow is Flow.REPLICATE:
+        if self.flow is ReplicationMode.REPLICATE:
             return len(self.inflight) >= self.max_inflight
         return True
 
     def sent(self, last: int, count: int) -> None:
         """Record a sent append of ``count`` entries that ends at index ``last``."""
-        if self.flow is Flow.PROBE:
+        if self.flow is ReplicationMode.PROBE:
             self.probe_sent = True
         elif count:
             self.inflight.append(last)
@@ -75,25 +75,25 @@ class Progress:
         self.next = max(self.next, self.match + 1)
         while self.inflight and self.inflight[0] <= index:
             self.inflight.popleft()
-        if self.flow is Flow.PROBE or (
-            self.flow is Flow.SNAPSHOT and self.match >= self.snapshot_index
+        if self.flow is ReplicationMode.PROBE or (
+            self.flow is ReplicationMode.SNAPSHOT and self.match >= self.snapshot_index
         ):
-            self._enter(Flow.REPLICATE)
+            self._enter(ReplicationMode.REPLICATE)
             self.next = self.match + 1
         return moved
 
-    def refused(self, prev_index: int, retry_after: int) -> bool:
+    def rejected(self, prev_index: int, retry_after: int) -> bool:
         """Record a rejected append; the logs might match at index ``retry_after``.
 
         Return ``False`` if the rejection is stale. ``match`` can decrease, because a
         follower that lost its disk no longer has the entries it acknowledged.
         """
-        if self.flow is Flow.SNAPSHOT:
+        if self.flow is ReplicationMode.SNAPSHOT:
             return False
-        if self.flow is Flow.REPLICATE:
+        if self.flow is ReplicationMode.REPLICATE:
             if prev_index <= self.match and retry_after >= self.match:
                 return False
-            self._enter(Flow.PROBE)
+            self._enter(ReplicationMode.PROBE)
         elif self.next - 1 != prev_index:
             return False
         self.match = min(self.match, retry_after)
@@ -103,23 +103,23 @@ class Progress:
 
     def lost(self, *, retry: bool) -> None:
         """Go back to probing after lost appends; with ``retry``, probe immediately."""
-        if self.flow is not Flow.SNAPSHOT:
-            self._enter(Flow.PROBE)
+        if self.flow is not ReplicationMode.SNAPSHOT:
+            self._enter(ReplicationMode.PROBE)
             self.next = self.match + 1
             self.probe_sent = not retry
 
     def begin_snapshot(self, index: int, now: float) -> None:
         """Record that a snapshot up to ``index`` was sent at time ``now``."""
-        self._enter(Flow.SNAPSHOT)
+        self._enter(ReplicationMode.SNAPSHOT)
         self.snapshot_index = index
         self.snapshot_sent_at = now
 
     def begin_probe(self) -> None:
         """Go back to probing, as after a failed snapshot."""
-        self._enter(Flow.PROBE)
+        self._enter(ReplicationMode.PROBE)
         self.next = self.match + 1
 
-    def _enter(self, flow: Flow) -> None:
+    def _enter(self, flow: ReplicationMode) -> None:
         self.flow = flow
         self.probe_sent = False
         self.inflight.clear()

@@ -293,7 +293,7 @@ class Encoder:
         return packed if kind is None else bytes((kind,)) + packed
 
 
-def ask(message: Message) -> RequestContext:
+def request_context(message: Message) -> RequestContext:
     """Return the context to keep for a request until its response arrives."""
     me, peer, term = message.sender, message.target, message.term
     if isinstance(message, AppendRequest):
@@ -312,7 +312,7 @@ def ask(message: Message) -> RequestContext:
     return RequestContext(TIMEOUT_NOW, me, peer, term)
 
 
-def granted_unasked(context: RequestContext) -> VoteResponse:
+def implicit_pre_vote_grant(context: RequestContext) -> VoteResponse:
     """Return a granted pre-vote on behalf of a peer that does not support pre-votes.
 
     This is safe because the peer still decides in the real vote.

@@ -18,8 +18,8 @@ from pyconsul.types.coordinates import (
     HEIGHT_MIN,
     START_ERROR,
     Coord,
+    estimate_rtt,
     origin,
-    round_trip,
 )
 
 ACK_VERSION: Final = 1
@@ -101,7 +101,7 @@ class CoordinateClient:
         return sorted(samples)[len(samples) // 2]
 
     def _vivaldi(self, own: Coord, other: Coord, rtt_s: float) -> Coord:
-        distance = round_trip(own, other)
+        distance = estimate_rtt(own, other)
         rtt = max(rtt_s, _ZERO)
         relative_error = abs(distance - rtt) / rtt
         weight = own.error / max(own.error + other.error, _ZERO)
@@ -119,7 +119,7 @@ class CoordinateClient:
         )
 
     def _apply_gravity(self, own: Coord) -> Coord:
-        distance = round_trip(_ORIGIN, own)
+        distance = estimate_rtt(_ORIGIN, own)
         force = -1.0 * (distance / _GRAVITY_RHO) ** 2
         return self._apply_force(own, _ORIGIN, force, own.error)
 

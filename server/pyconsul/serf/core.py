@@ -18,7 +18,7 @@ from pyconsul.gossip.core import Memberlist
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.serf import codec
 from pyconsul.serf.delegate import MergeCheck, PoolDelegate
-from pyconsul.serf.leave import Leaving
+from pyconsul.serf.leave import GracefulLeave
 from pyconsul.serf.member import Member, MemberEvent, Status, UserEvent
 from pyconsul.serf.members import MemberTable
 from pyconsul.serf.messages import (
@@ -26,16 +26,16 @@ from pyconsul.serf.messages import (
     JoinIntent,
     LeaveIntent,
 )
-from pyconsul.serf.outputs import OwnOutput, QueryEvent
+from pyconsul.serf.outputs import QueryEvent, SerfOutput
 from pyconsul.serf.queries import QueryParams
-from pyconsul.serf.rejoin import Rejoining
+from pyconsul.serf.rejoin import Rejoiner
 from pyconsul.serf.settings import USER_EVENT_BYTES_MAX, Settings
 from pyconsul.serf.snapshot import SnapshotState
 from pyconsul.serf.tags import encode_tags
 from pyconsul.types.coordinates import Coord
 from pyconsul.types.errors import ConfigError, TooLargeError
 
-Output = gossip.Output | MemberEvent | UserEvent | OwnOutput
+Output = gossip.Output | MemberEvent | UserEvent | SerfOutput
 
 
 class SerfState(Enum):
@@ -95,8 +95,8 @@ class Serf:
             on_prune=self._prune,
             on_forgotten=self._forget,
         )
-        self._leaving = Leaving(self, self._table)
-        self._rejoining = Rejoining(self, self._table, writes=snapshot is not None)
+        self._leaving = GracefulLeave(self, self._table)
+        self._rejoining = Rejoiner(self, self._table, writes=snapshot is not None)
         self.delegate = PoolDelegate(
             self,
             self._table,
@@ -105,7 +105,7 @@ class Serf:
             merge=merge,
             ignores_old=lambda: any(self._joins.values()),
         )
-        self._query_manager = self.delegate.asking
+        self._query_manager = self.delegate.query_manager
         if snapshot is not None:
             self._restore(snapshot)
         self.memberlist = Memberlist(
@@ -225,18 +225,18 @@ class Serf:
         if len(encoded) > limit:
             raise TooLargeError(what.format(limit, "after"))
         self.delegate.event_clock.increment()
-        self.delegate.take_event(message)
+        self.delegate.handle_event(message)
         self.delegate.user_events.add(encoded)
         self._collect_outputs()
 
     def query(self, params: QueryParams, now: float) -> int:
         """Broadcast a query and return its ID.
 
-        The ``QueryAck``, ``QueryAnswer`` and ``QueryDone`` outputs carry that ID.
+        The ``QueryAck``, ``QueryReply`` and ``QueryDone`` outputs carry that ID.
         Raises ``TooLargeError``, or ``BadRequestError`` for an invalid relay factor.
         """
         self.now = now
-        handle = self._query_manager.ask(params)
+        handle = self._query_manager.query(params)
         self._collect_outputs()
         return handle
 
@@ -255,7 +255,7 @@ class Serf:
         ``BadRequestError``.
         """
         self.now = now
-        handle = self._query_manager.ask_keys(operation, key, relay_factor)
+        handle = self._query_manager.query_keys(operation, key, relay_factor)
         self._collect_outputs()
         return handle
 
@@ -319,7 +319,7 @@ class Serf:
 
     # The ``host.Host`` interface for Serf's components.
 
-    def emit(self, output: OwnOutput | MemberEvent | UserEvent) -> None:
+    def emit(self, output: SerfOutput | MemberEvent | UserEvent) -> None:
         """Queue an output for the I/O layer."""
         self._outputs.append(output)
 

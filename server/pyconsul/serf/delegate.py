@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from pyconsul.gossip import messages as gossip
-from pyconsul.gossip.queue import sure_limit
+from pyconsul.gossip.queue import reliable_retransmit_limit
 from pyconsul.serf import codec, coordinate
 from pyconsul.serf.broadcasts import BroadcastQueue
 from pyconsul.serf.clock import LamportClock
@@ -28,7 +28,7 @@ from pyconsul.serf.messages import (
 )
 from pyconsul.serf.outputs import NameConflict
 from pyconsul.serf.query_manager import QueryManager
-from pyconsul.serf.rejoin import Rejoining
+from pyconsul.serf.rejoin import Rejoiner
 from pyconsul.serf.round_trips import RoundTrips
 from pyconsul.types.gomsgpack import MsgpackError
 
@@ -50,7 +50,7 @@ class PoolDelegate:
         self,
         host: Host,
         table: MemberTable,
-        rejoining: Rejoining,
+        rejoining: Rejoiner,
         *,
         meta: bytes,
         merge: MergeCheck | None,
@@ -64,7 +64,7 @@ class PoolDelegate:
         self.intents = BroadcastQueue()
         self.queries = BroadcastQueue()
         self.user_events = BroadcastQueue()
-        self.asking = QueryManager(host, table, self.queries)
+        self.query_manager = QueryManager(host, table, self.queries)
         self.coordinates = coordinate.CoordinateClient(host.rng)
         self.round_trips = RoundTrips()
         self._host = host
@@ -108,10 +108,10 @@ class PoolDelegate:
         except MsgpackError:
             return
         if isinstance(message, EventMessage):
-            if self.take_event(message):
+            if self.handle_event(message):
                 self.user_events.add(payload)
         elif isinstance(message, Query):
-            if self.asking.take_query(message):
+            if self.query_manager.handle_query(message):
                 self.queries.add(payload)
         elif isinstance(message, LeaveIntent):
             if self._table.leave_intent(message, self._host.now):
@@ -120,14 +120,14 @@ class PoolDelegate:
             if self._table.join_intent(message, self._host.now):
                 self.intents.add(payload)
         else:
-            self.asking.take_response(message)
+            self.query_manager.handle_response(message)
 
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
         """Return intents, then queries, then events, as space allows."""
         if not (self.intents or self.queries or self.user_events):
             return []
         mult = self._host.memberlist_settings.retransmit_mult
-        transmits_max = sure_limit(mult, len(self._table))
+        transmits_max = reliable_retransmit_limit(mult, len(self._table))
         taken: list[bytes] = []
         for queue in self.queues:
             found = queue.take(overhead, limit, transmits_max)
@@ -147,7 +147,7 @@ class PoolDelegate:
             # Send only the used slots. Receivers accept any array length, so an idle
             # pool need not send 512 nils.
             events=self.events.recent(),
-            query_ltime=self.asking.clock.time,
+            query_ltime=self.query_manager.clock.time,
         )
         return codec.encode_push_pull(state)
 
@@ -160,7 +160,7 @@ class PoolDelegate:
         # A clock is one ahead of the last time that it witnessed.
         self._table.clock.witness(remote.ltime - 1)
         self.event_clock.witness(remote.event_ltime - 1)
-        self.asking.clock.witness(remote.query_ltime - 1)
+        self.query_manager.clock.witness(remote.query_ltime - 1)
         left = dict.fromkeys(remote.left_members)  # in order, each once
         for name in left:
             # Synthesize a leave intent just after the join, in case it was missed.
@@ -169,7 +169,7 @@ class PoolDelegate:
             if self._table.leave_intent(intent, self._host.now):
                 self._request_refutation(intent)
         for name, ltime in remote.status_ltimes.items():
-            if name not in left and self._table.is_news(name, ltime):
+            if name not in left and self._table.is_newer(name, ltime):
                 self._table.join_intent(
                     JoinIntent(ltime=ltime, node=name), self._host.now
                 )
@@ -177,7 +177,7 @@ class PoolDelegate:
             self.events.minimum = max(self.events.minimum, remote.event_ltime)
         for events in remote.events:
             for event in events.events:
-                self.take_event(
+                self.handle_event(
                     EventMessage(
                         ltime=events.ltime, name=event.name, payload=event.payload
                     )
@@ -201,7 +201,7 @@ class PoolDelegate:
 
     def on_leave(self, node: gossip.Node) -> None:
         """Mark the member of a dead or departed node as failed or left."""
-        self._table.gone(node, self._host.now)
+        self._table.departed(node, self._host.now)
 
     def on_update(self, node: gossip.Node) -> None:
         """Update a member after its node's tags have changed."""
@@ -213,7 +213,7 @@ class PoolDelegate:
             NameConflict(name=known.name, known=known.address, other=other.address)
         )
         if known.name == self._host.name and self._host.settings.resolve_conflicts:
-            self.asking.ask_conflict()
+            self.query_manager.resolve_conflict()
 
     def check_alive(self, node: gossip.Node) -> None:
         """Raise ``MergeRefusedError`` to ignore an alive message."""
@@ -245,7 +245,7 @@ class PoolDelegate:
             self._peer_acks[node.name] = payload
             self._ack = b""
 
-    def take_event(self, message: EventMessage) -> bool:
+    def handle_event(self, message: EventMessage) -> bool:
         """Deliver a user event if it is new; return whether it was delivered."""
         self.event_clock.witness(message.ltime)
         if not self.events.add(message, self.event_clock.time):

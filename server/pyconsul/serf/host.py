@@ -10,7 +10,7 @@ from pyconsul.gossip.core import Memberlist
 from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import Settings as MemberlistSettings
 from pyconsul.serf.member import MemberEvent, UserEvent
-from pyconsul.serf.outputs import OwnOutput
+from pyconsul.serf.outputs import SerfOutput
 from pyconsul.serf.settings import Settings
 
 
@@ -26,7 +26,7 @@ class Host(Protocol):
     memberlist_settings: MemberlistSettings
     keyring: Keyring
 
-    def emit(self, output: OwnOutput | MemberEvent | UserEvent) -> None:
+    def emit(self, output: SerfOutput | MemberEvent | UserEvent) -> None:
         """Queue an output for the I/O layer."""
         ...
 

@@ -10,7 +10,7 @@ import msgspec
 
 from pyconsul.gossip.keyring import Keyring, KeyringError
 from pyconsul.serf import codec
-from pyconsul.serf.messages import KeyAnswer, KeyRequest, Kind
+from pyconsul.serf.messages import KeyRequest, Kind, NodeKeyResponse
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.gomsgpack import MsgpackError
 from pyconsul_client.formats.gobase64 import decode
@@ -71,12 +71,14 @@ def decode_key(text: str) -> bytes:
         raise BadRequestError(str(error)) from None
 
 
-def answer(operation: Operation, payload: bytes, keyring: Keyring) -> KeyAnswer:
+def apply_key_query(
+    operation: Operation, payload: bytes, keyring: Keyring
+) -> NodeKeyResponse:
     """Execute a key query on the local keyring and return the response."""
     if operation == "list":
         return _listing(keyring)
     if not keyring:
-        return KeyAnswer(message="No keyring to modify (encryption not enabled)")
+        return NodeKeyResponse(message="No keyring to modify (encryption not enabled)")
     try:
         key = codec.decode_typed(payload, Kind.KEY_REQUEST, KeyRequest).key
         if operation == "install":
@@ -86,11 +88,11 @@ def answer(operation: Operation, payload: bytes, keyring: Keyring) -> KeyAnswer:
         else:
             keyring.remove(key)
     except (KeyringError, MsgpackError) as error:
-        return KeyAnswer(message=str(error))
-    return KeyAnswer(result=True)
+        return NodeKeyResponse(message=str(error))
+    return NodeKeyResponse(result=True)
 
 
-def shortened(full: KeyAnswer) -> Iterator[KeyAnswer]:
+def truncated_responses(full: NodeKeyResponse) -> Iterator[NodeKeyResponse]:
     """Yield the full response, then versions with fewer and fewer keys.
 
     The caller sends the first version that fits the response size limit.
@@ -99,7 +101,7 @@ def shortened(full: KeyAnswer) -> Iterator[KeyAnswer]:
     count = len(full.keys)
     for shown in range(min(count - 1, _KEYS_SHOWN_MAX), -1, -1):
         message = f"truncated key list response, showing first {shown} of {count} keys"
-        yield KeyAnswer(
+        yield NodeKeyResponse(
             result=full.result,
             message=message,
             keys=full.keys[:shown],
@@ -107,11 +109,11 @@ def shortened(full: KeyAnswer) -> Iterator[KeyAnswer]:
         )
 
 
-def _listing(keyring: Keyring) -> KeyAnswer:
+def _listing(keyring: Keyring) -> NodeKeyResponse:
     if not keyring:
-        return KeyAnswer(message="Keyring is empty (encryption not enabled)")
+        return NodeKeyResponse(message="Keyring is empty (encryption not enabled)")
     keys = [base64.b64encode(key).decode() for key in keyring.keys]
-    return KeyAnswer(result=True, keys=keys, primary_key=keys[0])
+    return NodeKeyResponse(result=True, keys=keys, primary_key=keys[0])
 
 
 class KeyTally:
@@ -138,7 +140,7 @@ class KeyTally:
             self._fail(node, f"Invalid key query response type: {list(payload)}")
             return
         try:
-            found = codec.decode_typed(payload, Kind.KEY_RESPONSE, KeyAnswer)
+            found = codec.decode_typed(payload, Kind.KEY_RESPONSE, NodeKeyResponse)
         except MsgpackError as error:
             self._fail(node, f"Failed to decode key query response: {error}")
             return

@@ -9,7 +9,7 @@ from pyconsul.serf.messages import LeaveIntent
 from pyconsul.serf.outputs import LeaveDone
 
 
-class Leaving:
+class GracefulLeave:
     """Runs the steps of a graceful leave; each waits until it succeeds or times out.
 
     The intent must be sent before memberlist's dead message, or other nodes would treat

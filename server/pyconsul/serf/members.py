@@ -114,7 +114,7 @@ class MemberTable:
             self.left.pop(node.name, None)
         self._emit(MemberEvent(kind="join", members=[state.member]))
 
-    def gone(self, node: Node, now: float) -> None:
+    def departed(self, node: Node, now: float) -> None:
         """Mark a dead node's member as left if it was leaving, or else as failed."""
         state = self.states.get(node.name)
         if state is None:
@@ -183,7 +183,7 @@ class MemberTable:
             self._on_prune(state.member)
         return True
 
-    def is_news(self, name: str, ltime: int) -> bool:
+    def is_newer(self, name: str, ltime: int) -> bool:
         """Return whether a join intent at ``ltime`` would change the member's state."""
         state = self.states.get(name)
         return state is None or ltime > state.status_ltime

@@ -119,7 +119,7 @@ class KeyRequest(Record, frozen=True, kw_only=True):
     key: bytes = b""
 
 
-class KeyAnswer(Record, frozen=True, kw_only=True):
+class NodeKeyResponse(Record, frozen=True, kw_only=True):
     """One node's response to a key query; keys are base64 strings."""
 
     result: bool = False

@@ -31,7 +31,7 @@ class QueryAck(msgspec.Struct, frozen=True, kw_only=True):
     node: str
 
 
-class QueryAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class QueryReply(msgspec.Struct, frozen=True, kw_only=True):
     """A node's response to this node's query ``id``; duplicates are not reported."""
 
     id: int
@@ -80,10 +80,10 @@ class ConflictLost(msgspec.Struct, frozen=True, kw_only=True):
     """Reports that this node lost the vote in a name conflict and must stop."""
 
 
-OwnOutput = (
+SerfOutput = (
     QueryEvent
     | QueryAck
-    | QueryAnswer
+    | QueryReply
     | QueryDone
     | KeysDone
     | KeyringChanged

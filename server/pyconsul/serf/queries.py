@@ -81,7 +81,7 @@ def build_filters(params: QueryParams) -> list[bytes]:
     return filters
 
 
-def is_for(query: Query, local: Member) -> bool:
+def matches_filters(query: Query, local: Member) -> bool:
     """Return whether a node matches all of a query's filters; invalid filters fail."""
     try:
         for data in query.filters:
@@ -96,7 +96,7 @@ def is_for(query: Query, local: Member) -> bool:
     return True
 
 
-def conflict_answer(member: Member | None) -> bytes:
+def conflict_response(member: Member | None) -> bytes:
     """Encode a member record as the response to a ``_serf_conflict`` query."""
     if member is None:
         return codec.encode_typed(Kind.CONFLICT_RESPONSE, None)

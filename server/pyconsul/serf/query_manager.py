@@ -10,7 +10,13 @@ from pyconsul.serf.broadcasts import BroadcastQueue
 from pyconsul.serf.clock import LamportClock
 from pyconsul.serf.events import QueryBuffer
 from pyconsul.serf.host import Host
-from pyconsul.serf.keys import OPERATIONS, KeyTally, answer, key_query, shortened
+from pyconsul.serf.keys import (
+    OPERATIONS,
+    KeyTally,
+    apply_key_query,
+    key_query,
+    truncated_responses,
+)
 from pyconsul.serf.member import Status
 from pyconsul.serf.members import MemberTable
 from pyconsul.serf.messages import (
@@ -25,9 +31,9 @@ from pyconsul.serf.outputs import (
     KeyringChanged,
     KeysDone,
     QueryAck,
-    QueryAnswer,
     QueryDone,
     QueryEvent,
+    QueryReply,
 )
 from pyconsul.serf.queries import (
     CONFLICT,
@@ -37,8 +43,8 @@ from pyconsul.serf.queries import (
     QueryParams,
     build_filters,
     check_size,
-    conflict_answer,
-    is_for,
+    conflict_response,
+    matches_filters,
 )
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError, ConsulError, TooLargeError
@@ -75,11 +81,11 @@ class QueryManager:
 
     # Outbound queries.
 
-    def ask(self, params: QueryParams) -> int:
+    def query(self, params: QueryParams) -> int:
         """Broadcast an application query and return its ID."""
         return self._send_query(params)
 
-    def ask_keys(self, operation: str, key: str, relay_factor: int) -> int:
+    def query_keys(self, operation: str, key: str, relay_factor: int) -> int:
         """Broadcast a keyring operation and return its ID."""
         name, payload = key_query(operation, key)
         params = QueryParams(
@@ -90,7 +96,7 @@ class QueryManager:
         )
         return self._send_query(params, keys=KeyTally(self._alive_count()))
 
-    def ask_conflict(self) -> None:
+    def resolve_conflict(self) -> None:
         """Query the pool for the owner of this node's name, unless already doing so."""
         if self._resolving_conflict:
             return
@@ -98,7 +104,7 @@ class QueryManager:
         params = QueryParams(name=CONFLICT, payload=self._host.name.encode())
         self._send_query(params, conflict=ConflictTally(self._host.address))
 
-    def take_response(self, response: QueryResponse) -> None:
+    def handle_response(self, response: QueryResponse) -> None:
         """Process an ack or response to a query, ignoring duplicates from a node."""
         pending = self._pending.get(response.ltime)
         if pending is None or pending.query_id != response.id:
@@ -119,7 +125,7 @@ class QueryManager:
         elif pending.conflict is not None:
             pending.conflict.add(response.payload)
         else:
-            answered = QueryAnswer(
+            answered = QueryReply(
                 id=pending.handle, node=node, payload=response.payload
             )
             self._host.emit(answered)
@@ -159,7 +165,7 @@ class QueryManager:
             handle, query.id, keys=keys, conflict=conflict
         )
         host.at(host.now + timeout_s, lambda: self._end(query.ltime))
-        self.take_query(query)
+        self.handle_query(query)
         self._queue.add(encoded)
         return handle
 
@@ -188,7 +194,7 @@ class QueryManager:
 
     # Inbound queries.
 
-    def take_query(self, query: Query) -> bool:
+    def handle_query(self, query: Query) -> bool:
         """Process a received query; return whether to rebroadcast it."""
         host = self._host
         self.clock.witness(query.ltime)
@@ -200,7 +206,7 @@ class QueryManager:
         except MsgpackError:
             return rebroadcast
         local = self._table.get(host.name)
-        if local is None or not is_for(query, local):
+        if local is None or not matches_filters(query, local):
             return rebroadcast
         timeout_s = min(query.timeout / SECOND, _TIMEOUT_S_MAX)
         event = QueryEvent(
@@ -242,11 +248,11 @@ class QueryManager:
         operation = OPERATIONS.get(event.name)
         if operation is not None:
             keyring = self._host.keyring
-            done = answer(operation, event.payload, keyring)
+            done = apply_key_query(operation, event.payload, keyring)
             if done.result and operation != "list":
                 self._host.emit(KeyringChanged(keys=keyring.keys))
             limit = self._host.settings.query_response_bytes_max
-            for attempt in shortened(done):
+            for attempt in truncated_responses(done):
                 payload = codec.encode_typed(Kind.KEY_RESPONSE, attempt)
                 response = self._response(event, payload, 0)
                 if len(response) <= limit:
@@ -255,7 +261,7 @@ class QueryManager:
         elif event.name == CONFLICT:
             name = event.payload.decode("utf-8", "surrogateescape")
             if name != self._host.name:
-                payload = conflict_answer(self._table.get(name))
+                payload = conflict_response(self._table.get(name))
                 self._send(event, self._response(event, payload, 0))
 
     def _response(self, query: QueryEvent, payload: bytes, flags: int) -> bytes:

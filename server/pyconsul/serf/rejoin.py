@@ -9,7 +9,7 @@ from pyconsul.serf.outputs import SnapshotLine
 from pyconsul.serf.snapshot import SnapshotState, alive_line
 
 
-class Rejoining:
+class Rejoiner:
     """Outputs snapshot lines, rejoins from a snapshot, and retries failed members."""
 
     def __init__(self, host: Host, table: MemberTable, *, writes: bool) -> None:

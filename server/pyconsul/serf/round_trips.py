@@ -6,14 +6,14 @@ from array import array
 from collections.abc import Sequence
 from typing import Final
 
-KEPT: Final = 512
+SAMPLES_MAX: Final = 512
 """Samples kept per member (2 KiB). A WAN member is pinged every few seconds to
 minutes.
 """
 
 
 class RoundTrips:
-    """Stores the last ``KEPT`` RTT samples of each member, in seconds."""
+    """Stores the last ``SAMPLES_MAX`` RTT samples of each member, in seconds."""
 
     def __init__(self) -> None:
         self._samples: dict[str, array[float]] = {}
@@ -25,12 +25,12 @@ class RoundTrips:
         samples = self._samples.get(name)
         if samples is None:
             samples = self._samples[name] = array("f")
-        if len(samples) < KEPT:
+        if len(samples) < SAMPLES_MAX:
             samples.append(rtt_s)
             return
         at = self._next.get(name, 0)
         samples[at] = rtt_s
-        self._next[name] = (at + 1) % KEPT
+        self._next[name] = (at + 1) % SAMPLES_MAX
 
     def of(self, name: str) -> Sequence[float]:
         """Return a member's RTT samples, in no particular order."""

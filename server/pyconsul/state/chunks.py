@@ -21,7 +21,7 @@ _OP, _POSITION, _COUNT = 1, 2, 3
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
 
 
-class Place(msgspec.Struct, frozen=True):
+class ChunkInfo(msgspec.Struct, frozen=True):
     """Identifies a chunk as number ``position`` of ``count`` in operation ``op``."""
 
     op: int
@@ -29,7 +29,7 @@ class Place(msgspec.Struct, frozen=True):
     count: int
 
 
-class Chunks:
+class ChunkAssembler:
     """The chunks of incomplete commands, all from one Raft term."""
 
     __slots__ = ("_ops", "_term")
@@ -43,7 +43,7 @@ class Chunks:
 
         Raises ``CommandError`` if the extensions are invalid.
         """
-        place = read_place(extensions)
+        place = decode_chunk_info(extensions)
         if term != self._term:
             self._ops.clear()
             self._term = term
@@ -93,7 +93,7 @@ class Chunks:
         term = chunk.get("Term", 0)
         if any(type(number) is not int for number in (*numbers, term)):
             return
-        place = Place(*numbers)
+        place = ChunkInfo(*numbers)
         if not _is_valid(place):
             return
         self._term = term
@@ -101,7 +101,7 @@ class Chunks:
         parts[place.position] = raw_bytes(chunk.get("Data"))
 
 
-def encode_place(place: Place) -> bytes:
+def encode_chunk_info(place: ChunkInfo) -> bytes:
     """Encode a chunk's ``Extensions`` as protobuf, which omits zero fields."""
     fields = ((_OP, place.op), (_POSITION, place.position), (_COUNT, place.count))
     return b"".join(
@@ -111,7 +111,7 @@ def encode_place(place: Place) -> bytes:
     )
 
 
-def read_place(extensions: bytes) -> Place:
+def decode_chunk_info(extensions: bytes) -> ChunkInfo:
     """Decode a chunk's ``Extensions``; raises ``CommandError`` if invalid."""
     numbers = {_OP: 0, _POSITION: 0, _COUNT: 0}
     at = 0
@@ -129,13 +129,13 @@ def read_place(extensions: bytes) -> Place:
             at += 8 if kind == _FIXED64 else 4
         else:
             raise CommandError("invalid chunk extensions in a Raft log entry")
-    place = Place(numbers[_OP], numbers[_POSITION], numbers[_COUNT])
+    place = ChunkInfo(numbers[_OP], numbers[_POSITION], numbers[_COUNT])
     if at != len(extensions) or not _is_valid(place):
         raise CommandError("invalid chunk extensions in a Raft log entry")
     return place
 
 
-def _is_valid(place: Place) -> bool:
+def _is_valid(place: ChunkInfo) -> bool:
     return 0 <= place.position < place.count <= MAX_CHUNKS
 
 

@@ -17,8 +17,8 @@ from pyconsul.types.gomsgpack import (
     Plain,
     encode,
     from_plain,
-    kept_packer,
     pack,
+    reusable_packer,
     to_plain,
     unpack,
 )
@@ -98,7 +98,7 @@ IGNORE_UNKNOWN = 128
 """A type byte flag that lets a server skip the command if the type is unknown."""
 
 
-_pack_kvs = kept_packer()
+_pack_kvs = reusable_packer()
 
 
 class _Entry(msgspec.Struct, rename="pascal", gc=False):

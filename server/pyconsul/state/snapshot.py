@@ -12,7 +12,11 @@ from typing import Any, cast
 import msgspec
 
 from pyconsul.state.commands import KVS, REGISTER, TOMBSTONE
-from pyconsul.state.memdb.schema import IN_MEMORY, dated, plain_map
+from pyconsul.state.memdb.schema import (
+    TRANSIENT_INDEX_PREFIX,
+    plain_map,
+    with_default_indexes,
+)
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.catalog import CONNECT
 from pyconsul.types.gomsgpack import (
@@ -52,7 +56,7 @@ class Snapshot:
         self._indexes = {
             name: index
             for name, index in tables.journal.indexes.items()
-            if not name.startswith(IN_MEMORY)
+            if not name.startswith(TRANSIENT_INDEX_PREFIX)
         }
         self._service_names = {key: group.name for key, group in catalog.groups.items()}
         self._chunks = tables.chunks.to_plain()
@@ -60,7 +64,10 @@ class Snapshot:
             REGISTER: _nodes(tables),
             KVS: _keys(tables),
             TOMBSTONE: _tombstones(tables),
-            **{number: table.view() for number, table in tables.declared.items()},
+            **{
+                number: table.snapshot_records()
+                for number, table in tables.declared.items()
+            },
         }
         self._parts = [parts.pop(n) for n in _ORDER if n in parts] + [*parts.values()]
 
@@ -114,7 +121,7 @@ def _nodes(tables: Tables) -> Callable[[], Iterator[bytes]]:
 
 
 def _keys(tables: Tables) -> Callable[[], Iterator[bytes]]:
-    rows = tables.kv.everything()
+    rows = tables.kv.all_rows()
     return lambda: (_record(KVS, entry_to_plain(row.record)) for row in rows)
 
 
@@ -187,7 +194,7 @@ class _Loader:
     def __init__(self, tables: Tables, last_index: int) -> None:
         self._tables = tables
         self._last = last_index
-        self._raise_index = tables.journal.saw
+        self._raise_index = tables.journal.raise_index
         self._written: dict[str, int] = {}
 
     def load(self, number: int, body: Any) -> None:
@@ -221,11 +228,13 @@ class _Loader:
     def _node(self, plain: Plain) -> None:
         catalog = self._tables.catalog
         fields = {**plain, "Meta": plain.get("NodeMeta")}
-        node = dated(from_plain(fields, Node), self._last)
+        node = with_default_indexes(from_plain(fields, Node), self._last)
         entry = catalog.load_node(node)
         self._raise_index("nodes", node.modify_index)
         if plain.get("Service") is not None:
-            service = dated(from_plain(plain["Service"], NodeService), self._last)
+            service = with_default_indexes(
+                from_plain(plain["Service"], NodeService), self._last
+            )
             catalog.load_service(entry, service)
             self._raise_index("services", service.modify_index)
             self._raise_index(
@@ -240,7 +249,7 @@ class _Loader:
                 self._check(from_plain(body, HealthCheck), node)
 
     def _check(self, check: HealthCheck, node: Node) -> None:
-        check = dated(check, self._last)
+        check = with_default_indexes(check, self._last)
         if not check.node:
             check = msgspec.structs.replace(check, node=node.node)
         catalog = self._tables.catalog

@@ -107,7 +107,7 @@ def check_state(chunks: Iterable[bytes]) -> None:
         store.free()
 
 
-class Share(msgspec.Struct):
+class RecordStats(msgspec.Struct):
     """The count and total size in bytes of the records of one type or key prefix."""
 
     name: str
@@ -123,8 +123,8 @@ class Summary:
     """
 
     def __init__(self, *, details: bool = False, depth: int = 2, prefix: str = ""):
-        self.types: dict[str, Share] = {}
-        self.keys: dict[str, Share] = {}
+        self.types: dict[str, RecordStats] = {}
+        self.keys: dict[str, RecordStats] = {}
         self.total = 0
         self.total_keys = 0
         self._details = details
@@ -149,15 +149,15 @@ class Summary:
             self.total_keys += record.size
 
     @staticmethod
-    def _count(shares: dict[str, Share], name: str, size: int) -> None:
+    def _count(shares: dict[str, RecordStats], name: str, size: int) -> None:
         share = shares.get(name)
         if share is None:
-            share = shares[name] = Share(name)
+            share = shares[name] = RecordStats(name)
         share.sum += size
         share.count += 1
 
 
-def by_size(shares: dict[str, Share]) -> list[Share]:
+def by_size(shares: dict[str, RecordStats]) -> list[RecordStats]:
     """Return the statistics sorted by total size, largest first."""
     return sorted(shares.values(), key=lambda share: (-share.sum, share.name))
 

@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.state import apply_acl_mesh, commands
-from pyconsul.state.memdb.journal import News
+from pyconsul.state.memdb.journal import RecordChange
 from pyconsul.state.memdb.schema import Schema, Table, plain_map
 from pyconsul.state.memdb.watch import Cell, Read, WatchSet
 from pyconsul.state.snapshot import Snapshot, read_state
 from pyconsul.state.tables import autopilot
 from pyconsul.state.tables.all import Tables
-from pyconsul.state.tables.declared import KINDS
+from pyconsul.state.tables.declared import SCHEMAS
 from pyconsul.types.config_entries import ConfigEntry, entry_key
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -36,7 +36,7 @@ from pyconsul.types.prepared_queries import PreparedQuery
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService, Session
 
 Meta = Mapping[str, str] | None
-Leisure = Generator[None, None, None]
+DeferredWork = Generator[None, None, None]
 Handler = Callable[[int, memoryview], object]
 R = TypeVar("R")
 _FREE_BATCH = 200  # dict entries freed per slice of deferred work
@@ -48,14 +48,14 @@ class StateStore:
     Query methods return a ``Read``, and their docstrings give the type of its value.
     """
 
-    def __init__(self, kinds: Iterable[Schema[Any]] = KINDS) -> None:
+    def __init__(self, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
         self.watch = WatchSet()
         self._kinds = tuple(kinds)
         self.on_session_invalidated: Callable[[Session, Sequence[str]], None] | None
         self.on_session_invalidated = None
-        self.on_changes: Callable[[int, Sequence[News]], None] | None = None
+        self.on_changes: Callable[[int, Sequence[RecordChange]], None] | None = None
         """Called after each command with its index and the records that it changed."""
-        self.run_deferred: Callable[[Leisure], object] = _run_now
+        self.run_deferred: Callable[[DeferredWork], object] = _run_now
         """Runs deferrable cleanup work in slices between commands."""
         self._handlers: dict[int, Handler] = {
             commands.REGISTER: self._register,
@@ -112,15 +112,15 @@ class StateStore:
         except UnknownCommandError:
             journal.rollback()
             raise
-        ended = journal.ended
+        ended = journal.ended_sessions
         if ended:
-            journal.ended = []
+            journal.ended_sessions = []
             if self.on_session_invalidated is not None:
                 for session, keys in ended:
                     self.on_session_invalidated(session, keys)
         journal.commit()
-        if journal.news:
-            changes, journal.news = journal.news, []
+        if journal.changes:
+            changes, journal.changes = journal.changes, []
             if self.on_changes is not None:
                 self.on_changes(index, changes)
         if journal.discarded:
@@ -373,12 +373,12 @@ class StateStore:
         read.value = rows
         return read
 
-    def callers(self, service: str) -> Read:
+    def downstream_proxies(self, service: str) -> Read:
         """Read the proxies with this service as upstream, as ``ServiceInstance`` rows.
 
         An empty name selects the transparent proxies.
         """
-        return self._reads.callers(service)
+        return self._reads.downstream_proxies(service)
 
     def mesh_services(self) -> Read:
         """Read the sorted names of the services that have a proxy or are native."""
@@ -388,9 +388,9 @@ class StateStore:
         """Read the names of the ingress gateways that expose a service."""
         return self._config.ingress_gateways(service)
 
-    def routed_to(self, service: str) -> Read:
+    def services_routing_to(self, service: str) -> Read:
         """Read the names of the services whose config entries route to this service."""
-        return self._config.routed_to(service)
+        return self._config.services_routing_to(service)
 
     def services_at(self, address: str) -> Read:
         """Read the ``ServiceInstance`` rows whose service address is ``address``."""
@@ -398,7 +398,7 @@ class StateStore:
 
     def config_entry(self, kind: str, name: str) -> Read:
         """Read one config entry, as a ``Row`` of ``ConfigEntry`` or ``None``."""
-        return self._config.answer(self._config.rows.get(entry_key(kind, name)))
+        return self._config.as_read(self._config.rows.get(entry_key(kind, name)))
 
     def config_entries(self, kind: str = "") -> Read:
         """Read config entries, as ``ConfigEntry`` rows sorted by kind and name."""
@@ -412,9 +412,9 @@ class StateStore:
         """Read a service's compiled discovery ``Chain``; raises ``ChainError``."""
         return self._config.chain(compile_request)
 
-    def of_entries(self, value: object, names: Iterable[str]) -> Read:
+    def config_read(self, value: object, names: Iterable[str]) -> Read:
         """Wrap ``value`` in a ``Read`` that watches these names' routing entries."""
-        return self._config.of_names(value, names)
+        return self._config.routing_read(value, names)
 
     def check_change(
         self, entry: ConfigEntry, datacenter: str, *, gone: bool = False
@@ -441,7 +441,7 @@ class StateStore:
     def coordinates(self, node: str | None = None) -> Read:
         """Read the coordinates of all nodes or one node, sorted by node and segment."""
         table = self._tables.coordinates
-        return table.list() if node is None else table.answer(table.of_node(node))
+        return table.list() if node is None else table.as_read(table.of_node(node))
 
     def coordinates_of(self, node: str) -> Mapping[str, Coordinate]:
         """Return a node's coordinates, keyed by network segment."""
@@ -449,7 +449,7 @@ class StateStore:
 
     def coordinate_cells(self) -> tuple[Cell, ...]:
         """Return the watch cells that fire when any coordinate changes."""
-        return self._tables.coordinates.answer(None).cells
+        return self._tables.coordinates.as_read(None).cells
 
     def prepared_queries(self) -> Read:
         """Read all prepared queries, sorted by ID."""
@@ -483,7 +483,7 @@ class StateStore:
     def node_sessions(self, node: str) -> Read:
         """Read a node's sessions, sorted by ID."""
         table = self._session_table
-        return table.answer(table.of_node(node))
+        return table.as_read(table.of_node(node))
 
     def txn_read(self, ops: Sequence[TxnOp]) -> TxnResponse:
         """Run a read-only transaction; the response contains any errors."""
@@ -532,12 +532,12 @@ class StateStore:
         return self._journal.index(*tables)
 
 
-def _run_now(work: Leisure) -> None:
+def _run_now(work: DeferredWork) -> None:
     for _ in work:
         pass
 
 
-def _free(discarded: list[list[Row] | dict[str, Any]]) -> Leisure:
+def _free(discarded: list[list[Row] | dict[str, Any]]) -> DeferredWork:
     """Free bulk-deleted rows in small slices."""
     while discarded:
         one = discarded.pop()

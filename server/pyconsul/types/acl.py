@@ -137,7 +137,7 @@ class ACLTokenBatchGetRequest(QueryOptions, frozen=True, kw_only=True):
     accessor_ids: list[str] | None = msgspec.field(name="AccessorIDs", default=None)
 
 
-class TokenAnswer(Record, frozen=True, kw_only=True):
+class TokenResponse(Record, frozen=True, kw_only=True):
     """Reply of ``ACL.TokenRead`` (``ACLTokenResponse`` on the wire).
 
     ``redacted`` means that the secret ID is hidden.
@@ -148,7 +148,7 @@ class TokenAnswer(Record, frozen=True, kw_only=True):
     source_datacenter: str = ""
 
 
-class TokenBatchAnswer(Record, frozen=True, kw_only=True):
+class TokenBatchResponse(Record, frozen=True, kw_only=True):
     """Reply of ``ACL.TokenBatchRead`` (``ACLTokenBatchResponse`` on the wire).
 
     ``removed`` means that some of the requested tokens are missing from the reply.

@@ -41,7 +41,7 @@ class Field:
         if self.form != "value":
             return None
         if isinstance(self.of, tuple):
-            return complete(self.of, {})
+            return fill_zero_values(self.of, {})
         return _ZERO[self.of]
 
 
@@ -64,7 +64,7 @@ def entry_key(kind: str, name: str) -> tuple[str, str]:
     return kind, name.lower()
 
 
-def complete(fields: tuple[Field, ...], given: Plain) -> Plain:
+def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
     """Return a struct with all missing fields set to zero, sorted as on the wire.
 
     Unknown fields are kept, because a newer server may have written them. Values of the
@@ -84,7 +84,7 @@ def _completed(field: Field, value: Any) -> Any:
     if field.form == "list" and isinstance(value, list):
         items = cast("list[Any]", value)
         return [
-            complete(field.of, cast(Plain, item))
+            fill_zero_values(field.of, cast(Plain, item))
             for item in items
             if isinstance(item, dict)
         ]
@@ -93,11 +93,11 @@ def _completed(field: Field, value: Any) -> Any:
     mapping = cast(Plain, value)
     if field.form == "map":
         return {
-            key: complete(field.of, cast(Plain, item))
+            key: fill_zero_values(field.of, cast(Plain, item))
             for key, item in mapping.items()
             if isinstance(item, dict)
         }
-    return complete(field.of, mapping)
+    return fill_zero_values(field.of, mapping)
 
 
 def _completed_basic(field: Field, of: Basic, value: Any) -> Any:

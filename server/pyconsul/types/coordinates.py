@@ -65,7 +65,7 @@ class RoundTripsRequest(QueryOptions, frozen=True, kw_only=True):
     peer: str = ""
 
 
-class MeasuredTrips(Record, frozen=True, kw_only=True):
+class RttStats(Record, frozen=True, kw_only=True):
     """Statistics of the ping times from one server to another, in seconds."""
 
     samples: int = 0
@@ -78,7 +78,7 @@ def origin() -> Coord:
     return Coord(vec=[0.0] * DIMENSIONS, error=START_ERROR, height=HEIGHT_MIN)
 
 
-def round_trip(one: Coord, other: Coord) -> float:
+def estimate_rtt(one: Coord, other: Coord) -> float:
     """Return the estimated round-trip time between two coordinates, in seconds."""
     raw = math.dist(one.vec, other.vec) + one.height + other.height
     adjusted = raw + one.adjustment + other.adjustment
@@ -104,4 +104,4 @@ def distance(
     start, end = one[segment].coord, other[segment].coord
     if start is None or end is None:
         return math.inf
-    return round_trip(start, end)
+    return estimate_rtt(start, end)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 
 
-def os_reason(error: OSError, verb: str = "open") -> str:
+def format_os_error(error: OSError, verb: str = "open") -> str:
     """Format an OS error as Go does, such as ``open FILE: permission denied``."""
     if (error.errno or 0) > 0:
         # Some libraries put their own message in ``strerror``.
@@ -20,9 +20,9 @@ def os_reason(error: OSError, verb: str = "open") -> str:
     return f"{verb} {error.filename}: {reason}" if error.filename else reason
 
 
-NO_METHOD = "rpc: can't find method "
+UNKNOWN_METHOD_PREFIX = "rpc: can't find method "
 """The error prefix with which a server rejects an RPC method that it lacks."""
-RELAYED = "rpc error making call: "
+RELAY_PREFIX = "rpc error making call: "
 """The prefix that a Consul agent adds to an error received from another agent."""
 
 
@@ -30,7 +30,8 @@ class ConsulError(Exception):
     """The base class of expected errors; by default HTTP reports it as status 500."""
 
     relays = 0
-    """The number of agents that relayed the error; each adds a ``RELAYED`` prefix."""
+    """The number of agents that relayed the error; each adds a ``RELAY_PREFIX``
+    prefix."""
 
 
 class BadRequestError(ConsulError):

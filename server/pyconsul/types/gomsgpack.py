@@ -28,9 +28,9 @@ from pyconsul.types.proxy_config import (
     CONNECT,
     PROXY,
     BlockError,
-    checked,
     complete_block,
     reduce_block,
+    validate_free_form,
 )
 from pyconsul.types.records import HealthCheckDefinition, NodeService, Session
 
@@ -100,7 +100,7 @@ def pack(value: Any, *, single_floats: bool = False) -> bytes:
     )
 
 
-def kept_packer() -> Callable[[Any], bytes]:
+def reusable_packer() -> Callable[[Any], bytes]:
     """Return a ``pack`` function that reuses one packer and is twice as fast.
 
     It is not thread-safe and is meant for small values.
@@ -426,7 +426,7 @@ def _time(value: Any) -> Time:
 def _free_form(value: Any) -> Plain:
     """Validate that a map holds only JSON-compatible values; return it unchanged."""
     try:
-        checked(_expect(dict, value), "map")
+        validate_free_form(_expect(dict, value), "map")
     except BlockError as error:
         raise MsgpackError(f"{_PREFIX}{error}") from None
     return value

@@ -52,7 +52,7 @@ class QuerySource(Record, frozen=True, kw_only=True):
     ip: str = ""
 
 
-NOWHERE = QuerySource()
+NO_SOURCE = QuerySource()
 
 
 class WriteOptions(Record, frozen=True, kw_only=True):
@@ -79,7 +79,7 @@ class DCSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     """Request for datacenter-wide lists, such as ``Catalog.ListNodes``."""
 
     node_meta_filters: dict[str, str] | None = None
-    source: QuerySource = NOWHERE
+    source: QuerySource = NO_SOURCE
 
 
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
@@ -105,7 +105,7 @@ class ServiceSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     tag_filter: bool = False
     connect: bool = False
     ingress: bool = False
-    source: QuerySource = NOWHERE
+    source: QuerySource = NO_SOURCE
     passing_only: bool = False
 
 
@@ -114,7 +114,7 @@ class ChecksInStateRequest(QueryOptions, frozen=True, kw_only=True):
 
     state: str = ""
     node_meta_filters: dict[str, str] | None = None
-    source: QuerySource = NOWHERE
+    source: QuerySource = NO_SOURCE
 
 
 class SessionSpecificRequest(QueryOptions, frozen=True, kw_only=True):
@@ -283,16 +283,16 @@ class Reply:
     """The result of an RPC call, with its query metadata.
 
     ``value`` depends on the method (see ``docs/design/calls.md``). For reads, ``cells``
-    are the watch cells of the data read. If ``keeps`` is true, the reply can be cached
-    until one of the cells fires.
+    are the watch cells of the data read. If ``cacheable`` is true, the reply can be
+    cached until one of the cells fires.
     """
 
     __slots__ = (
+        "cacheable",
         "cells",
         "consistency",
         "encoded",
         "index",
-        "keeps",
         "known_leader",
         "last_contact_ms",
         "value",
@@ -312,7 +312,7 @@ class Reply:
         self.value = value
         self.index = index
         self.cells = cells
-        self.keeps = cacheable
+        self.cacheable = cacheable
         self.known_leader = known_leader
         self.last_contact_ms = last_contact_ms
         self.consistency = consistency

@@ -80,7 +80,7 @@ class RaftTransferLeaderRequest(WriteOptions, frozen=True, kw_only=True):
     id: str = msgspec.field(name="ID", default="")
 
 
-class ReplicatedCopy(Record, frozen=True, kw_only=True):
+class ReplicatorStatus(Record, frozen=True, kw_only=True):
     """The replication status of one type of data from the primary datacenter.
 
     ``index`` is the primary's index up to which the data is replicated. ``since`` is
@@ -102,7 +102,9 @@ class ReplicationStatus(Record, frozen=True, kw_only=True):
     """Reply of ``Operator.ReplicationStatus``; ``copies`` is empty in the primary."""
 
     primary_datacenter: str = ""
-    copies: list[ReplicatedCopy] = msgspec.field(default_factory=list[ReplicatedCopy])
+    copies: list[ReplicatorStatus] = msgspec.field(
+        default_factory=list[ReplicatorStatus]
+    )
 
 
 class AutopilotConfig(Record, frozen=True, kw_only=True):

@@ -20,5 +20,5 @@ class PassthroughRequest(QueryOptions, frozen=True, kw_only=True):
 
 ACL_READS = frozenset(("ACL.GetPolicy",))
 ACL_WRITES = frozenset(("ACL.Bootstrap",))
-PASSED = ACL_READS | ACL_WRITES
+PASSTHROUGH_METHODS = ACL_READS | ACL_WRITES
 """All methods that use ``PassthroughRequest``."""

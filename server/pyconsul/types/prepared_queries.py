@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from pyconsul.types.messages import (
-    NOWHERE,
-    QueryOptions,
-    QuerySource,
-    WriteOptions,
-)
+from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, WriteOptions
 from pyconsul.types.records import CheckServiceNode, Record
 
 
@@ -87,8 +82,8 @@ class PreparedQueryExecuteRequest(QueryOptions, frozen=True, kw_only=True):
     query_id_or_name: str = msgspec.field(name="QueryIDOrName", default="")
     limit: int = 0
     connect: bool = False
-    source: QuerySource = NOWHERE
-    agent: QuerySource = NOWHERE
+    source: QuerySource = NO_SOURCE
+    agent: QuerySource = NO_SOURCE
 
 
 class PreparedQueryExecuteRemoteRequest(QueryOptions, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from pyconsul.types.config_entries import Field, Plain, complete
+from pyconsul.types.config_entries import Field, Plain, fill_zero_values
 
 MAX_DEPTH = 64
 """The maximum nesting depth of free-form values."""
@@ -69,7 +69,7 @@ _KINDS: dict[Any, type] = {"str": str, "int": int, "bool": bool}
 
 def complete_block(fields: tuple[Field, ...], given: Plain) -> Plain:
     """Return a block as Go writes it: all fields, sorted."""
-    return complete(fields, given)
+    return fill_zero_values(fields, given)
 
 
 def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
@@ -87,7 +87,7 @@ def reduce_block(fields: tuple[Field, ...], given: Any, where: str) -> Plain:
             if value:
                 reduced[field.name] = value
     for name in sorted(left):
-        value = checked(left[name], f"{where}.{name}")
+        value = validate_free_form(left[name], f"{where}.{name}")
         if value:
             reduced[name] = value
     return reduced
@@ -117,7 +117,7 @@ def _reduced(field: Field, value: Any, where: str) -> Any:
             ]
         return reduce_block(field.of, value, where)
     if field.of == "any":
-        return checked(_map(value, where), where)
+        return validate_free_form(_map(value, where), where)
     kind = _KINDS[field.of]
     for item in _list(value, where) if field.form == "list" else (value,):
         if type(item) is not kind:
@@ -141,7 +141,7 @@ def _list(value: Any, where: str) -> list[Any]:
     return cast("list[Any]", value)
 
 
-def checked(value: Any, where: str, depth: int = 0) -> Any:
+def validate_free_form(value: Any, where: str, depth: int = 0) -> Any:
     """Validate a free-form value and return it with sorted maps.
 
     Raises ``BlockError`` unless it has only JSON types: strings, numbers, booleans,
@@ -153,8 +153,11 @@ def checked(value: Any, where: str, depth: int = 0) -> Any:
     if depth > MAX_DEPTH:
         raise BlockError(f"{where}: exceeded max depth")
     if kind is list:
-        return [checked(item, where, depth + 1) for item in value]
+        return [validate_free_form(item, where, depth + 1) for item in value]
     if kind is not dict:
         raise BlockError(f"{where}: {kind.__name__} for a value")
     mapping = _map(value, where)
-    return {key: checked(mapping[key], where, depth + 1) for key in sorted(mapping)}
+    return {
+        key: validate_free_form(mapping[key], where, depth + 1)
+        for key in sorted(mapping)
+    }

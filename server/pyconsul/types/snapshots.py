@@ -1,7 +1,7 @@
 """The interface for saving and restoring snapshot archives.
 
 Archives are streamed, so they cannot use ``Caller.call``. The HTTP and RPC servers use
-``SnapshotPort`` instead.
+``SnapshotService`` instead.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class SavedSnapshot(Protocol):
         ...
 
 
-class SnapshotPort(Protocol):
+class SnapshotService(Protocol):
     """Saves and restores snapshot archives."""
 
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:

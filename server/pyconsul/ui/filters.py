@@ -24,7 +24,7 @@ def rank(state: str) -> int:
     return STATES.index(state) if state in STATES else 0
 
 
-def span(seconds: float) -> str:
+def format_span(seconds: float) -> str:
     """Format a duration in a single unit, such as ``12 min``."""
     for limit, unit, name in _STEPS:
         if seconds < limit:
@@ -38,7 +38,7 @@ def ago(then: float, now: float) -> Markup:
     return Markup('<time datetime="{}" title="{}">{}</time>').format(
         exact.strftime("%Y-%m-%dT%H:%M:%SZ"),
         exact.strftime("%Y-%m-%d %H:%M:%S UTC"),
-        span(now - then),
+        format_span(now - then),
     )
 
 
@@ -67,5 +67,5 @@ FILTERS: dict[str, Callable[..., Any]] = {
     "counted": counted,
     "ms": ms,
     "size": size,
-    "span": span,
+    "span": format_span,
 }

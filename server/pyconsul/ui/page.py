@@ -20,11 +20,11 @@ from pyconsul.types.messages import (
     WriteOptions,
 )
 from pyconsul.ui.forms import Form
+from pyconsul.ui.urls import escape_path, relative_root, segment
 from pyconsul.ui.urls import query as query_text
-from pyconsul.ui.urls import segment, tail, up
 
 T = TypeVar("T")
-PATIENCE_S = 1.0
+OPTIONAL_READ_TIMEOUT_S = 1.0
 
 W = TypeVar("W", bound=WriteOptions)
 
@@ -150,7 +150,7 @@ class PageRequest:
         The timeout is short because some calls take seconds to fail without a leader.
         """
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
                 return await self.read(method, kind, **fields)
         except (ConsulError, TimeoutError):
             return default
@@ -185,7 +185,7 @@ class PageRequest:
     @property
     def root(self) -> str:
         """The relative URL of the UI's root, where the static files are served."""
-        return up(self.path)
+        return relative_root(self.path)
 
     def link(self, *names: str, rest: str | None = None, **values: object) -> str:
         """Return a page's relative URL: ``link("services", name, state="critical")``.
@@ -195,7 +195,7 @@ class PageRequest:
         parts = [self.datacenter, *names]
         address = self.root + "/".join(segment(part) for part in parts)
         if rest is not None:
-            address += "/" + tail(rest)
+            address += "/" + escape_path(rest)
         return address + query_text(values) if values else address
 
     def here(self, **values: object) -> str:

@@ -1,8 +1,8 @@
 """A cache of rendered pages, shared by identical requests and refreshed on change.
 
 A cached page watches the data that it read. While a browser is long-polling, the page
-is rendered again at most once per ``GAP_S``, and the poll returns if the content
-differs.
+is rendered again at most once per ``MIN_RENDER_INTERVAL_S``, and the poll returns if
+the content differs.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from pyconsul.ui.page import Download, PageRequest, Redirect
 from pyconsul.ui.rendering import Rendered
 from pyconsul_client.limits import Limit
 
-GAP_S = 0.5
-HOLD_S = 50.0
+MIN_RENDER_INTERVAL_S = 0.5
+LONG_POLL_S = 50.0
 """Seconds until a long poll returns unchanged. Many proxies time out after a minute."""
 LINGER_S = 5.0
 """Seconds that a page stays cached after its last request."""
-AGE_S = 60.0
+REFRESH_S = 60.0
 """Seconds until a watched page is rendered again to update its relative times."""
 
-VIEWS = Limit(500, "ui_views")
+MAX_CACHED_PAGES = Limit(500, "ui_views")
 """UI pages that are cached and watched for changes; additional pages are polled
 instead.
 """
 
-Made = Rendered | Redirect | Download
-Make = Callable[[bool], Awaitable[tuple[PageRequest, Made]]]
+PageContent = Rendered | Redirect | Download
+Renderer = Callable[[bool], Awaitable[tuple[PageRequest, PageContent]]]
 """Reads data and renders a page. The argument selects reading from the leader."""
 
 
@@ -46,23 +46,23 @@ class PageCache:
     def __len__(self) -> int:
         return len(self._views)
 
-    async def show(self, key: object, caller: Caller, make: Make) -> Made:
+    async def show(self, key: object, caller: Caller, make: Renderer) -> PageContent:
         """Return the current content of a page, rendering it if necessary."""
         view = self._views.get(key)
         if view is None:
-            if VIEWS.is_full(len(self._views)):
+            if MAX_CACHED_PAGES.is_full(len(self._views)):
                 return (await make(False))[1]
             view = self._views[key] = CachedPage(caller, make, lambda: self._drop(key))
         return await view.current()
 
     async def wait(
-        self, key: object, caller: Caller, make: Make, index: str
-    ) -> Made | None:
+        self, key: object, caller: Caller, make: Renderer, index: str
+    ) -> PageContent | None:
         """Wait until a page's index differs from ``index``; return ``None`` on
         timeout.
         """
         view = self._views.get(key)
-        made = (view and view.made) or await self.show(key, caller, make)
+        made = (view and view.content) or await self.show(key, caller, make)
         if not isinstance(made, Rendered) or made.index != index:
             return made
         view = self._views.get(key)
@@ -71,12 +71,12 @@ class PageCache:
         await asyncio.sleep(LINGER_S)
         return None
 
-    def outdate(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate all pages after a write, so that the next request sees the
         write.
         """
         for view in self._views.values():
-            view.outdate()
+            view.invalidate()
 
     def _drop(self, key: object) -> None:
         self._views.pop(key, None)
@@ -85,12 +85,14 @@ class PageCache:
 class CachedPage:
     """One rendered page, shared by identical requests and invalidated on change."""
 
-    def __init__(self, caller: Caller, make: Make, drop: Callable[[], None]) -> None:
+    def __init__(
+        self, caller: Caller, make: Renderer, drop: Callable[[], None]
+    ) -> None:
         self._caller = caller
         self._make = make
         self._drop = drop
         self._loop = asyncio.get_running_loop()
-        self.made: Made | None = None
+        self.content: PageContent | None = None
         """The most recently rendered content."""
         self._is_fresh = False
         """Whether the data that the page read is known to be unchanged."""
@@ -102,17 +104,17 @@ class CachedPage:
         self._due = 0.0
         self._cells: list[Cell] = []
         self._calls: list[Future[Reply]] = []
-        self._waiters: set[Future[Made | None]] = set()
-        self._requests: set[Future[Made | None]] = set()
+        self._waiters: set[Future[PageContent | None]] = set()
+        self._requests: set[Future[PageContent | None]] = set()
 
     # -- requests
 
-    async def current(self) -> Made:
+    async def current(self) -> PageContent:
         """Return the page's current content, rendering it if it is stale."""
-        if self._is_fresh and self.made is not None:
+        if self._is_fresh and self.content is not None:
             self._schedule_eviction()
-            return self.made
-        future: Future[Made | None] = self._loop.create_future()
+            return self.content
+        future: Future[PageContent | None] = self._loop.create_future()
         self._requests.add(future)
         try:
             self._start()
@@ -123,16 +125,16 @@ class CachedPage:
         assert made is not None
         return made
 
-    async def next(self) -> Made | None:
-        """Wait for the page to change; return ``None`` after ``HOLD_S`` without a
+    async def next(self) -> PageContent | None:
+        """Wait for the page to change; return ``None`` after ``LONG_POLL_S`` without a
         change.
         """
-        future: Future[Made | None] = self._loop.create_future()
+        future: Future[PageContent | None] = self._loop.create_future()
         self._waiters.add(future)
-        timer = self._loop.call_later(HOLD_S, _resolve, future, None)
+        timer = self._loop.call_later(LONG_POLL_S, _resolve, future, None)
         if not self._is_fresh and not self._calls:
             self.fire()
-        self._schedule(AGE_S)
+        self._schedule(REFRESH_S)
         try:
             return await future
         finally:
@@ -140,7 +142,7 @@ class CachedPage:
             self._waiters.discard(future)
             self._schedule_eviction()
 
-    def outdate(self) -> None:
+    def invalidate(self) -> None:
         """Invalidate the page and make its next render read from the leader."""
         self._strict = True
         self.fire()
@@ -151,7 +153,9 @@ class CachedPage:
         """Mark the page as stale, and schedule a render if a browser is waiting."""
         self._is_fresh = False
         if self._waiters:
-            self._schedule(self._rendered_at + GAP_S - self._loop.time())
+            self._schedule(
+                self._rendered_at + MIN_RENDER_INTERVAL_S - self._loop.time()
+            )
 
     def _schedule(self, in_s: float) -> None:
         """Schedule a render within ``in_s`` seconds."""
@@ -187,7 +191,7 @@ class CachedPage:
             for future in (*self._requests, *self._waiters):
                 future.cancel()
             raise
-        old, self.made = self.made, made
+        old, self.content = self.content, made
         self._task = None
         self._watch(visit)
         for future in pending:
@@ -203,7 +207,7 @@ class CachedPage:
             # requests that arrived during the render might follow a write
             self._start()
         elif self._waiters:
-            self._schedule(AGE_S)
+            self._schedule(REFRESH_S)
 
     def _watch(self, visit: PageRequest) -> None:
         self._unwatch()
@@ -223,7 +227,7 @@ class CachedPage:
             wait = replace(
                 args,
                 min_query_index=reply.index,
-                max_query_time=int(AGE_S * 1e9),
+                max_query_time=int(REFRESH_S * 1e9),
                 allow_stale=True,
             )
             call = self._caller.call(method, wait)

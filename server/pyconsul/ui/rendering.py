@@ -19,13 +19,13 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from pyconsul.ui import pages as pages_package
 from pyconsul.ui.filters import FILTERS
 from pyconsul.ui.page import Page, PageRequest, TemplateResponse
-from pyconsul.ui.urls import named
+from pyconsul.ui.urls import unescape_segment
 
 HERE = Path(__file__).parent
 THREAD = ThreadPoolExecutor(1, "ui")
 """A single worker. More threads would only compete with the event loop for the GIL."""
 
-FORM_MARK = token_hex(16)
+CSRF_PLACEHOLDER = token_hex(16)
 """Placeholder in cached pages that is replaced by each user's CSRF token."""
 _INDEX_MARK = token_hex(16)
 _CONTENT_TYPES = {
@@ -42,7 +42,7 @@ class File:
     name: str
     kind: str
     data: bytes
-    packed: bytes
+    gzipped: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Rendered:
     status: int
     index: str
     body: bytes
-    packed: bytes
+    gzipped: bytes
     has_form: bool
 
 
@@ -125,7 +125,7 @@ class Library:
             "status": shown.status,
             "page_of": self._paths.__contains__,
             "live": page is not None and page.live and shown.status == 200,
-            "form_token": FORM_MARK,
+            "form_token": CSRF_PLACEHOLDER,
             "index": _INDEX_MARK,
             "now": time(),
         }
@@ -134,7 +134,7 @@ class Library:
         body = _BLANKS.sub(_keep_text, text).encode("utf-8", "replace")
         index = blake2b(body, digest_size=9).hexdigest()
         body = body.replace(_INDEX_MARK.encode(), index.encode())
-        has_form = FORM_MARK.encode() in body
+        has_form = CSRF_PLACEHOLDER.encode() in body
         packed = b"" if has_form else gzip.compress(body, 5, mtime=0)
         return Rendered(shown.status, index, body, packed, has_form)
 
@@ -159,7 +159,7 @@ def _match(pattern: list[str], parts: list[str]) -> tuple[str, ...] | None:
         pattern = pattern[:-1]
         if len(parts) < len(pattern):
             return None
-        rest = ("/".join(named(part) for part in parts[len(pattern) :]),)
+        rest = ("/".join(unescape_segment(part) for part in parts[len(pattern) :]),)
         parts = parts[: len(pattern)]
     if len(pattern) != len(parts):
         return None
@@ -168,7 +168,7 @@ def _match(pattern: list[str], parts: list[str]) -> tuple[str, ...] | None:
         if wanted == "{}":
             if not part:
                 return None
-            names.append(named(part))
+            names.append(unescape_segment(part))
         elif wanted != part:
             return None
     return (*names, *rest)

@@ -32,8 +32,8 @@ from pyconsul.ui.page import (
     Redirect,
     TemplateResponse,
 )
-from pyconsul.ui.page_cache import Made, PageCache
-from pyconsul.ui.rendering import FORM_MARK, THREAD, Library
+from pyconsul.ui.page_cache import PageCache, PageContent
+from pyconsul.ui.rendering import CSRF_PLACEHOLDER, THREAD, Library
 
 _POLICY = (
     b"Content-Security-Policy: default-src 'none'; style-src 'self'; img-src 'self'; "
@@ -66,7 +66,7 @@ class Site:
             kind = header_line("Content-Type", file.kind)
             if not accepts_gzip(request):
                 return Response(200, file.data, kind, _FILE_HEADERS)
-            return _mark_gzipped(Response(200, file.packed, kind, _FILE_HEADERS))
+            return _mark_gzipped(Response(200, file.gzipped, kind, _FILE_HEADERS))
         page, visit = self._resolve(request)
         if isinstance(visit, Redirect):
             return _redirect(request, visit)
@@ -103,7 +103,7 @@ class Site:
         try:
             _, made = await self._make(page, visit, True, act)
         finally:
-            self.views.outdate()
+            self.views.invalidate()
         if isinstance(made, Redirect):
             return _redirect(request, made)
         return _to_response(request, made, visit)
@@ -138,7 +138,7 @@ class Site:
         visit: PageRequest,
         strict: bool,
         view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
-    ) -> tuple[PageRequest, Made]:
+    ) -> tuple[PageRequest, PageContent]:
         """Run a page's view and render the result, or an error page if the view
         fails.
         """
@@ -179,7 +179,7 @@ def _error_page(
     )
 
 
-def _to_response(request: Request, made: Made, visit: PageRequest) -> Response:
+def _to_response(request: Request, made: PageContent, visit: PageRequest) -> Response:
     if isinstance(made, Redirect):
         return _redirect(request, made)
     if isinstance(made, Download):
@@ -191,19 +191,19 @@ def _to_response(request: Request, made: Made, visit: PageRequest) -> Response:
     if not made.has_form:
         if not accepts_gzip(request):
             return Response(made.status, made.body, HTML, headers)
-        return _mark_gzipped(Response(made.status, made.packed, HTML, headers))
+        return _mark_gzipped(Response(made.status, made.gzipped, HTML, headers))
     token = cookie(request, FORM)
     if not token:
         token = token_urlsafe(24)
         headers += set_cookie(request, FORM, token)
-    body = made.body.replace(FORM_MARK.encode(), quote(token).encode())
+    body = made.body.replace(CSRF_PLACEHOLDER.encode(), quote(token).encode())
     if not accepts_gzip(request):
         return Response(made.status, body, HTML, headers)
     return _mark_gzipped(Response(made.status, gzip.compress(body, 1), HTML, headers))
 
 
 def _mark_gzipped(response: Response) -> Response:
-    response.packed = True
+    response.gzipped = True
     return response
 
 

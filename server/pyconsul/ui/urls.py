@@ -14,7 +14,7 @@ _SAFE = "!$&'()*,;=:@-._~"
 
 
 def segment(name: str) -> str:
-    """Escape a name as a single path segment; ``named`` is the inverse."""
+    """Escape a name as a single path segment; ``unescape_segment`` is the inverse."""
     inner = "".join(
         char
         if char.isprintable() and char not in "%/"
@@ -26,12 +26,12 @@ def segment(name: str) -> str:
     return quote(inner, safe=_SAFE, errors="surrogateescape")
 
 
-def named(part: str) -> str:
+def unescape_segment(part: str) -> str:
     """Unescape a path segment that ``segment`` produced."""
     return "" if part == "%" else unquote(part, errors="surrogateescape")
 
 
-def tail(name: str) -> str:
+def escape_path(name: str) -> str:
     """Escape a name such as a key, keeping its slashes as path separators."""
     first, *rest = name.split("/")
     parts = [segment(first) if first or rest else ""]
@@ -41,7 +41,7 @@ def tail(name: str) -> str:
     return "/".join(parts)
 
 
-def up(path: str) -> str:
+def relative_root(path: str) -> str:
     """Return the relative URL of the UI's root from a page's path."""
     return "../" * path.count("/") or "./"
 

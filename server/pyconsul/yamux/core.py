@@ -231,7 +231,7 @@ class Session:
         settings = self.settings
         if self._ping_sent is not None:
             more_s = settings.keepalive_round_trips * self.round_trip_s
-            if self.unheard_s(now) >= settings.keepalive_timeout_s + more_s:
+            if self.ping_silence_s(now) >= settings.keepalive_timeout_s + more_s:
                 self._fail("keepalive timeout", events)
                 return events
         elif now - self._last_ping >= settings.keepalive_s:
@@ -264,11 +264,11 @@ class Session:
         self._out.append(frame(PING, SYN, 0, self._ping_value))
 
     @property
-    def heard_at(self) -> float:
+    def last_received_at(self) -> float:
         """The time at which bytes were last received from the peer."""
         return self._last_received
 
-    def unheard_s(self, now: float) -> float:
+    def ping_silence_s(self, now: float) -> float:
         """Return the seconds of silence since the outstanding ping, or 0."""
         if self._ping_sent is None:
             return 0.0

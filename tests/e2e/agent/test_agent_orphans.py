@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_client.tool.reaper import Orphans
+from pyconsul_client.tool.reaper import OrphanReaper
 
 NAMESPACES = ["unshare", "--user", "--map-root-user", "--pid", "--net", "--fork"]
 
@@ -35,14 +35,14 @@ def state(pid: int) -> str:
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="no /proc")
 def test_the_second_look_lets_go_of_those_that_ended() -> None:
-    orphans = Orphans(os.getpid())
+    orphans = OrphanReaper(os.getpid())
     pid = os.posix_spawn("/bin/sh", ["sh", "-c", ":"], {})
     until(lambda: state(pid) == "Z", pid)
-    assert pid not in orphans.look()
+    assert pid not in orphans.reap()
     assert state(pid) == "Z"
-    assert pid in orphans.look()
+    assert pid in orphans.reap()
     assert state(pid) == ""
-    assert pid not in orphans.look()
+    assert pid not in orphans.reap()
 
 
 def test_others_and_those_that_run_are_left_alone(tmp_path: Path) -> None:
@@ -53,8 +53,8 @@ def test_others_and_those_that_run_are_left_alone(tmp_path: Path) -> None:
     ):
         (tmp_path / str(pid)).mkdir()
         (tmp_path / str(pid) / "stat").write_text(text)
-    orphans = Orphans(7, tmp_path)
-    assert orphans.look() == orphans.look() == []
+    orphans = OrphanReaper(7, tmp_path)
+    assert orphans.reap() == orphans.reap() == []
 
 
 def usable() -> bool:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from pyconsul.cli.commands.tls.certificates import make_authority
+from pyconsul.cli.commands.tls.certificates import create_ca
 
 ROOT = str(uuid.uuid4())
 GOSSIP = base64.b64encode(b"gossip-key-in-32-bytes-exactly!!").decode()
@@ -181,7 +181,7 @@ def used(agent: Any, folder: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def test_no_secret_comes_out(tmp_path: Path, agents: Callable[..., Any]) -> None:
-    authority = make_authority("consul", 1)
+    authority = create_ca("consul", 1)
     (tmp_path / "ca.pem").write_bytes(authority.certificate)
     given = settings(tmp_path, authority.key)
     tls = {"cert_file": str(tmp_path / "ca.pem"), "key_file": str(tmp_path / "key.pem")}

@@ -3,8 +3,15 @@ from __future__ import annotations
 from random import Random
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.explanations import remedy, written
-from pyconsul.acl.rules import INTENTION, NAMED, SINGLE, Level, Rule, parse
+from pyconsul.acl.explanations import format_rule, suggest_rule
+from pyconsul.acl.rules import (
+    INTENTION,
+    NAMED_RESOURCES,
+    UNNAMED_RESOURCES,
+    Level,
+    Rule,
+    parse,
+)
 
 
 def test_what_is_said_to_help_does() -> None:
@@ -19,15 +26,15 @@ def test_what_is_said_to_help_does() -> None:
         for _ in range(random.randrange(6)):
             kind = random.choice([resource, "service", "operator"])
             level = random.choice([Level.DENY, Level.READ, Level.WRITE])
-            alone = kind in SINGLE
+            alone = kind in UNNAMED_RESOURCES
             name = "" if alone else random.choice(names)
             rules.append(Rule(kind, name, level, not alone and random.random() < 0.5))
-        asked = "" if resource in SINGLE else random.choice(names)
+        asked = "" if resource in UNNAMED_RESOURCES else random.choice(names)
         who = Authorizer(rules, default_allow=random.random() < 0.3)
         level = random.choice([Level.READ, Level.WRITE])
         if who.decide(resource, asked).level >= level:
             continue
-        text, replaces = remedy(who, resource, asked, level)
+        text, replaces = suggest_rule(who, resource, asked, level)
         if replaces:
             decided = who.decide(resource, asked).rule
             rules = [rule for rule in rules if rule != decided]
@@ -40,11 +47,11 @@ def test_what_is_said_to_help_does() -> None:
 
 
 def test_rules_are_written_as_they_are_read() -> None:
-    for kind in NAMED:
+    for kind in NAMED_RESOURCES:
         for prefix in (False, True):
             rule = Rule(kind, 'a"b', Level.READ, prefix)
-            assert parse(written(rule)) == (rule,)
-    for kind in SINGLE:
-        assert parse(written(Rule(kind, "", Level.WRITE))) == (
+            assert parse(format_rule(rule)) == (rule,)
+    for kind in UNNAMED_RESOURCES:
+        assert parse(format_rule(Rule(kind, "", Level.WRITE))) == (
             Rule(kind, "", Level.WRITE),
         )

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from pyconsul.acl import jwts
-from pyconsul.acl.bindings import bound_name, selector
+from pyconsul.acl.bindings import bound_name, compile_selector
 from pyconsul.types.errors import ConsulError
 
 NOW = 1_800_000_000
@@ -150,13 +150,13 @@ WHO: Any = {"value": {"who": "Web", "n": "a b"}, "list": {"groups": ["dev"]}}
     ],
 )
 def test_selectors(text: str, selects: bool):
-    assert selector(text, "jwt")(WHO) is selects
+    assert compile_selector(text, "jwt")(WHO) is selects
 
 
 @pytest.mark.parametrize("text", ["who == x", "value.who ==", "value.who is empty"])
 def test_a_selector_of_something_else_is_refused(text: str):
     with pytest.raises(ConsulError):
-        selector(text, "jwt")
+        compile_selector(text, "jwt")
 
 
 def test_names_may_have_texts_of_who_has_logged_in():

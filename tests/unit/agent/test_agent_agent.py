@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from pyconsul.agent.api.agent import Agent
 from pyconsul.agent.api.events import EventLog, is_for, validate_event
 from pyconsul.agent.local.anti_entropy import AntiEntropy
-from pyconsul.agent.local.from_files import refuse_definitions
+from pyconsul.agent.local.from_files import validate_definitions
 from pyconsul.config.definitions import (
     CheckDefinition,
     ConnectDefinition,
     ServiceDefinition,
-    dns_problem,
+    dns_name_error,
 )
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.durations import MINUTE, SECOND
@@ -83,8 +83,8 @@ def test_names_that_dns_cannot_ask_for_are_warned_of_once(
         asyncio.run(run())
     said = [(r.levelname, r.args) for r in caplog.records if "via DNS" in r.message]
     assert said == [
-        ("WARNING", (dns_problem("a b"), "büro")),
-        ("DEBUG", (dns_problem("x" * 64), "x" * 64)),
+        ("WARNING", (dns_name_error("a b"), "büro")),
+        ("DEBUG", (dns_name_error("x" * 64), "x" * 64)),
     ]
 
 
@@ -301,7 +301,7 @@ def test_a_wrong_check_in_a_file_names_itself() -> None:
 )
 def test_checks_of_files_are_looked_at(definition: CheckDefinition, text: str) -> None:
     with pytest.raises(StartError) as caught:
-        refuse_definitions(with_changes(CONFIG, checks=(definition,)))
+        validate_definitions(with_changes(CONFIG, checks=(definition,)))
     assert str(caught.value) == text
 
 

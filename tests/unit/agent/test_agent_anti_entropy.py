@@ -181,7 +181,7 @@ async def test_a_deleted_token_leaves_no_service_behind() -> None:
         error = PermissionDeniedError("ACL not found") if token == "deleted" else None
         assert await it.servers.answer(error) == "Catalog.Deregister a"
     assert await push
-    assert not it.state.waits(None)
+    assert not it.state.needs_sync(None)
     assert it.state.next_step() is None
 
 
@@ -200,7 +200,9 @@ async def test_without_a_leader_nothing_more_is_tried() -> None:
 async def test_a_comparison_is_made_while_no_call_is_under_way() -> None:
     it = Pushing("a", "b")
     push = await it.begin()
-    compared = asyncio.ensure_future(it.pusher.alone(it.state.comparing(None, [], [])))
+    compared = asyncio.ensure_future(
+        it.pusher.run_exclusive(it.state.comparing(None, [], []))
+    )
     await turns()
     await it.servers.answer()
     assert not compared.done()
@@ -271,7 +273,7 @@ async def test_a_comparison_that_is_given_up_holds_nobody_up() -> None:
     it = Pushing("a")
     push = await it.begin()
     waiting = [
-        asyncio.ensure_future(it.pusher.alone(it.state.comparing(None, [], [])))
+        asyncio.ensure_future(it.pusher.run_exclusive(it.state.comparing(None, [], [])))
         for _ in range(2)
     ]
     await turns()

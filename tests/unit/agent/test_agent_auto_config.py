@@ -22,7 +22,7 @@ from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.model import AgentConfig
-from pyconsul.mesh.certificates import facts_of
+from pyconsul.mesh.certificates import certificate_info
 from pyconsul.net.rpc.insecure_client import call_without_certificate
 from pyconsul.testing import run_agent
 from pyconsul.types.auto_config import AutoConfigRequest
@@ -86,7 +86,7 @@ def test_it_gets_settings_token_and_certificate(tmp_path: Path) -> None:
             secret = config.acl_tokens["agent"]
             await AutoEncryptClient(config, tls, lambda: secret, tuple).first()
             assert tls.given.certificate is not None
-            assert facts_of(tls.given.certificate.certificate)
+            assert certificate_info(tls.given.certificate.certificate)
             return config
 
         config = asyncio.run(asyncio.wait_for(act(), 30))

@@ -10,10 +10,15 @@ from random import Random
 
 import pytest
 
-from pyconsul.agent.checks.alias import judge
+from pyconsul.agent.checks.alias import alias_status
 from pyconsul.agent.checks.dial import split_address
 from pyconsul.agent.checks.http import HttpProbe
-from pyconsul.agent.checks.runner import Gate, OverdueError, Probe, TimedRunner
+from pyconsul.agent.checks.runner import (
+    CommandTimeoutError,
+    Probe,
+    ProbeLimiter,
+    TimedRunner,
+)
 from pyconsul.agent.checks.script import ScriptProbe
 from pyconsul.agent.checks.status import Thresholds
 from pyconsul.agent.checks.tcp import TcpProbe
@@ -42,22 +47,22 @@ async def listening(serve: Serve) -> AsyncGenerator[int]:
 
 
 def test_the_first_result_counts_at_once() -> None:
-    assert Thresholds(success_before_passing=3).take("passing") == "passing"
-    assert Thresholds(failures_before_critical=3).take("critical") == "critical"
+    assert Thresholds(success_before_passing=3).record("passing") == "passing"
+    assert Thresholds(failures_before_critical=3).record("critical") == "critical"
 
 
 def test_results_count_once_enough_agree() -> None:
     rule = Thresholds(success_before_passing=2, failures_before_critical=3)
-    assert rule.take("passing") == "passing"
-    assert [rule.take("critical") for _ in range(3)] == [None, None, "critical"]
-    assert [rule.take("passing") for _ in range(2)] == [None, "passing"]
+    assert rule.record("passing") == "passing"
+    assert [rule.record("critical") for _ in range(3)] == [None, None, "critical"]
+    assert [rule.record("passing") for _ in range(2)] == [None, "passing"]
 
 
 def test_a_warning_is_a_success() -> None:
     rule = Thresholds(success_before_passing=2, failures_before_critical=2)
-    rule.take("critical")
-    assert [rule.take("warning") for _ in range(2)] == [None, "warning"]
-    assert [rule.take(one) for one in ("critical", "warning", "critical")] == [
+    rule.record("critical")
+    assert [rule.record("warning") for _ in range(2)] == [None, "warning"]
+    assert [rule.record(one) for one in ("critical", "warning", "critical")] == [
         None,
         None,
         None,
@@ -66,15 +71,15 @@ def test_a_warning_is_a_success() -> None:
 
 def test_a_warning_comes_before_critical() -> None:
     rule = Thresholds(failures_before_warning=1, failures_before_critical=3)
-    rule.take("passing")
-    shown = [rule.take("critical") for _ in range(3)]
+    rule.record("passing")
+    shown = [rule.record("critical") for _ in range(3)]
     assert shown == ["warning", "warning", "critical"]
 
 
 def test_without_thresholds_every_result_counts() -> None:
     rule = Thresholds()
     given = ["critical", "passing", "warning", "passing"]
-    assert [rule.take(status) for status in given] == given
+    assert [rule.record(status) for status in given] == given
 
 
 def test_expired_text_quotes_the_last_output() -> None:
@@ -135,7 +140,7 @@ def check(name: str, status: str, service: str = "") -> HealthCheck:
 def test_an_alias_is_as_healthy_as_its_target(
     checks: list[HealthCheck], service: str, expected: tuple[str, str]
 ) -> None:
-    assert judge(checks, service, "me") == expected
+    assert alias_status(checks, service, "me") == expected
 
 
 async def _answer(writer: asyncio.StreamWriter, head: bytes, body: bytes) -> None:
@@ -244,7 +249,9 @@ def test_script_statuses(code: int, status: str) -> None:
 
 def test_scripts_that_hang_are_killed() -> None:
     probe = ScriptProbe([sys.executable, "-c", "import time; time.sleep(60)"], 0.2, 9)
-    with pytest.raises(OverdueError, match=r"^Timed out \(200ms\) running check$"):
+    with pytest.raises(
+        CommandTimeoutError, match=r"^Timed out \(200ms\) running check$"
+    ):
         asyncio.run(probe.run())
 
 
@@ -258,7 +265,7 @@ def test_a_script_that_does_not_exist_is_critical() -> None:
             1.0,
             Thresholds(),
             lambda status, output: results.append((status, output)),
-            Gate(),
+            ProbeLimiter(),
             Random(1),
         )
         status, output, _ = await runner.probe()
@@ -280,7 +287,13 @@ class _Slow(Probe):
 def test_a_probe_that_takes_too_long_is_critical() -> None:
     async def run() -> tuple[str, str, bool]:
         runner = TimedRunner(
-            "s", _Slow(), 1.0, Thresholds(), lambda _, __: None, Gate(), Random(1)
+            "s",
+            _Slow(),
+            1.0,
+            Thresholds(),
+            lambda _, __: None,
+            ProbeLimiter(),
+            Random(1),
         )
         return await runner.probe()
 
@@ -306,7 +319,7 @@ def test_a_runner_repeats_until_it_is_stopped() -> None:
                 enough.set()
 
         runner = TimedRunner(
-            "s", Quick(), 0.001, Thresholds(), notify, Gate(), Random(1)
+            "s", Quick(), 0.001, Thresholds(), notify, ProbeLimiter(), Random(1)
         )
         runner.start()
         await enough.wait()

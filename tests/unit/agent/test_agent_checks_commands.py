@@ -9,8 +9,13 @@ from random import Random
 
 import pytest
 
-from pyconsul.agent.checks.os_service import OsServiceProbe, judge
-from pyconsul.agent.checks.runner import Gate, OverdueError, Probe, TimedRunner
+from pyconsul.agent.checks.os_service import OsServiceProbe, unit_status
+from pyconsul.agent.checks.runner import (
+    CommandTimeoutError,
+    Probe,
+    ProbeLimiter,
+    TimedRunner,
+)
 from pyconsul.agent.checks.script import ScriptProbe
 from pyconsul.agent.checks.status import Thresholds
 
@@ -60,7 +65,7 @@ def test_a_timeout_kills_the_whole_group_and_shows_the_output(tmp_path: Path) ->
     path = script(tmp_path, f"echo hi; sleep 60 & echo $! > {pid_file}; wait")
 
     async def run() -> None:
-        with pytest.raises(OverdueError) as raised:
+        with pytest.raises(CommandTimeoutError) as raised:
             await ScriptProbe([path], 2.5, 100).run()
         assert str(raised.value) == "Timed out (2.5s) running check\n\nhi\n"
         assert await eventually_gone(int(pid_file.read_text()))
@@ -74,7 +79,9 @@ def test_stopping_a_check_kills_its_script(tmp_path: Path) -> None:
 
     async def run() -> None:
         probe = ScriptProbe([path], 60, 100)
-        runner = TimedRunner("s", probe, 0.001, Thresholds(), ignore, Gate(), Random(1))
+        runner = TimedRunner(
+            "s", probe, 0.001, Thresholds(), ignore, ProbeLimiter(), Random(1)
+        )
         runner.start()
         for _ in range(6000):
             if pid_file.exists() and pid_file.read_text().strip():
@@ -100,7 +107,7 @@ def test_a_flood_is_read_in_bounds_and_the_loop_stays_free() -> None:
                 ticks += 1
 
         ticker = asyncio.ensure_future(tick())
-        with pytest.raises(OverdueError) as raised:
+        with pytest.raises(CommandTimeoutError) as raised:
             await probe.run()
         ticker.cancel()
         text = str(raised.value)
@@ -145,7 +152,7 @@ def test_a_timeout_goes_round_the_thresholds(tmp_path: Path) -> None:
             1.0,
             Thresholds(failures_before_critical=5),
             lambda status, output: seen.append((status, output)),
-            Gate(),
+            ProbeLimiter(),
             Random(1),
         )
         runner.report("passing", "")
@@ -177,7 +184,7 @@ def test_only_so_many_commands_run_at_once() -> None:
                     ended.set()
                 return "passing", ""
 
-        gate = Gate(commands=3)
+        gate = ProbeLimiter(commands=3)
         runners = [
             TimedRunner(str(at), Busy(), 0.001, Thresholds(), ignore, gate, Random(at))
             for at in range(20)
@@ -195,7 +202,7 @@ def test_only_so_many_commands_run_at_once() -> None:
 def test_states_of_a_unit() -> None:
     def shown(load: str, active: str, sub: str) -> tuple[str, str]:
         text = f"LoadState={load}\nActiveState={active}\nSubState={sub}\n"
-        return judge("web", text)
+        return unit_status("web", text)
 
     assert shown("loaded", "active", "running") == (
         "passing",

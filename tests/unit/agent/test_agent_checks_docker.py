@@ -12,12 +12,8 @@ from pathlib import Path
 import pytest
 
 from pyconsul.agent.checks.docker import DockerProbe
-from pyconsul.agent.checks.runner import OverdueError
-from pyconsul.cli.commands.tls.certificates import (
-    make_authority,
-    make_certificate,
-    read_authority,
-)
+from pyconsul.agent.checks.runner import CommandTimeoutError
+from pyconsul.cli.commands.tls.certificates import create_ca, issue_certificate, load_ca
 
 
 class Daemon:
@@ -110,7 +106,7 @@ def test_an_exit_code_that_is_not_known_yet_is_asked_for_again(tmp_path: Path) -
             assert (await DockerProbe("c", ["a"], 5, 8, host).run())[0] == "warning"
             assert daemon.seen[2:] == ["GET /exec/exec1/json HTTP/1.1"] * 3
             daemon.unknown = 1_000_000
-            with pytest.raises(OverdueError):
+            with pytest.raises(CommandTimeoutError):
                 await DockerProbe("c", ["a"], 0.2, 8, host).run()
 
     asyncio.run(run())
@@ -159,7 +155,7 @@ def test_a_command_that_hangs_is_given_up(tmp_path: Path) -> None:
         daemon = Daemon()
         daemon.hangs = True
         async with running(daemon, tmp_path) as host:
-            with pytest.raises(OverdueError, match=r"Timed out \(50ms\)"):
+            with pytest.raises(CommandTimeoutError, match=r"Timed out \(50ms\)"):
                 await DockerProbe("c", ["a"], 0.05, 8, host).run()
 
     asyncio.run(run())
@@ -175,13 +171,13 @@ def test_without_a_daemon_the_check_says_so(tmp_path: Path) -> None:
 
 def authority_files(folder: Path) -> ssl.SSLContext:
     """Write what a Docker client has; return what the daemon shows."""
-    made = make_authority("docker", 1)
-    authority = read_authority(made.certificate, made.key)
+    made = create_ca("docker", 1)
+    authority = load_ca(made.certificate, made.key)
     (folder / "ca.pem").write_bytes(made.certificate)
-    own = make_certificate(authority, "client", "dc1", "docker", 1)
+    own = issue_certificate(authority, "client", "dc1", "docker", 1)
     (folder / "cert.pem").write_bytes(own.certificate)
     (folder / "key.pem").write_bytes(own.key)
-    shown = make_certificate(
+    shown = issue_certificate(
         authority, "server", "dc1", "docker", 1, addresses=["127.0.0.1"]
     )
     (folder / "server.pem").write_bytes(shown.certificate + shown.key)

@@ -12,7 +12,7 @@ from local_fakes import local_state
 
 from pyconsul.agent.checks.alias import LocalAlias, RemoteAlias, retry_after
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
-from pyconsul.agent.checks.runner import Gate, TimedRunner
+from pyconsul.agent.checks.runner import ProbeLimiter, TimedRunner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.config.model import AgentConfig
@@ -48,7 +48,7 @@ class Servers:
 
 def factory(caller: Any = None, output_max: int = 100) -> RunnerFactory:
     local = local_state(node_id="", address="127.0.0.1")
-    return RunnerFactory(local, caller, Random(1), Gate(), output_max)
+    return RunnerFactory(local, caller, Random(1), ProbeLimiter(), output_max)
 
 
 @pytest.mark.parametrize(
@@ -103,10 +103,10 @@ def test_times_below_the_minimum_are_said(caplog: pytest.LogCaptureFixture) -> N
 def test_a_thousand_checks_start_spread_out() -> None:
     class Loop:
         def __init__(self) -> None:
-            self.delays: list[float] = []
+            self.is_delayed: list[float] = []
 
         def call_later(self, delay: float, _: Any) -> None:
-            self.delays.append(delay)
+            self.is_delayed.append(delay)
 
     loop = Loop()
     made = factory()
@@ -117,7 +117,7 @@ def test_a_thousand_checks_start_spread_out() -> None:
             runner = made.make(f"c{at}", definition, ignore)
             assert isinstance(runner, TimedRunner)
             runner.start()
-    seconds = [int(delay) for delay in loop.delays]
+    seconds = [int(delay) for delay in loop.is_delayed]
     counts = [seconds.count(second) for second in range(10)]
     assert sum(counts) == 1000
     assert min(counts) > 60

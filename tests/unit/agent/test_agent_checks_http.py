@@ -20,7 +20,7 @@ from cryptography.x509.oid import NameOID
 from pyconsul.agent.checks.dial import ClientTls
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.http_client import MAX_HEAD, request_bytes
-from pyconsul.agent.checks.runner import Gate, Probe, TimedRunner
+from pyconsul.agent.checks.runner import Probe, ProbeLimiter, TimedRunner
 from pyconsul.agent.checks.status import Thresholds
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
 
@@ -84,7 +84,7 @@ async def serving(
 async def once(probe: Probe) -> tuple[str, str]:
     """Return what a runner makes of one probe."""
     runner = TimedRunner(
-        "c", probe, 1.0, Thresholds(), lambda _, __: None, Gate(), Random(1)
+        "c", probe, 1.0, Thresholds(), lambda _, __: None, ProbeLimiter(), Random(1)
     )
     status, output, _ = await runner.probe()
     return status, output

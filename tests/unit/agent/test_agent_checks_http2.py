@@ -17,7 +17,7 @@ from pyconsul.agent.checks.http2 import (
     PingProbe,
     rpc_error,
 )
-from pyconsul.agent.checks.runner import Gate, Probe, TimedRunner
+from pyconsul.agent.checks.runner import Probe, ProbeLimiter, TimedRunner
 from pyconsul.agent.checks.status import Thresholds
 
 SERVING = b"\x00\x00\x00\x00\x02\x08\x01"
@@ -74,7 +74,7 @@ async def answering(answer: Answer, kind: type[Server] = Server) -> AsyncGenerat
 async def once(probe: Probe) -> tuple[str, str]:
     """Return what a runner makes of one probe."""
     runner = TimedRunner(
-        "c", probe, 1.0, Thresholds(), lambda _, __: None, Gate(), Random(1)
+        "c", probe, 1.0, Thresholds(), lambda _, __: None, ProbeLimiter(), Random(1)
     )
     status, output, _ = await runner.probe()
     return status, output

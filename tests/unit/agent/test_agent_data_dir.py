@@ -15,8 +15,8 @@ from pyconsul.types.errors import StartError
 def test_the_second_waits_for_the_first(tmp_path):
     async def main():
         first, second = contextlib.AsyncExitStack(), contextlib.AsyncExitStack()
-        await data_dir.hold(str(tmp_path), first)
-        waiting = asyncio.ensure_future(data_dir.hold(str(tmp_path), second))
+        await data_dir.lock_data_dir(str(tmp_path), first)
+        waiting = asyncio.ensure_future(data_dir.lock_data_dir(str(tmp_path), second))
         await asyncio.sleep(0.05)
         assert not waiting.done()
         await first.aclose()
@@ -27,14 +27,14 @@ def test_the_second_waits_for_the_first(tmp_path):
 
 
 def test_a_held_one_is_refused_with_its_holder(tmp_path, monkeypatch):
-    monkeypatch.setattr(data_dir, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(data_dir, "LOCK_WAIT_S", 0.0)
 
     async def main():
         async with contextlib.AsyncExitStack() as first:
-            await data_dir.hold(str(tmp_path), first)
+            await data_dir.lock_data_dir(str(tmp_path), first)
             async with contextlib.AsyncExitStack() as second:
                 with pytest.raises(StartError, match=f"process {os.getpid()}"):
-                    await data_dir.hold(str(tmp_path), second)
+                    await data_dir.lock_data_dir(str(tmp_path), second)
 
     asyncio.run(main())
 
@@ -44,7 +44,7 @@ def test_what_a_dead_process_left_holds_nothing(tmp_path):
 
     async def main():
         async with contextlib.AsyncExitStack() as closing:
-            await data_dir.hold(str(tmp_path), closing)
+            await data_dir.lock_data_dir(str(tmp_path), closing)
             assert (tmp_path / data_dir.FILE).read_text() == f"{os.getpid()}\n"
 
     asyncio.run(main())

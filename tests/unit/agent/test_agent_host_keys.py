@@ -68,7 +68,9 @@ def test_the_machine_has_gauges_on_request(tmp_path: Path) -> None:
     gauges(metrics)
     (tmp_path / "stat").write_text("cpu0 40 0 10 120 30 0 0 0 4 0\nintr 1\n")
     gauges(metrics)
-    found = {(name, labels): value for (name, labels), value in metrics.look(1).gauges}
+    found = {
+        (name, labels): value for (name, labels), value in metrics.snapshot(1).gauges
+    }
     assert found["consul.host.memory.used", ()] == 750
     assert found["consul.host.memory.used_percent", ()] == 75.0
     cpu = (("cpu", "cpu0"),)

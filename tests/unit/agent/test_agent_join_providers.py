@@ -18,7 +18,7 @@ from pyconsul.agent.cluster import pools
 from pyconsul.agent.join_providers import DiscoverError, discover, parse_settings
 from pyconsul.agent.join_providers import aws as join_aws
 from pyconsul.agent.join_providers.aws import own_region
-from pyconsul.agent.secrets import hide_words
+from pyconsul.agent.secrets import redact_join_entry
 
 
 def found(text: str) -> list[str]:
@@ -54,14 +54,17 @@ def test_unknown_providers_are_named() -> None:
 
 def test_secrets_are_not_shown() -> None:
     text = "provider=aws tag_key=k access_key_id=AK secret_access_key=SK"
-    assert hide_words(text) == (
+    assert redact_join_entry(text) == (
         "provider=aws tag_key=k access_key_id=hidden secret_access_key=hidden"
     )
     quoted = 'provider=aws secret_access_key="S \\" K" tag_value=a\\ b token=S\\ K x="y'
-    assert hide_words(quoted) == (
+    assert redact_join_entry(quoted) == (
         'provider=aws secret_access_key=hidden tag_value=a\\ b token=hidden x="y'
     )
-    assert hide_words('provider=x password = "open K') == "provider=x password=hidden"
+    assert (
+        redact_join_entry('provider=x password = "open K')
+        == "provider=x password=hidden"
+    )
 
 
 def test_a_file_is_read_at_every_attempt(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul_client.limits import Limit
-from pyconsul_client.tool.prometheus import flat, number
+from pyconsul_client.tool.prometheus import number, sanitize_name
 
 
 class Clock:
@@ -58,13 +58,13 @@ def test_only_gauges_have_the_host_name() -> None:
     metrics.gauge("raft.term", 3)
     metrics.counter("raft.apply").add(2)
     metrics.samples("kvs.apply").add(1.5)
-    view = json_view(metrics.look(100))
+    view = json_view(metrics.snapshot(100))
     assert list(shown(view, "Gauges")) == ["consul.machine.raft.term"]
     assert list(shown(view, "Counters")) == ["consul.raft.apply"]
     assert list(shown(view, "Samples")) == ["consul.kvs.apply"]
     bare = Metrics("")
     bare.gauge("raft.term", 3)
-    assert list(shown(json_view(bare.look(1)), "Gauges")) == ["raft.term"]
+    assert list(shown(json_view(bare.snapshot(1)), "Gauges")) == ["raft.term"]
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_an_interval_sums_up_its_measurements() -> None:
         "Stddev": pytest.approx(math.sqrt(7)),
         "Labels": {"kind": "x"},
     }
-    assert json_view(metrics.look(100_000_001))["Samples"] == []
+    assert json_view(metrics.snapshot(100_000_001))["Samples"] == []
 
 
 def test_the_longest_prefix_decides() -> None:
@@ -121,11 +121,11 @@ def test_filters_hold_for_gauges_whatever_the_host_name() -> None:
     metrics.counter("raft.apply").add()
     kept = metrics.counter("serf.events")
     kept.add()
-    view = json_view(metrics.look(1))
+    view = json_view(metrics.snapshot(1))
     assert view["Gauges"] == []
     assert list(shown(view, "Counters")) == ["consul.serf.events"]
     metrics.set_filter(Filter(blocked=["consul.serf"]))
-    view = json_view(metrics.look(1))
+    view = json_view(metrics.snapshot(1))
     assert list(shown(view, "Counters")) == ["consul.raft.apply"]
 
 
@@ -188,7 +188,7 @@ def test_the_last_complete_interval_is_shown() -> None:
 def test_how_much_of_a_limit_is_used_is_json() -> None:
     metrics = Metrics("consul", "")
     limit(metrics, "of_a_test", 3, Limit(5, "of_another_test"))
-    gauges = shown(json.loads(encode(json_view(metrics.look(100)))), "Gauges")
+    gauges = shown(json.loads(encode(json_view(metrics.snapshot(100)))), "Gauges")
     assert gauges["consul.limits.max"]["Value"] == 5
 
 
@@ -276,7 +276,7 @@ def test_numbers_and_names() -> None:
     assert number(123456789.0) == "123456789"
     assert number(0.25) == "0.25"
     assert number(math.inf) == "+Inf"
-    assert flat("consul.my-host.é") == "consul_my_host__"
+    assert sanitize_name("consul.my-host.é") == "consul_my_host__"
 
 
 class Written:
@@ -345,7 +345,7 @@ def test_calls_are_counted_and_writes_timed() -> None:
         await asyncio.sleep(0)
         with pytest.raises(ConsulError):
             caller.call("Txn.Apply", None)
-        return json_view(metrics.look(1))
+        return json_view(metrics.snapshot(1))
 
     view = asyncio.run(run())
     counters = shown(view, "Counters")
@@ -366,7 +366,7 @@ def test_requests_are_told_apart_by_route_not_by_key() -> None:
         request = Request(None, "GET", f"/v1/kv/{key}", NO_QUERY, {}, "")  # pyright: ignore[reportArgumentType]
         request.route, request.argument = found[0], key
         times(request, 1.5)
-    (sample,) = json_view(metrics.look(1))["Samples"]
+    (sample,) = json_view(metrics.snapshot(1))["Samples"]
     assert sample["Name"] == "consul.api.http"
     assert sample["Labels"] == {"method": "GET", "path": "v1_kv_"}
     assert (sample["Count"], sample["Sum"]) == (2, 1000.0)

@@ -24,7 +24,7 @@ def filled() -> Metrics:
 
 
 def test_statsd_lines() -> None:
-    assert list(lines(filled().look(1), statsd_line)) == [
+    assert list(lines(filled().snapshot(1), statsd_line)) == [
         "consul.my_host_1.serf.members.lan:3|g",
         "consul.raft.apply:5|c",
         "consul.kvs.apply:0.5|ms",
@@ -32,7 +32,7 @@ def test_statsd_lines() -> None:
 
 
 def test_dogstatsd_lines_have_tags() -> None:
-    assert list(lines(filled().look(1), dogstatsd_line(["env:x"]))) == [
+    assert list(lines(filled().snapshot(1), dogstatsd_line(["env:x"]))) == [
         "consul.my_host_1.serf.members:3|g|#env:x,network:lan",
         "consul.raft.apply:5|c|#env:x",
         "consul.kvs.apply:0.5|ms|#env:x",
@@ -44,7 +44,7 @@ def test_of_many_measurements_a_choice_is_sent() -> None:
     series = metrics.samples("s")
     for _ in range(KEPT * 4):
         series.add(1)
-    found = list(lines(metrics.look(1), statsd_line))
+    found = list(lines(metrics.snapshot(1), statsd_line))
     assert found == ["consul.s:1|ms|@0.250000"] * KEPT
 
 
@@ -52,7 +52,7 @@ def test_datagrams_are_full_but_not_too_large() -> None:
     metrics = Metrics()
     for at in range(200):
         metrics.counter(f"counter{at:04d}").add()
-    found = list(datagrams(lines(metrics.look(1), statsd_line)))
+    found = list(datagrams(lines(metrics.snapshot(1), statsd_line)))
     assert max(map(len, found)) <= DATAGRAM_BYTES
     assert min(map(len, found[:-1])) > DATAGRAM_BYTES - 40
     assert b"".join(found).count(b"\n") == 200

@@ -14,10 +14,14 @@ import pytest
 from pyconsul.agent.api.debug_config import debug_config
 from pyconsul.agent.cluster.pools import Pools, pause_s
 from pyconsul.agent.host import host_node_id
-from pyconsul.agent.listener_options import dns_options, http_options, own_socket
+from pyconsul.agent.listener_options import (
+    dns_options,
+    http_options,
+    set_socket_permissions,
+)
 from pyconsul.agent.reload import needs_restart, reloaded
 from pyconsul.agent.secrets import hidden
-from pyconsul.agent.watches.local_transport import InnerHttp
+from pyconsul.agent.watches.local_transport import LocalTransport
 from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
@@ -118,7 +122,7 @@ def test_debug_config_has_names_forms_and_no_secrets() -> None:
 def test_a_socket_gets_mode_and_owner(tmp_path: Path) -> None:
     path = tmp_path / "s"
     path.write_text("")
-    own_socket(str(path), {"mode": "0640", "user": str(os.getuid())})
+    set_socket_permissions(str(path), {"mode": "0640", "user": str(os.getuid())})
     assert path.stat().st_mode & 0o777 == 0o640
     for key, bad, why in (
         ("mode", "x", '"x" is not an octal number such as "0770"'),
@@ -127,11 +131,11 @@ def test_a_socket_gets_mode_and_owner(tmp_path: Path) -> None:
         ("group", "no-such-group", "unknown group no-such-group"),
     ):
         with pytest.raises(StartError) as caught:
-            own_socket(str(path), {key: bad})
+            set_socket_permissions(str(path), {key: bad})
         text = f"Failed setting up socket: unix_sockets.{key}: {why}"
         assert str(caught.value) == text
     with pytest.raises(StartError) as caught:
-        own_socket(str(tmp_path / "gone"), {"mode": "0640"})
+        set_socket_permissions(str(tmp_path / "gone"), {"mode": "0640"})
     assert f"{tmp_path / 'gone'}: no such file or directory" in str(caught.value)
 
 
@@ -157,7 +161,7 @@ def test_the_agent_asks_itself_without_a_socket() -> None:
         routes.add("hello", GET=hello)
         routes.add("later", GET=later)
         app = HttpApp(_NoCaller(), routes, http_options(config()))
-        inner = InnerHttp(app, lambda: "t")
+        inner = LocalTransport(app, lambda: "t")
         answer = await inner.get("/v1/hello?x=1", 1.0)
         assert (answer.status, answer.body) == (200, b"t")
         assert answer.headers == {"x-consul-index": "7", "a": "b"}

@@ -41,7 +41,9 @@ def segments(**pools: Pool) -> Segments:
 
 
 def told(found: Segments, segment: str, kind: str, one: Member) -> list[str]:
-    news = found.news(found.pools[segment], MemberEvent(kind=kind, members=[one]))
+    news = found.filter_event(
+        found.pools[segment], MemberEvent(kind=kind, members=[one])
+    )
     return [member.name for member in news.members] if news else []
 
 

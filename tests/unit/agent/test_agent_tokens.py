@@ -31,7 +31,7 @@ def test_a_reload_brings_back_what_the_files_say() -> None:
     held.set("acl_token", "x")
     held.set("agent", "a")
     assert (held.default, held.agent) == ("x", "a")
-    held.take({"default": "d"})
+    held.apply_config({"default": "d"})
     assert (held.default, held.agent) == ("d", "d")
     assert changes == ["x", "x", "d"]
     with pytest.raises(NotFoundError, match='"agent_recovery" is unknown'):
@@ -58,7 +58,7 @@ def test_stored_tokens_win_over_the_files(tmp_path: Path) -> None:
     assert file.stat().st_mode & 0o777 == 0o600
     held = tokens(tmp_path, default="d", agent_recovery="file")
     assert (held.default, *held.known) == ("d", "r")
-    held.take({"default": "e"})
+    held.apply_config({"default": "e"})
     assert (held.default, *held.known) == ("e", "r")
     file.write_text("[")
     with pytest.raises(StartError, match=r"acl-tokens\.json"):

@@ -20,8 +20,8 @@ from pyconsul.http.app import HttpApp
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Request, Response, Routes
 from pyconsul.types.errors import StartError
-from pyconsul_client.watches.change_filter import Call
-from pyconsul_client.watches.handlers import Done, RequestHandler
+from pyconsul_client.watches.change_filter import Invocation
+from pyconsul_client.watches.handlers import HandlerResult, RequestHandler
 from pyconsul_client.watches.plans import HttpHandler, WatchPlan
 
 
@@ -341,9 +341,9 @@ async def test_requests_carry_json_and_index() -> None:
             header=(("X-Own", "1"),),
         )
     )
-    call = Call(index=7, text='{"a":1}')
+    call = Invocation(index=7, text='{"a":1}')
     try:
-        assert await handler.call(call) == Done(output="busy")
+        assert await handler.call(call) == HandlerResult(output="busy")
         status[0] = 503
         assert (
             await handler.call(call)

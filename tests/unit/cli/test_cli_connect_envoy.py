@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from certificates import server_files
 
-from pyconsul.cli.commands.connect.envoy_bootstrap import Start, bootstrap
+from pyconsul.cli.commands.connect.envoy_bootstrap import BootstrapInputs, bootstrap
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.main import main
 from pyconsul.testing import Agent, run_agent
@@ -94,7 +94,7 @@ def test_rules_are_taken_back_if_one_is_refused(tmp_path: Path) -> None:
 
 
 def started(**config: Any) -> dict[str, Any]:
-    start = Start(
+    start = BootstrapInputs(
         proxy="web-sidecar-proxy",
         service="web",
         datacenter="dc1",

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from pyconsul.cli.help import ALSO
+from pyconsul.cli.help import SUGGESTIONS
 from pyconsul.cli.main import COMMANDS, PYCONSUL
 
 
@@ -68,8 +68,10 @@ def test_what_was_wrong_comes_last(run: Any, typed: str, last: str) -> None:
 
 
 def test_words_that_people_try_lead_to_commands() -> None:
-    assert not ALSO.keys() & COMMANDS.keys()
-    assert {meant.partition(" -")[0] for meant in ALSO.values()} <= COMMANDS.keys()
+    assert not SUGGESTIONS.keys() & COMMANDS.keys()
+    assert {
+        meant.partition(" -")[0] for meant in SUGGESTIONS.values()
+    } <= COMMANDS.keys()
 
 
 @pytest.mark.parametrize("typed", ["", "kv", "kv get", "catalog nodes"])

@@ -66,7 +66,7 @@ def test_agents_take_what_it_writes(run: Any) -> None:
     assert not client.raw.get("cert_file")
     assert "initial_management" not in client.acl_tokens
     assert [one.bootstrap_expect for one in servers] == [3, 3, 3]
-    first = {one.secret for one in acl_options(servers[0]).first_tokens}
+    first = {one.secret for one in acl_options(servers[0]).initial_tokens}
     assert first == {client.acl_tokens["agent"], client.acl_tokens["dns"]}
     assert "server.shops.corp" in names("x/server-db.corp")[0]
     assert "db.corp" in names("x/server-db.corp")[0]
@@ -83,7 +83,7 @@ def test_servers_and_certificates_come_later(run: Any) -> None:
     assert changed == {"dc1/client/pyconsul.hcl", "dc1/keep/cluster.json"}
     added = read("dc1/server-10.0.0.2")
     assert added.bootstrap_expect == 0
-    assert acl_options(added).first_tokens == ()
+    assert acl_options(added).initial_tokens == ()
     assert list(read("dc1/client").retry_join) == ["10.0.0.1", "10.0.0.2"]
     assert run("secure-init", "-renew")[0] == 0
     renewed = contents()

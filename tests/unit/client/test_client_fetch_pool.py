@@ -129,7 +129,7 @@ def test_patient_views_poll_only_after_the_beginning() -> None:
 
 
 def test_patience_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(view, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(view, "BEGIN_TIMEOUT_S", 0.01)
 
     async def main(agent: StubAgent) -> None:
         client = Client(agent.address)

@@ -225,9 +225,9 @@ def test_a_folder_of_authorities_needs_no_special_names(tmp_path):
     (tmp_path / "key.pem").write_bytes(b"\xff -----BEGIN PRIVATE KEY-----")
     (tmp_path / "below").mkdir()
     expected = [PEM.format(text) for text in ("Yg==", "Yw==", "YQ==")]
-    assert options.authorities(str(tmp_path)) == "\n".join(expected)
+    assert options.read_ca_directory(str(tmp_path)) == "\n".join(expected)
     with pytest.raises(OSError, match="no certificates in"):
-        options.authorities(str(tmp_path / "below"))
+        options.read_ca_directory(str(tmp_path / "below"))
     made = options.resolve({"CONSUL_CAPATH": str(tmp_path / "nowhere")})
     with pytest.raises(OptionsError, match=r"^lstat .*: no such file or directory$"):
         made.ssl_context()

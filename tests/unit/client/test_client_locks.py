@@ -30,7 +30,7 @@ QUICK = LockRules(retry=0.01, tidy=True)
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr(locks_module, "LOOK_S", 0.02)
+    monkeypatch.setattr(locks_module, "CLOCK_CHECK_S", 0.02)
 
 
 class Clock:

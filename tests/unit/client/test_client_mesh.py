@@ -124,14 +124,14 @@ def test_gateways_are_found_by_kind_while_none_has_the_usual_name():
     )
     upstream = Upstream(followed, "api", "dc1")
     asyncio.run(upstream.start())
-    assert [place.host for place in upstream.places()] == ["e"]
+    assert [place.host for place in upstream.candidates()] == ["e"]
     # Nobody looks through the catalog while a gateway is known.
     assert followed.paths() == ["api", "edge", "mesh-gateway"]
     followed.change(edge=[])
     assert "services" in followed.paths()
-    assert upstream.places() == []
+    assert upstream.candidates() == []
     followed.change(mesh_gateway=gateway("usual"))
-    assert [place.host for place in upstream.places()] == ["usual"]
+    assert [place.host for place in upstream.candidates()] == ["usual"]
     upstream.stop()
     assert not followed.wanted
 

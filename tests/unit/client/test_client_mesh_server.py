@@ -13,8 +13,8 @@ import pytest
 from pyconsul.mesh import certificates
 from pyconsul.mesh.names import ServiceName
 from pyconsul.mesh.settings import Settings
-from pyconsul_client.mesh.identity import settle
-from pyconsul_client.mesh.server_context import FreshContext
+from pyconsul_client.mesh.identity import configure_context
+from pyconsul_client.mesh.server_context import RotatingContext
 from pyconsul_client.system.memory_certs import load_certificate
 
 DOMAIN = "05247733-a512-4814-caf1-f5318425cbf5.consul"
@@ -34,7 +34,7 @@ def contexts():
         context = ssl.SSLContext(protocol)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
-        settle(context)
+        configure_context(context)
         context.load_verify_locations(cadata=root.certificate)
         load_certificate(context, leaf, key)
         made.append(context)
@@ -58,7 +58,7 @@ class Rules:
 def test_a_denial_ends_an_open_connection_with_the_next_bytes(contexts):
     client, server = contexts
     rules, there, back = Rules(), ssl.MemoryBIO(), ssl.MemoryBIO()
-    context = FreshContext.of(SimpleNamespace(server=server), rules)
+    context = RotatingContext.of(SimpleNamespace(server=server), rules)
     near = client.wrap_bio(back, there)
     far = context.wrap_bio(there, back, server_side=True)
     for one in (near, far, near, far):
@@ -83,7 +83,7 @@ def test_a_server_that_reads_at_once_asks_the_intentions_too(contexts, allows):
     client, server = contexts
     rules = Rules()
     rules.turn(allows)
-    context = FreshContext.of(SimpleNamespace(server=server), rules)
+    context = RotatingContext.of(SimpleNamespace(server=server), rules)
     near, far = socket.socketpair()
 
     def send():

@@ -7,14 +7,14 @@ import pytest
 from pyconsul_client.blocking.multiplex_core import (
     COALESCE_S,
     KV_MAX,
-    REFUSED_S,
+    REJECTED_RETRY_S,
     SWEEPS_MAX,
-    Due,
+    DueRefresh,
     MultiplexCore,
-    is_guarded,
     is_listing,
-    kv_folders,
-    names_of,
+    key_names_query,
+    kv_prefixes,
+    supports_sentinels,
 )
 from pyconsul_client.queries import Queries, Query
 from pyconsul_client.view import Rules
@@ -48,7 +48,7 @@ def watched(queries):
     """Return a core whose sentinels work and whose views are as they should be."""
     core = parked(queries)
     for sentinel in core.sentinels(0.0):
-        core.answered(sentinel, 5, 0.0)
+        core.sentinel_updated(sentinel, 5, 0.0)
     due = core.due(COALESCE_S)
     assert {one.query for one in due} == set(queries)
     assert all(one.certain for one in due)
@@ -106,7 +106,7 @@ def test_checks_and_nodes_need_only_their_own():
     ],
 )
 def test_what_has_no_sentinel_is_left_to_polling(query):
-    assert not is_guarded(query)
+    assert not supports_sentinels(query)
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_what_has_no_sentinel_is_left_to_polling(query):
     ],
 )
 def test_folders_of_keys(paths, folders):
-    found = kv_folders(paths)
+    found = kv_prefixes(paths)
     assert list(dict.fromkeys(found.values())) == folders
     assert all(path.startswith(folder) for path, folder in found.items())
 
@@ -145,12 +145,12 @@ def test_a_move_has_all_of_its_views_asked_of_the_leader():
     nodes = [QUERIES.node(f"n{n}") for n in range(COUNT)]
     core = watched([*nodes, *keys("a/")])
     [sentinel] = [s for s in core.sentinels(1.0) if s.path == "/v1/catalog/nodes"]
-    core.answered(sentinel, 6, 1.0)
+    core.sentinel_updated(sentinel, 6, 1.0)
     assert core.due(1.0) == []
     assert core.next_timer(1.0) == 1.0 + COALESCE_S
     due = core.due(1.0 + COALESCE_S)
     assert sorted(due, key=str) == sorted(
-        (Due(query, certain=True) for query in nodes), key=str
+        (DueRefresh(query, certain=True) for query in nodes), key=str
     )
     settle(core, due, 1.1)
     assert core.due(2.0) == []
@@ -159,9 +159,9 @@ def test_a_move_has_all_of_its_views_asked_of_the_leader():
 def test_a_move_during_the_question_has_it_asked_again():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.answered(sentinel, 6, 1.0)
+    core.sentinel_updated(sentinel, 6, 1.0)
     first = core.due(1.1)
-    core.answered(sentinel, 7, 1.2)
+    core.sentinel_updated(sentinel, 7, 1.2)
     assert core.due(1.3) == []
     settle(core, first, 1.4)
     assert {one.query for one in core.due(1.5)} == set(services())
@@ -177,29 +177,29 @@ def test_a_view_parked_later_is_asked_once_for_what_it_may_have_missed():
 def test_a_move_that_another_view_told_of_is_no_hurry():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.explain(QUERIES.service("web"), 6)
-    core.explain(QUERIES.service("web", passing=True), 6)
-    core.answered(sentinel, 6, 1.0)
+    core.record_change(QUERIES.service("web"), 6)
+    core.record_change(QUERIES.service("web", passing=True), 6)
+    core.sentinel_updated(sentinel, 6, 1.0)
     assert core.due(2.0) == []
     assert core.next_timer(2.0) == 1.0 + RULES.poll_interval
-    core.answered(sentinel, 7, 3.0)
+    core.sentinel_updated(sentinel, 7, 3.0)
     assert len(core.due(3.0 + COALESCE_S)) == COUNT
 
 
 def test_a_move_that_changed_several_views_may_have_changed_others():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.explain(QUERIES.service("web"), 6)
-    core.explain(QUERIES.service("db"), 6)
-    core.answered(sentinel, 6, 1.0)
+    core.record_change(QUERIES.service("web"), 6)
+    core.record_change(QUERIES.service("db"), 6)
+    core.sentinel_updated(sentinel, 6, 1.0)
     assert len(core.due(1.0 + COALESCE_S)) == COUNT
 
 
 def test_names_of_services_explain_nothing():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.explain(QUERIES.services(), 6)
-    core.answered(sentinel, 6, 1.0)
+    core.record_change(QUERIES.services(), 6)
+    core.sentinel_updated(sentinel, 6, 1.0)
     assert len(core.due(1.0 + COALESCE_S)) == COUNT
 
 
@@ -210,7 +210,7 @@ def test_moves_never_cost_more_than_polling_in_the_long_run():
     asked, now, index = 0, 1.0, 5
     while now < 1001.0:
         index += 1
-        core.answered(sentinel, index, now)
+        core.sentinel_updated(sentinel, index, now)
         due = core.due(now + COALESCE_S)
         asked += len(due)
         settle(core, due, now + COALESCE_S)
@@ -225,7 +225,7 @@ def test_when_there_are_too_many_moves_each_view_has_its_turn():
     seen, now, index = {}, 1.0, 5
     while now < 101.0:
         index += 1
-        core.answered(sentinel, index, now)
+        core.sentinel_updated(sentinel, index, now)
         due = core.due(now + COALESCE_S)
         seen.update((one.query, now) for one in due)
         settle(core, due, now + COALESCE_S)
@@ -237,11 +237,11 @@ def test_when_there_are_too_many_moves_each_view_has_its_turn():
 def test_what_changed_of_late_is_asked_first():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.answered(sentinel, 6, 1.0)
+    core.sentinel_updated(sentinel, 6, 1.0)
     hot = services()[-1]
     for one in core.due(1.1):
-        core.settled(one.query, 1.1, is_answered=True, has_changed=one.query == hot)
-    core.answered(sentinel, 7, 2.0)
+        core.refreshed(one.query, 1.1, is_answered=True, has_changed=one.query == hot)
+    core.sentinel_updated(sentinel, 7, 2.0)
     assert core.due(2.1)[0].query == hot
 
 
@@ -257,7 +257,7 @@ def test_views_of_a_broken_sentinel_are_polled_until_it_works():
     assert not any(one.certain for one in due)
     settle(core, due, 111.0)
     assert core.sentinels(111.0) == core.sentinels(0.0)
-    core.answered(sentinel, 9, 112.0)
+    core.sentinel_updated(sentinel, 9, 112.0)
     due = core.due(112.0 + COALESCE_S)
     assert len(due) == COUNT
     assert all(one.certain for one in due)
@@ -268,15 +268,15 @@ def test_a_refused_sentinel_is_left_alone_for_long():
     sentinel = min(core.sentinels(1.0), key=str)
     core.failed(sentinel, 100.0, is_refused=True)
     assert sentinel not in core.sentinels(101.0)
-    assert sentinel in core.sentinels(100.0 + REFUSED_S)
+    assert sentinel in core.sentinels(100.0 + REJECTED_RETRY_S)
 
 
 def test_a_view_that_was_not_answered_counts_as_not_seen():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.answered(sentinel, 6, 1.0)
+    core.sentinel_updated(sentinel, 6, 1.0)
     for one in core.due(1.1):
-        core.settled(one.query, 1.1, is_answered=False)
+        core.refreshed(one.query, 1.1, is_answered=False)
     timer = core.next_timer(1.1)
     assert timer is not None
     assert timer <= 1.1 + 11.0
@@ -285,7 +285,7 @@ def test_a_view_that_was_not_answered_counts_as_not_seen():
 def test_dropped_views_are_forgotten():
     core = watched(services())
     sentinel = min(core.sentinels(1.0), key=str)
-    core.answered(sentinel, 6, 1.0)
+    core.sentinel_updated(sentinel, 6, 1.0)
     for query in services():
         assert query in core
         core.drop(query)
@@ -302,7 +302,7 @@ def listed(queries, versions, index=5):
         core.park(query, 0.0, index)
     [listing] = core.sentinels(0.0)
     assert is_listing(listing)
-    core.answered(listing, 5, 0.0, versions)
+    core.sentinel_updated(listing, 5, 0.0, versions)
     return core, listing, {one.query for one in core.due(COALESCE_S)}
 
 
@@ -313,14 +313,14 @@ def test_a_listing_has_only_those_asked_that_changed():
     core, listing, due = listed(views, old)
     # Two are not as they were when asked; of the others a listing cannot tell.
     assert due == {*keys("a/")[-2:], below, names}
-    settle(core, [Due(query, certain=True) for query in due], COALESCE_S)
+    settle(core, [DueRefresh(query, certain=True) for query in due], COALESCE_S)
     assert core.guarded == len(views)
-    assert core.is_told(below)
+    assert core.is_covered_by_listing(below)
 
     def told(now, index, **changes):
         new = old | {f"a/{name}": version for name, version in changes.items()}
         new = {key: version for key, version in new.items() if version}
-        core.answered(listing, index, now, new)
+        core.sentinel_updated(listing, index, now, new)
         due = core.due(now + COALESCE_S)
         settle(core, due, now + COALESCE_S)
         assert all(one.certain for one in due)
@@ -334,9 +334,9 @@ def test_a_listing_has_only_those_asked_that_changed():
 def test_a_key_that_changes_while_it_is_asked_is_asked_again():
     core, listing, _ = listed(keys("a/"), {f"a/{n:03d}": 5 for n in range(COUNT)})
     versions = {f"a/{n:03d}": 5 for n in range(COUNT)}
-    core.answered(listing, 6, 1.0, versions | {"a/001": 6})
+    core.sentinel_updated(listing, 6, 1.0, versions | {"a/001": 6})
     first = core.due(1.1)
-    core.answered(listing, 7, 1.2, versions | {"a/001": 7, "a/002": 7})
+    core.sentinel_updated(listing, 7, 1.2, versions | {"a/001": 7, "a/002": 7})
     settle(core, first, 1.3)
     assert {one.query for one in core.due(1.4)} == set(keys("a/")[1:3])
 
@@ -346,18 +346,18 @@ def test_a_listing_that_works_again_tells_what_it_missed():
     core, listing, _ = listed(keys("a/"), versions)
     core.failed(listing, 1.0)
     assert core.guarded == 0
-    core.answered(listing, 9, 2.0, versions | {"a/004": 9})
+    core.sentinel_updated(listing, 9, 2.0, versions | {"a/004": 9})
     assert [one.query for one in core.due(2.1)] == [keys("a/")[4]]
 
 
 def test_a_folder_with_too_much_else_has_a_sentinel_for_its_index():
     core, listing, _ = listed(keys("a/"), {f"a/{n:03d}": 5 for n in range(COUNT)})
-    assert names_of(listing).target() == "/v1/kv/a/?keys="
+    assert key_names_query(listing).target() == "/v1/kv/a/?keys="
     core.failed(listing, 1.0, is_refused=True)
     [sentinel] = core.sentinels(1.0)
     assert sentinel.target() == "/v1/kv/a?keys=&separator=%2F"
-    assert not core.is_told(keys("a/")[0])
-    core.answered(sentinel, 8, 2.0)
+    assert not core.is_covered_by_listing(keys("a/")[0])
+    core.sentinel_updated(sentinel, 8, 2.0)
     assert len(core.due(2.0 + COALESCE_S)) == COUNT
 
 
@@ -376,12 +376,12 @@ def test_what_changes_all_the_time_does_not_keep_others_from_being_asked():
     seen, now, index = {}, 1.0, 5
     while now < 101.0:
         index += 1
-        core.answered(sentinel, index, now)
+        core.sentinel_updated(sentinel, index, now)
         due = core.due(now + COALESCE_S)
         for one in due:
             seen[one.query] = now
             is_busy = one.query in views[:60]
-            core.settled(one.query, now, is_answered=True, has_changed=is_busy)
+            core.refreshed(one.query, now, is_answered=True, has_changed=is_busy)
         now += 0.5
     assert len(seen) == len(views)
     assert min(seen.values()) > now - 2 * RULES.poll_interval

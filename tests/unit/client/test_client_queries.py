@@ -11,7 +11,7 @@ from pyconsul_client.records import ServiceEntry
 
 
 def test_a_node_of_many_services_is_kept_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries_module, "NODES_KEPT", 2)
+    monkeypatch.setattr(queries_module, "NODE_CACHE_MAX", 2)
 
     def entry(name: str, address: str) -> ServiceEntry:
         node = {"ID": f"id-{name}", "Node": name, "Address": address}

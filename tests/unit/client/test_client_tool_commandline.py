@@ -8,7 +8,7 @@ from click.shell_completion import ShellComplete
 from pyconsul_client.commandline import run
 from pyconsul_client.errors import FlagError, SettingsError
 from pyconsul_client.tool import common
-from pyconsul_client.tool.commandline import Call, Tool, setting_flags
+from pyconsul_client.tool.commandline import Tool, ToolArguments, setting_flags
 from pyconsul_client.tool.exits import ToolError
 
 ENDS = {
@@ -19,7 +19,7 @@ ENDS = {
 }
 
 
-def work(call: Call) -> int:
+def work(call: ToolArguments) -> int:
     """End as the first operand says."""
     if call.operands and call.operands[0] in ENDS:
         raise ENDS[call.operands[0]]

@@ -18,10 +18,10 @@ def test_a_manager_that_is_not_there() -> None:
     nobody.alive("x")
     for where in ("/nonexistent/socket", "@nobody-listens-here", "relative", "/a\0b"):
         Notifier({"NOTIFY_SOCKET": where}).ready()
-    pause = Notifier({"NOTIFY_SOCKET": "/x", "WATCHDOG_USEC": "3000000"}).pause_s
+    pause = Notifier({"NOTIFY_SOCKET": "/x", "WATCHDOG_USEC": "3000000"}).interval_s
     assert pause == 1.5
     strange = Notifier({"WATCHDOG_USEC": "x", "WATCHDOG_PID": "1"})
-    assert strange.pause_s == 5.0
+    assert strange.interval_s == 5.0
 
 
 LIFE = b"STATUS=waits\nWATCHDOG=1"
@@ -38,7 +38,7 @@ def test_a_start_that_waits_for_others_is_over_some_day(
     notifier = Notifier({"NOTIFY_SOCKET": path, "WATCHDOG_USEC": "20000"})
 
     async def main() -> None:
-        telling = notifier.keep_telling(lambda: "waits", patience_s)
+        telling = notifier.send_heartbeats(lambda: "waits", patience_s)
         task = asyncio.ensure_future(telling)
         loop = asyncio.get_running_loop()
         assert [await loop.sock_recv(manager, 100) for _ in said] == said

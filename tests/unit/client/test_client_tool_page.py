@@ -14,10 +14,10 @@ from pyconsul_client.tool.addresses import split_address
 from pyconsul_client.tool.exits import ToolError
 from pyconsul_client.tool.prometheus import Metric, exposition
 from pyconsul_client.tool.status import StatusServer, ask
-from pyconsul_client.tool.status_http import Answer, respond
+from pyconsul_client.tool.status_http import StatusResponse, respond
 
 
-def find(path: str, host: str) -> Answer:
+def find(path: str, host: str) -> StatusResponse:
     return (200, "text/plain", host.encode()) if path == "/a" else (404, "x", b"none")
 
 

@@ -20,18 +20,18 @@ def test_a_look_tells_what_came_went_or_changed(tmp_path: Path) -> None:
     folder.mkdir()
     watched = WatchedFiles()
     watched.add([file, folder])
-    assert watched.look() == set()
+    assert watched.poll() == set()
     file.write_text("1")
     (folder / "b").write_text("1")
-    assert watched.look() == {file, folder / "b"}
-    assert watched.look() == set()
+    assert watched.poll() == {file, folder / "b"}
+    assert watched.poll() == set()
     file.write_text("12")
     (folder / "b").unlink()
-    assert watched.look() == {file, folder / "b"}
+    assert watched.poll() == {file, folder / "b"}
     (tmp_path / "c").write_text("")
-    watched.keep([tmp_path / "c"])
+    watched.set_paths([tmp_path / "c"])
     file.unlink()
-    assert watched.look() == set()
+    assert watched.poll() == set()
 
 
 async def told(file: Path, steps: Sequence[Callable[[], object]]) -> None:
@@ -40,7 +40,7 @@ async def told(file: Path, steps: Sequence[Callable[[], object]]) -> None:
     watched = WatchedFiles()
     watched.add([file])
     async with anyio.create_task_group() as group:
-        group.start_soon(watched.tell, send.send_nowait)
+        group.start_soon(watched.watch, send.send_nowait)
         await anyio.wait_all_tasks_blocked()
         for step in steps:
             await anyio.to_thread.run_sync(step)
@@ -53,7 +53,7 @@ async def told(file: Path, steps: Sequence[Callable[[], object]]) -> None:
 
 @pytest.fixture
 def rare_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_watcher, "LOOK_S", 600.0)
+    monkeypatch.setattr(file_watcher, "POLL_INTERVAL_S", 600.0)
 
 
 async def test_an_edit_and_a_rename(tmp_path: Path, rare_looks: None) -> None:
@@ -104,6 +104,6 @@ async def test_without_the_system_there_are_looks(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(watchfiles, "awatch", refuse)
-    monkeypatch.setattr(file_watcher, "LOOK_S", 0.01)
+    monkeypatch.setattr(file_watcher, "POLL_INTERVAL_S", 0.01)
     file = tmp_path / "file"
     await told(file, [lambda: file.write_text("1")])

@@ -7,7 +7,7 @@ import pytest
 from pyconsul.config.definitions import (
     CheckDefinition,
     complete_proxy,
-    pascal,
+    to_pascal_case,
     validate_meta,
 )
 from pyconsul.types.durations import SECOND
@@ -105,7 +105,7 @@ def test_proxies_are_completed_in_order() -> None:
 
 
 def test_file_spelling_becomes_the_api_s_but_for_opaque_settings() -> None:
-    assert pascal(
+    assert to_pascal_case(
         {"destination_service_id": "a", "config": {"local_port": 1}, "expose": {}}
     ) == {
         "DestinationServiceID": "a",

@@ -19,7 +19,7 @@ import pytest
 import pyconsul
 from pyconsul.agent.checks.factory import check_tls
 from pyconsul.agent.cluster.auto_config import auto_config_options
-from pyconsul.agent.cluster.client import call_times
+from pyconsul.agent.cluster.client import rpc_timeouts
 from pyconsul.agent.cluster.pools import Pools
 from pyconsul.agent.cluster.server import acl_options, connect_options, request_limits
 from pyconsul.agent.listener_options import dns_options, http_options, ui_path
@@ -29,14 +29,14 @@ from pyconsul.config.addresses import HostFacts
 from pyconsul.config.builder import build
 from pyconsul.config.flags import AGENT_FLAGS, parse_flags
 from pyconsul.config.key_table import leaves
-from pyconsul.config.key_types import WORKS, ListOf, S, Scalar
+from pyconsul.config.key_types import SUPPORTED, ListOf, S, Scalar
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
 
 ROOT = Path(__file__).parents[3]
 HOST = HostFacts("box", lambda: ["10.0.0.7"], lambda: ["2001:db8::7"])
 KEYS = {path: (spec, fate) for path, spec, fate in leaves()}
-WORKING = [path for path, (_, fate) in KEYS.items() if fate is WORKS]
+WORKING = [path for path, (_, fate) in KEYS.items() if fate is SUPPORTED]
 KEY = base64.b64encode(b"k" * 32).decode()
 
 CERTIFICATES = {"ca_file": "ca", "cert_file": "cert", "key_file": "key"}
@@ -155,9 +155,9 @@ ELSEWHERE = {
     "auto_config.intro_token_file": "likewise",
     "auto_config.server_addresses": "likewise",
     "raft_protocol": "only 3 is taken",
-    "unix_sockets.group": "faces.own_socket",
-    "unix_sockets.mode": "faces.own_socket",
-    "unix_sockets.user": "faces.own_socket",
+    "unix_sockets.group": "faces.set_socket_permissions",
+    "unix_sockets.mode": "faces.set_socket_permissions",
+    "unix_sockets.user": "faces.set_socket_permissions",
     "config_entries.bootstrap": "bootstrap_entries.BootstrapEntries",
 }
 """Keys read by name when they are needed; each has tests of its own."""
@@ -186,7 +186,7 @@ def given(config: AgentConfig) -> dict[str, Any]:
         "requests": request_limits(config.limits),
         "acl": acl_options(config),
         "connect": connect_options(config),
-        "times": call_times(config),
+        "times": rpc_timeouts(config),
         "telemetry": telemetry_settings(config.raw, config.prometheus_retention),
         "checks_tls": check_tls(config),
         "https": tls_files(config, "https"),
@@ -282,7 +282,7 @@ def test_every_setting_is_read_somewhere() -> None:
             path = ".".join(filter(None, (names.get(section, section), one.name)))
             known[path] = one.name
     unread = {path for path, name in known.items() if name not in read}
-    later = {path for path in unread if path in KEYS and KEYS[path][1] is not WORKS}
+    later = {path for path in unread if path in KEYS and KEYS[path][1] is not SUPPORTED}
     assert unread - later == set()
 
 

@@ -555,7 +555,7 @@ def test_questions_are_counted_kept_or_not(catalog: Catalog) -> None:
                 await ask_udp(server.port, name, kind)
         finally:
             await server.stop()
-        assert len(server.hot) == 0
+        assert len(server.cache) == 0
 
     asyncio.run(main())
     names = sum(count for count, reverse in measured if not reverse)

@@ -142,7 +142,7 @@ async def test_what_nobody_asks_for_is_forgotten(
 
 
 def test_what_is_followed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(query_cache, "FOLLOWED_MAX", Limit(1, "of_a_test"))
+    monkeypatch.setattr(query_cache, "CACHED_QUERIES_MAX", Limit(1, "of_a_test"))
 
     async def run() -> None:
         reads = QueryCache(Servers(), lambda: 0.0)

@@ -14,9 +14,9 @@ from routing_fakes import FakePool
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.acl.common import propose
-from pyconsul.endpoints.acl.legacy import give_accessors
+from pyconsul.endpoints.acl.legacy import assign_accessors
 from pyconsul.endpoints.acl.resolver import TokenResolver
-from pyconsul.endpoints.context import AclOptions, FirstToken
+from pyconsul.endpoints.context import AclOptions, InitialToken
 from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.acl import (
     ACL,
@@ -36,7 +36,7 @@ from pyconsul.types.acl import (
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
     ACLTokenSetRequest,
-    TokenAnswer,
+    TokenResponse,
 )
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.messages import KeyRequest, KVSRequest, Reply
@@ -95,13 +95,13 @@ def test_a_token_of_this_agent_that_is_stored_has_the_rights_stored() -> None:
     async def main() -> None:
         cluster = await founded()
         resolver = TokenResolver(cluster.state, "dc1", default_allow=False)
-        resolver.known = dict.fromkeys(
+        resolver.local_tokens = dict.fromkeys(
             (ROOT, "own"), Authorizer((), default_allow=False)
         )
         assert resolver.resolve(ROOT).operator_write()
         assert not resolver.resolve("own").operator_write()
-        assert resolver.lasts(ROOT)
-        assert resolver.lasts("own")
+        assert resolver.is_cacheable(ROOT)
+        assert resolver.is_cacheable("own")
 
     run(main)
 
@@ -140,7 +140,7 @@ def test_a_follower_hears_of_a_token_made_a_moment_ago() -> None:
         (asked,) = pool.asked
         assert (asked.method, asked.args.token_id) == ("ACL.TokenRead", late)
         made = ACLToken(accessor_id="x", secret_id=late)
-        asked.answer(TokenAnswer(token=made))
+        asked.answer(TokenResponse(token=made))
         await settle()
         assert not first.done(), "the log has to come here first"
         cluster.log.is_leader = True
@@ -152,7 +152,7 @@ def test_a_follower_hears_of_a_token_made_a_moment_ago() -> None:
         # One that the leader does not know, either.
         args = KeyRequest(key="a", token=str(uuid.uuid4()), allow_stale=True)
         reply = waits(cluster.call("KVS.Get", args))
-        pool.asked[-1].answer(TokenAnswer())
+        pool.asked[-1].answer(TokenResponse())
         with pytest.raises(AclNotFoundError):
             await reply
 
@@ -160,7 +160,7 @@ def test_a_follower_hears_of_a_token_made_a_moment_ago() -> None:
 
 
 def test_first_tokens_are_made_once() -> None:
-    first = FirstToken("agents", ROOT[:-1] + "2", 'key "a" { policy = "write" }')
+    first = InitialToken("agents", ROOT[:-1] + "2", 'key "a" { policy = "write" }')
 
     async def main() -> None:
         cluster = await founded(first_tokens=[first])
@@ -184,7 +184,7 @@ def test_a_kept_answer_goes_when_rights_change() -> None:
         await put(cluster, "a", mine.secret_id)
         asked = KeyRequest(key="a", token=mine.secret_id)
         reply = await cluster.ask("KVS.Get", asked)
-        assert reply.keeps
+        assert reply.cacheable
         fired: list[bool] = []
 
         class Waiter:
@@ -206,7 +206,7 @@ def test_a_token_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
         mine = await token(cluster, rules, expiration_ttl=60 * 10**9)
         await put(cluster, "a", mine.secret_id)
         reply = await cluster.ask("KVS.Get", KeyRequest(key="a", token=mine.secret_id))
-        assert not reply.keeps
+        assert not reply.cacheable
         now = time.time()
         monkeypatch.setattr(time, "time", lambda: now + 61)
         monkeypatch.setattr(time, "time_ns", lambda: int((now + 61) * 1e9))
@@ -341,7 +341,7 @@ def test_tokens_with_rules_of_their_own() -> None:
                 await apply(**fields)
         boss = await apply(type="management")
         deleted = await apply()
-        give_accessors(cluster.server)
+        assign_accessors(cluster.server)
         args = ACLRequest(op="delete", acl=ACL(id=deleted), token=ROOT)
         await cluster.ask("ACL.Apply", args)
         await settle()

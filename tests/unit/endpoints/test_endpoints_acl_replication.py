@@ -51,7 +51,9 @@ class Wan:
 async def federated(*, copies_tokens: bool = True) -> tuple[Cluster, Cluster, Wan]:
     """A primary datacenter, and one that copies its ACLs."""
     first = await founded()
-    options = AclOptions(enabled=True, default_allow=False, copies_tokens=copies_tokens)
+    options = AclOptions(
+        enabled=True, default_allow=False, replicates_tokens=copies_tokens
+    )
     second = Cluster(datacenter="dc2", primary_datacenter="dc1", acl=options)
     wan = Wan(first, second)
     second.server.replication.use_token(ROOT)
@@ -211,7 +213,7 @@ def test_entries_that_a_token_may_not_read_stay() -> None:
         await settled()
         await write("web", "delete")
         await write("new")
-        second.server.replication.try_again()
+        second.server.replication.retry_now()
         assert await names() == ["api", "new", "shop"]
         copies = second.server.replication.progress
         assert copies["config entries"].error == (
@@ -231,7 +233,7 @@ def test_a_server_alone_answers_by_the_default_policy() -> None:
     async def main() -> None:
         asked = AclCacheSettings(default_allow=False, token_ttl_s=0)
         options = AclOptions(
-            enabled=True, default_allow=False, copies_tokens=True, asked=asked
+            enabled=True, default_allow=False, replicates_tokens=True, cache=asked
         )
         alone = Cluster(datacenter="dc2", primary_datacenter="dc1", acl=options)
         leader = await alone.ask("Status.Leader", EmptyRequest(token=ROOT))
@@ -242,7 +244,7 @@ def test_a_server_alone_answers_by_the_default_policy() -> None:
         Wan(first, alone)
         resolver = alone.server.resolver
         assert isinstance(resolver, SecondaryAclResolver)
-        resolver.ask_anew()
+        resolver.expire_all()
         await put(alone, "a", ROOT)
 
     run(main)

@@ -155,7 +155,7 @@ def test_an_issuer_tells_where_its_keys_are(stub: Stub) -> None:
         with pytest.raises(ConsulError, match="error validating claims"):
             await login(cluster, signed(OLD, iss="other"))
         stub.pages[DISCOVERY]["issuer"] = "other"
-        cluster.server.key_sets = jwks.JwksCache()
+        cluster.server.jwks_cache = jwks.JwksCache()
         with pytest.raises(ConsulError, match="has the issuer other"):
             await login(cluster, signed(OLD, iss=stub.url))
 
@@ -201,7 +201,7 @@ def test_an_error_says_who_does_not_answer_and_why(
         stub.pages[KEYS] = published(OLD)
         cluster = await cluster_with("jwt", "${value.who}", config)
         stub.pages[KEYS] = page
-        cluster.server.key_sets = jwks.JwksCache()
+        cluster.server.jwks_cache = jwks.JwksCache()
         with pytest.raises(ConsulError, match=error):
             await login(cluster, signed(OLD))
 

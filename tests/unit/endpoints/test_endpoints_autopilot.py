@@ -73,7 +73,7 @@ def test_how_many_dead_voters_go(
     assert len(found.failed) + len(found.stale) == removed
     if missing and removed:
         assert found.stale == [node_id(3)]
-    assert len(found.refused) == len(failed) + len(missing) - removed
+    assert len(found.skipped) == len(failed) + len(missing) - removed
 
 
 def test_dead_servers_without_a_vote_always_go() -> None:

@@ -11,7 +11,7 @@ import pytest
 from endpoints_fakes import Cluster, blocked, run, settle, waits
 
 from pyconsul.acl import authorizer
-from pyconsul.acl.resolver import OpenResolver
+from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.types.errors import PermissionDeniedError
 from pyconsul.types.messages import DCSpecificRequest, KeyRequest, Reply
 
@@ -180,7 +180,7 @@ def test_a_failing_evaluation_fails_its_waiters_and_not_later_ones() -> None:
                 asyncio.get_running_loop().call_soon(self.on_refusal)
             return self.allowed
 
-    class Resolver(OpenResolver):
+    class Resolver(AllowAllResolver):
         rights = Revocable((), default_allow=True)
         rights.allows_all = False
 

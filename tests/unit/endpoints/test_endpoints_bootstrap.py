@@ -41,14 +41,14 @@ def bootstrap(log: FakeLog, pool: FakePool, remote: FakeRemote) -> Bootstrap:
     ("members", "verdict"),
     [
         ([three(1), three(2)], Verdict.WAIT),
-        ([three(n) for n in (1, 2, 3)], Verdict.ASK),
+        ([three(n) for n in (1, 2, 3)], Verdict.QUERY_PEERS),
         ([three(n) for n in (1, 2)] + [client(1)], Verdict.WAIT),
         (
             [three(1), three(2), three(3, Status.FAILED)],
             Verdict.WAIT,
         ),
-        ([three(1), server(2, expect="5")], Verdict.REFUSED),
-        ([three(1), server(2, bootstrap="1")], Verdict.REFUSED),
+        ([three(1), server(2, expect="5")], Verdict.CONFLICT),
+        ([three(1), server(2, bootstrap="1")], Verdict.CONFLICT),
         (
             [three(1), three(2), server(3, dc="dc2", expect="3")],
             Verdict.WAIT,

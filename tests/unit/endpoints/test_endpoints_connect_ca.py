@@ -46,7 +46,7 @@ async def ask(cluster: Cluster, line: str, body: Any = None) -> tuple[int, Any]:
     request = app.open(method, f"/v1/connect/ca/{path}".encode(), {}, "127.0.0.1")
     request.body = b"" if body is None else json.dumps(body).encode()
     request.body_length = len(request.body)
-    answer = app.answer(request)
+    answer = app.handle(request)
     try:
         response = answer if isinstance(answer, Response) else await answer
     except ConsulError as error:
@@ -112,8 +112,8 @@ def test_the_log_says_that_the_root_ends_soon(caplog: Any) -> None:
         cluster = Cluster(connect=ConnectOptions(enabled=True, ca_config=short))
         cluster.log.lead(True)
         await ask(cluster, "GET roots")  # waits for it
-        cluster.server.authority.tell_end()
-        cluster.server.authority.tell_end()
+        cluster.server.ca.warn_if_root_expires()
+        cluster.server.ca.warn_if_root_expires()
         cluster.log.lead(False)
 
     run(main)
@@ -239,11 +239,11 @@ def test_a_root_goes_when_nothing_it_signed_is_valid(
         cluster.log.lead(True)
         await ask(cluster, "GET roots")
         await ask(cluster, "PUT configuration", own_root(LeafCertTTL="1h"))
-        await cluster.server.authority.prune()
+        await cluster.server.ca.prune()
         assert len((await ask(cluster, "GET roots"))[1]["Roots"]) == 2
         later = time.time_ns() + 3 * HOUR
         monkeypatch.setattr(time, "time_ns", lambda: later)
-        await cluster.server.authority.prune()
+        await cluster.server.ca.prune()
         _, found = await ask(cluster, "GET roots")
         assert [one["Active"] for one in found["Roots"]] == [True]
         cluster.server.stop()

@@ -11,7 +11,7 @@ import pytest
 from endpoints_fakes import Cluster, run, settle
 
 from pyconsul.endpoints.federation.datacenters import known_datacenters
-from pyconsul.endpoints.leader.gossip_pools import LonePool
+from pyconsul.endpoints.leader.gossip_pools import SingleMemberPool
 from pyconsul.endpoints.prepared_query_failover import targets
 from pyconsul.serf.member import Member, Status
 from pyconsul.types.config_entries import (
@@ -22,7 +22,7 @@ from pyconsul.types.config_entries import (
 from pyconsul.types.coordinates import Coord, RoundTripsRequest
 from pyconsul.types.errors import ConsulError, NoPathToDatacenterError, NotFoundError
 from pyconsul.types.messages import EmptyRequest, RegisterRequest, Reply
-from pyconsul.types.operator import KeyringRequest, ReplicatedCopy
+from pyconsul.types.operator import KeyringRequest, ReplicatorStatus
 from pyconsul.types.prepared_queries import (
     PreparedQuery,
     PreparedQueryExecuteRequest,
@@ -34,7 +34,7 @@ from pyconsul.types.prepared_queries import (
 from pyconsul.types.records import NodeService
 
 
-class WanPool(LonePool):
+class WanPool(SingleMemberPool):
     """Servers ``n1.DATACENTER``, so many seconds away."""
 
     def __init__(self, own: str, away: dict[str, float]) -> None:
@@ -168,7 +168,7 @@ async def names(cluster: Cluster) -> list[str]:
     return [row.record.name for row in rows]
 
 
-async def copies(cluster: Cluster) -> list[ReplicatedCopy]:
+async def copies(cluster: Cluster) -> list[ReplicatorStatus]:
     answer = await cluster.ask("Operator.ReplicationStatus", EmptyRequest())
     assert answer.value.primary_datacenter == "dc1"
     return answer.value.copies

@@ -54,7 +54,7 @@ def test_http_names_the_entries_that_decided_in_a_header():
         await write(cluster, "service-resolver", "old web", Redirect={"Service": "web"})
         app = HttpApp(cluster.server, build_routes(HttpOptions()), HttpOptions())
         path = b"/v1/discovery-chain/old%20web"
-        answer = app.answer(app.open("GET", path, {}, "127.0.0.1"))
+        answer = app.handle(app.open("GET", path, {}, "127.0.0.1"))
         assert isinstance(answer, Response)
         assert b"X-Consul-Config-Entries: service-resolver/old%20web\r\n" in (
             answer.headers

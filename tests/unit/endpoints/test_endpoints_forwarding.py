@@ -88,7 +88,7 @@ async def test_reads_and_writes_go_to_the_leader(cluster: Follower) -> None:
     second.answer(True)
     assert (await read).value == "value"
     assert (await write).value is True
-    assert not cluster.server.routed.in_flight
+    assert not cluster.server.forwarded_calls.in_flight
 
 
 @follower
@@ -131,7 +131,7 @@ async def test_without_a_leader_calls_are_held_then_fail(cluster: Follower) -> N
             await held
     assert 6.9 <= now() - began <= 7.2
     assert not cluster.pool.asked
-    assert not cluster.server.routed.parked
+    assert not cluster.server.forwarded_calls.parked
 
 
 @follower
@@ -243,7 +243,7 @@ async def test_a_leader_that_hangs_is_left_for_the_new(cluster: Follower) -> Non
         await slow
     await settle()
     assert asked[2].future.cancelled()
-    assert not cluster.server.routed.in_flight
+    assert not cluster.server.forwarded_calls.in_flight
 
 
 @follower
@@ -311,7 +311,7 @@ async def test_equal_reads_share_the_next_round_trip(cluster: Follower) -> None:
     cluster.pool.asked[1].answer("o")
     await waits(other)
     await settle()
-    assert len(cluster.server.shared) == 0
+    assert len(cluster.server.read_coalescer) == 0
 
 
 @follower
@@ -369,7 +369,7 @@ async def test_equal_waiters_share_one_stream(cluster: Follower) -> None:
     other.cancel()
     await settle()
     assert cluster.pool.asked[1].future.cancelled()
-    assert len(cluster.server.shared) == 0
+    assert len(cluster.server.read_coalescer) == 0
 
 
 @follower
@@ -427,7 +427,7 @@ async def test_the_first_of_equal_waiters_may_leave(cluster: Follower) -> None:
     second.cancel()
     await settle()
     assert not cluster.pool.pending
-    assert len(cluster.server.shared) == 0
+    assert len(cluster.server.read_coalescer) == 0
 
 
 @follower

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul.endpoints.change_history import CHANGES, History
+from pyconsul.endpoints.change_history import CHANGES_MAX, ChangeHistory
 from pyconsul.state.store import StateStore
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 
@@ -10,11 +10,11 @@ from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 class World:
     def __init__(self) -> None:
         self.now = 0
-        self.history = History(StateStore(), lambda: self.now)
+        self.history = ChangeHistory(StateStore(), lambda: self.now)
 
-    def told(self, *news, at: int = 5) -> None:
+    def denial_log_times(self, *news, at: int = 5) -> None:
         self.now = at
-        self.history.take(100 + at, news)
+        self.history.record(100 + at, news)
 
     def seen(self) -> list[tuple[str, str, str]]:
         return [(one.kind, one.state, one.name) for one in self.history.changes()]
@@ -28,28 +28,30 @@ def check(status: str) -> HealthCheck:
 
 def test_only_what_came_after_the_start_has_a_time() -> None:
     world = World()
-    world.told(("", None, Node(node="a")))
-    world.history.leads("10.0.0.1:8300", 110)
-    world.told(("", None, Node(node="b")), at=10)
-    world.told(("", None, Node(node="c")), at=11)
+    world.denial_log_times(("", None, Node(node="a")))
+    world.history.on_leader_change("10.0.0.1:8300", 110)
+    world.denial_log_times(("", None, Node(node="b")), at=10)
+    world.denial_log_times(("", None, Node(node="c")), at=11)
     assert world.seen() == [("node", "registered", "c")]
 
 
 def test_states_locks_and_ends() -> None:
     world = World()
-    world.history.leads("a:8300", 0)
-    world.told(("", None, check("passing")), at=2)
+    world.history.on_leader_change("a:8300", 0)
+    world.denial_log_times(("", None, check("passing")), at=2)
     assert world.seen() == []
-    world.told(("", check("passing"), check("critical")), at=7)
+    world.denial_log_times(("", check("passing"), check("critical")), at=7)
     assert (world.history.since, world.history.changes()[0].after) == ({"n/c": 7}, 5)
     service = NodeService(id="web-1", service="web")
-    world.told(("n", service, None), ("", check("critical"), None), at=8)
+    world.denial_log_times(("n", service, None), ("", check("critical"), None), at=8)
     assert world.history.since == {}
-    world.told(("n", service, None), ("", Node(node="n"), None), at=9)
+    world.denial_log_times(("n", service, None), ("", Node(node="n"), None), at=9)
     held = DirEntry(key="k", session="a1e3c5a2-7d5f-4d2e-9d3c-0a1b2c3d4e5f")
-    world.told(("", None, DirEntry(key="k")), ("", DirEntry(key="k"), held), at=10)
+    world.denial_log_times(
+        ("", None, DirEntry(key="k")), ("", DirEntry(key="k"), held), at=10
+    )
     world.now = 11
-    world.history.leads("b:8300", 0)
+    world.history.on_leader_change("b:8300", 0)
     assert world.seen() == [
         ("leader", "elected", "b:8300"),
         ("lock", "taken", "k"),
@@ -61,11 +63,11 @@ def test_states_locks_and_ends() -> None:
 
 def test_a_busy_key_hides_nothing() -> None:
     world = World()
-    world.history.leads("a:8300", 0)
-    world.told(("", None, Node(node="n")), at=1)
-    for at in range(2, CHANGES + 50):
-        world.told(("", None, DirEntry(key="busy")), at=at)
+    world.history.on_leader_change("a:8300", 0)
+    world.denial_log_times(("", None, Node(node="n")), at=1)
+    for at in range(2, CHANGES_MAX + 50):
+        world.denial_log_times(("", None, DirEntry(key="busy")), at=at)
     assert len(world.seen()) == 2
-    for at in range(CHANGES + 50):
-        world.told(("", None, DirEntry(key=f"k{at}")), at=at)
-    assert len(world.seen()) == CHANGES + 1
+    for at in range(CHANGES_MAX + 50):
+        world.denial_log_times(("", None, DirEntry(key=f"k{at}")), at=at)
+    assert len(world.seen()) == CHANGES_MAX + 1

@@ -611,7 +611,7 @@ def fetch(cluster: Cluster, path: str, method: str = "GET") -> tuple[int, Any]:
     options = HttpOptions(node_name="n1", datacenter="dc1")
     app = HttpApp(cluster.server, build_routes(options), options)
     request = app.open(method, f"/v1/{path}".encode(), {}, "127.0.0.1")
-    response = app.answer(request)
+    response = app.handle(request)
     assert isinstance(response, Response)
     try:
         return response.status, json.loads(response.body)

@@ -35,14 +35,14 @@ from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import Reply
-from pyconsul.types.passthrough import PASSED
+from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 
 Line = tuple[str, Any]
 Outcome = tuple[int, bytes, bytes, bytes]
 
 
 # What agents and servers of Consul ask ours; its HTTP face is of a later stage.
-ASKED_BY_CONSUL = PASSED | {
+ASKED_BY_CONSUL = PASSTHROUGH_METHODS | {
     "ACL.PolicyBatchRead",
     "ACL.PolicyResolve",
     "ACL.RoleBatchRead",
@@ -705,7 +705,7 @@ async def play(
         method, _, target = line.partition(" ")
         request = app.open(method, target.format(*ids).encode(), {}, "10.0.0.3")
         request.body, request.body_length = body, len(body)
-        answer = app.answer(request)
+        answer = app.handle(request)
         try:
             response = answer if isinstance(answer, Response) else await answer
         except ConsulError as error:

@@ -25,10 +25,10 @@ from pyconsul.types.config_entries import (
     KINDS,
     ConfigEntry,
     ConfigEntryRequest,
-    complete,
+    fill_zero_values,
 )
 from pyconsul.types.gomsgpack import pack
-from pyconsul.types.passthrough import PASSED
+from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 
 DATA = Path(__file__).parents[2] / "data" / "rpc" / "rpc.json"
 CALLS: dict[str, dict[str, Any]] = {
@@ -63,7 +63,7 @@ def entry(kind: str, name: str, index: int, **fields: Any) -> ConfigEntry:
     return ConfigEntry(
         kind=kind,
         name=name,
-        fields=complete(KINDS[kind], given) if kind in KINDS else given,
+        fields=fill_zero_values(KINDS[kind], given) if kind in KINDS else given,
         create_index=index,
         modify_index=index,
     )
@@ -167,7 +167,7 @@ def test_without_connect_the_methods_of_the_mesh_say_so(call: str) -> None:
     assert body == {}
 
 
-@pytest.mark.parametrize("method", sorted(PASSED))
+@pytest.mark.parametrize("method", sorted(PASSTHROUGH_METHODS))
 def test_methods_of_features_that_are_off_refuse_any_arguments(method: str) -> None:
     request = encode_pair({"Seq": 7, "ServiceMethod": method}, {"Any": ["thing"]})
     ((_, (header, body)),) = play((request.hex(),))

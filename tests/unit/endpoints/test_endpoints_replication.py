@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from pyconsul.endpoints.federation.federation_state import FederationStateReplicator
 from pyconsul.endpoints.federation.replication import Replication
-from pyconsul.types.errors import NO_METHOD, ConsulError
+from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 
 
 def test_an_older_primary_is_named_once(caplog):
@@ -15,7 +15,7 @@ def test_an_older_primary_is_named_once(caplog):
 
     def call(method, args):
         calls.append(method)
-        raise ConsulError(f"{NO_METHOD}{method}")
+        raise ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}")
 
     acl = SimpleNamespace(enabled=True)
     options = SimpleNamespace(datacenter="dc2", primary_datacenter="dc1", acl=acl)
@@ -26,7 +26,7 @@ def test_an_older_primary_is_named_once(caplog):
         copies.start()
         async with asyncio.timeout(5):
             while len(calls) < 3:
-                copies.try_again()
+                copies.retry_now()
                 await asyncio.sleep(0)
         copies.stop()
 

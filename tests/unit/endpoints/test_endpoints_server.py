@@ -207,7 +207,7 @@ def test_a_renewal_is_refused_once_the_end_of_a_session_is_under_way() -> None:
         await asyncio.sleep(30)
         assert asked == [[]]
         assert cluster.state.get_session(one) is None
-        assert not cluster.server.session_timers.is_ending(one)
+        assert not cluster.server.session_timers.is_expiring(one)
 
     run(main)
 
@@ -571,7 +571,7 @@ def test_the_leader_keeps_its_own_entry() -> None:
 
 
 def test_very_many_folders_are_listed_by_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kv, "CUT_AT_ONCE", 3)
+    monkeypatch.setattr(kv, "LIST_SLICE_SIZE", 3)
 
     async def main() -> None:
         cluster = Cluster()

@@ -63,7 +63,7 @@ class Vault(BaseHTTPRequestHandler):
             self.answer(200, {"data": {"certificate": made.certificate}})
         elif self.path == "/v1/pki/root/sign-intermediate":
             request = certificates.read_request(body["csr"])
-            signed = certificates.sign_authority(
+            signed = certificates.sign_intermediate(
                 Vault.root[1], request, DOMAIN, 7, now, 9 * HOUR
             )
             self.answer(200, {"data": {"certificate": signed}})
@@ -133,7 +133,7 @@ def test_a_cluster_moves_to_vault_and_back(address):
     async def main():
         cluster = Cluster(connect=ON)
         cluster.log.lead(True)
-        authority = cluster.server.authority
+        authority = cluster.server.ca
         asked = DCSpecificRequest(min_query_index=1)
         await cluster.server.call("ConnectCA.Roots", asked)  # waits for the first
         [first] = authority.roots()
@@ -200,10 +200,10 @@ def test_a_cluster_from_consul_gets_a_key_of_its_own(address):
         options = ConnectOptions(enabled=True, provider="vault", ca_config=given)
         cluster = Cluster(connect=options)
         cluster.log.lead(True)
-        authority = cluster.server.authority
+        authority = cluster.server.ca
         asked = DCSpecificRequest(min_query_index=1)
         await cluster.server.call("ConnectCA.Roots", asked)
-        [state] = authority.states()
+        [state] = authority.provider_states()
         await cluster.log.propose(
             command("delete-provider-state", provider_state=state)
         )
@@ -226,9 +226,9 @@ def test_of_a_new_cluster_with_wrong_settings_only_the_name_is_kept(address):
     async def main():
         given = {"Address": address, "Token": "wrong", "RootPKIPath": "pki"}
         options = ConnectOptions(enabled=True, provider="vault", ca_config=given)
-        authority = Cluster(connect=options).server.authority
+        authority = Cluster(connect=options).server.ca
         with pytest.raises(ValueError, match="403"):
-            await authority.make_first()
+            await authority.initialize_root()
         held = authority.config()
         assert held.cluster_id
         assert (held.provider, held.config) == ("consul", {})

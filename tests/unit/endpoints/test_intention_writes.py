@@ -8,7 +8,10 @@ import pytest
 from endpoints_fakes import Cluster
 from support.jumping_time import run
 
-from pyconsul.endpoints.connect.intention_migration import ENTRIES, command_of
+from pyconsul.endpoints.connect.intention_migration import (
+    CONFIG_ENTRY_REPLICATOR,
+    command_of,
+)
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.serf.member import Member, Status
 from pyconsul.state.tables.config_entries import WILDCARD
@@ -25,7 +28,7 @@ from pyconsul.types.intentions import (
     IntentionQueryRequest,
     IntentionRequest,
 )
-from pyconsul.types.operator import ReplicatedCopy
+from pyconsul.types.operator import ReplicatorStatus
 
 GET = IntentionPermission(action="allow", http=IntentionHTTPPermission(methods=["get"]))
 
@@ -183,10 +186,12 @@ def test_another_datacenter_forgets_its_old_copies_for_those_of_today():
         mesh.server.intentions.start()
         mesh.old.clear()
         await asyncio.sleep(30)
-        assert not copies.is_up_to_date(ENTRIES)
+        assert not copies.is_up_to_date(CONFIG_ENTRY_REPLICATOR)
         assert mesh.kept_old() == 1
         copies.stop()
-        copies.progress[ENTRIES] = ReplicatedCopy(name=ENTRIES, up_to_date=True)
+        copies.progress[CONFIG_ENTRY_REPLICATOR] = ReplicatorStatus(
+            name=CONFIG_ENTRY_REPLICATOR, up_to_date=True
+        )
         await asyncio.sleep(11)
         assert mesh.kept_old() == 0
         assert await mesh.all() == []

@@ -38,8 +38,8 @@ def refused(_: str) -> None:
 def test_files_only_we_may_read(tmp_path: Path) -> None:
     cache = Cache(str(tmp_path / "cache"))
     assert cache.read() is None
-    cache.keep({b"old": b"1"})
-    cache.keep(VARIABLES)
+    cache.write({b"old": b"1"})
+    cache.write(VARIABLES)
     assert stat.S_IMODE(os.stat(cache.path).st_mode) == 0o600
     assert cache.read() == VARIABLES
     assert os.listdir(tmp_path) == ["cache"]
@@ -52,7 +52,7 @@ def test_files_only_we_may_read(tmp_path: Path) -> None:
 
 def test_a_cache_that_others_may_write_is_not_believed(tmp_path: Path) -> None:
     cache = Cache(str(tmp_path / "cache"))
-    cache.keep(VARIABLES)
+    cache.write(VARIABLES)
     os.chmod(cache.path, 0o620)
     with pytest.raises(ValueError, match="writable by other users"):
         cache.read()
@@ -66,7 +66,7 @@ def test_a_sealed_cache(tmp_path: Path) -> None:
         (tmp_path / name).write_bytes(base64.b64encode(os.urandom(32)) + b"\n")
     path = str(tmp_path / "cache")
     cache = Cache(path, str(tmp_path / "one"))
-    cache.keep({b"SECRET": b"hunter2"})
+    cache.write({b"SECRET": b"hunter2"})
     content = Path(path).read_bytes()
     assert b"hunter2" not in content
     assert b"SECRET" not in content
@@ -75,7 +75,7 @@ def test_a_sealed_cache(tmp_path: Path) -> None:
         Cache(path, str(tmp_path / "two")).read()
     with pytest.raises(ValueError, match="sealed"):
         Cache(path).read()
-    Cache(path).keep({b"A": b"1"})
+    Cache(path).write({b"A": b"1"})
     with pytest.raises(ValueError, match="not sealed"):
         cache.read()
     (tmp_path / "two").write_text("short")
@@ -189,7 +189,7 @@ def test_settings_in_yaml(tmp_path: Path) -> None:
     found = config(f"-config={tmp_path}")
     assert found.upcase
     assert found.program.argv == ["x", "y z"]
-    assert [source.question[0] for source in found.sources] == [
+    assert [source.query[0] for source in found.sources] == [
         "/v1/kv/a/",
         "/v1/kv/b/",
     ]

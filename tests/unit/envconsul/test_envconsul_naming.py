@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pyconsul_client.tool.exits import ToolError
 from pyconsul_envconsul.cli import ENVCONSUL
 from pyconsul_envconsul.config import CommandLine, Config
-from pyconsul_envconsul.environment import Filters, collect, passable
+from pyconsul_envconsul.environment import Filters, collect, drop_oversized
 from pyconsul_envconsul.fetch import target
 from pyconsul_envconsul.naming import Format, FormatError, read_path
 from pyconsul_envconsul.sources import Key, Prefix, Service, Source
@@ -81,11 +81,11 @@ def test_a_path_with_variables() -> None:
 
 
 def test_a_prefix_is_of_whole_segments() -> None:
-    assert Prefix("app").question == ("/v1/kv/app/", (("recurse", ""),))
-    assert Prefix("/app/").question == ("/v1/kv/app/", (("recurse", ""),))
-    assert Prefix("app", raw=True).question == ("/v1/kv/app", (("recurse", ""),))
-    assert Prefix("").question == ("/v1/kv/", (("recurse", ""),))
-    assert Prefix("app@dc2").question == (
+    assert Prefix("app").query == ("/v1/kv/app/", (("recurse", ""),))
+    assert Prefix("/app/").query == ("/v1/kv/app/", (("recurse", ""),))
+    assert Prefix("app", raw=True).query == ("/v1/kv/app", (("recurse", ""),))
+    assert Prefix("").query == ("/v1/kv/", (("recurse", ""),))
+    assert Prefix("app@dc2").query == (
         "/v1/kv/app/",
         (("dc", "dc2"), ("recurse", "")),
     )
@@ -118,7 +118,7 @@ def test_a_services_names_and_values() -> None:
 
 
 def test_a_services_question() -> None:
-    assert Service("v1.web@dc2~node1").question == (
+    assert Service("v1.web@dc2~node1").query == (
         "/v1/catalog/service/web",
         (("dc", "dc2"), ("tag", "v1"), ("near", "node1")),
     )
@@ -131,7 +131,7 @@ def collected(
 ) -> tuple[dict[bytes, bytes], list[str]]:
     dropped: list[str] = []
     by_question = {
-        source.question: answer for source, answer in zip(sources, answers, strict=True)
+        source.query: answer for source, answer in zip(sources, answers, strict=True)
     }
     how = {"sanitize": False, "upcase": False} | how
     return collect(sources, by_question, dropped=dropped.append, **how), dropped
@@ -166,7 +166,7 @@ def test_a_value_that_would_stop_the_start_is_left_out() -> None:
     dropped: list[str] = []
     longest = b"x" * (128 * 1024 - 1 - len("ok="))
     variables = {b"ok": longest, b"big": longest, b"small": b"1"}
-    kept = passable(variables, dropped.append)
+    kept = drop_oversized(variables, dropped.append)
     assert list(kept) == [b"ok", b"small"]
     assert dropped == ["the value of 'big' is over 131071 bytes"]
     done = subprocess.run(["sh", "-c", 'echo "${#ok}"'], env=kept, capture_output=True)
@@ -188,8 +188,8 @@ def test_the_first_fetch_asks_what_the_view_asks() -> None:
         Key("X", "k+k"),
     )
     for source in sources:
-        plain = target(source.question, stale=False)
-        expected = query_of(source.question).target().replace("recurse=", "recurse")
+        plain = target(source.query, stale=False)
+        expected = query_of(source.query).target().replace("recurse=", "recurse")
         assert plain.replace("%3D", "=").replace("%2B", "+").replace(
             "%26", "&"
         ) == expected.replace("%3D", "=").replace("%2B", "+").replace("%26", "&")
@@ -200,7 +200,7 @@ def test_prefixes_of_files_come_before_flags(tmp_path: Path) -> None:
     path = tmp_path / "c.hcl"
     path.write_text('prefix { path = "first" no_prefix = false }\nsanitize = true')
     found = config("-prefix=second", f"-config={path}", "true")
-    assert [source.question[0] for source in found.sources] == [
+    assert [source.query[0] for source in found.sources] == [
         "/v1/kv/first/",
         "/v1/kv/second/",
     ]

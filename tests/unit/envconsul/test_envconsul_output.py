@@ -246,7 +246,7 @@ def test_values_do_not_steer_a_terminal(
     monkeypatch: pytest.MonkeyPatch,
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
-    monkeypatch.setattr(Runner, "printed", lambda _: {b"A": b"\x1b[2J\n"})
+    monkeypatch.setattr(Runner, "fetch_variables", lambda _: {b"A": b"\x1b[2J\n"})
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
     assert main(["-prefix=app", "-format=dotenv"]) == 0
     assert capfdbinary.readouterr().out == shown

@@ -23,7 +23,11 @@ from pyconsul.gossip.messages import (
     Settings,
 )
 from pyconsul.gossip.packet import open_packet, seal_packet
-from pyconsul.gossip.queue import BroadcastQueue, retransmit_limit, sure_limit
+from pyconsul.gossip.queue import (
+    BroadcastQueue,
+    reliable_retransmit_limit,
+    retransmit_limit,
+)
 from pyconsul.gossip.stream import StreamError, StreamReader, seal_stream
 from pyconsul.gossip.suspicion import Suspicion, shortest_timeout_s
 from pyconsul.gossip.table import NodeTable, RandomSet
@@ -178,8 +182,8 @@ def test_retransmit_limit(nodes: int, limit: int) -> None:
     [(0, 0), (1, 4), (3, 4), (6, 10), (9, 12), (10, 12), (99, 14), (1000, 16)],
 )
 def test_sure_limit(nodes: int, limit: int) -> None:
-    assert sure_limit(4, nodes) == limit
-    assert sure_limit(8, nodes) in (2 * limit, 2 * limit - 1)
+    assert reliable_retransmit_limit(4, nodes) == limit
+    assert reliable_retransmit_limit(8, nodes) in (2 * limit, 2 * limit - 1)
 
 
 def test_queue_order_is_least_sent_then_longest_then_newest() -> None:
@@ -373,11 +377,11 @@ def test_everybody_has_a_turn_before_anybody_has_two(size: int) -> None:
     members = [node(f"n{number}") for number in range(size)]
     for member in members:
         nodes.add(member)
-    dealt = [one.name for _ in range(40) for one in nodes.turns(rng, 3)]
-    assert all(len(nodes.turns(rng, 3)) == min(3, size) for _ in range(10))
+    dealt = [one.name for _ in range(40) for one in nodes.pick_round_robin(rng, 3)]
+    assert all(len(nodes.pick_round_robin(rng, 3)) == min(3, size) for _ in range(10))
     for start in range(0, len(dealt) - size, size):
         assert len(set(dealt[start : start + size])) == size
     gone = members.pop()
     nodes.discard(gone)
-    later = [one.name for _ in range(40) for one in nodes.turns(rng, 3)]
+    later = [one.name for _ in range(40) for one in nodes.pick_round_robin(rng, 3)]
     assert set(later) == {member.name for member in members}

@@ -44,7 +44,7 @@ class Room:
         self.caller = FakeCaller()
         settings = HttpOptions(node_name="n", datacenter="dc1")
         self.server = HttpServer(self.caller, build_routes(settings), settings)
-        self.server.app.leads = lambda: True
+        self.server.app.has_lease = lambda: True
         self.files = files
         self.port = 0
         self.writers: list[asyncio.StreamWriter] = []

@@ -22,11 +22,11 @@ class Held(Slow):
 
     def __init__(self, room: Room) -> None:
         super().__init__(room)
-        self.waits: list[float] = []
+        self.needs_sync: list[float] = []
 
     def get(self, args: Any) -> asyncio.Future[Reply]:
         """Hold a read."""
-        self.waits.append(args.max_query_time / 1e9)
+        self.needs_sync.append(args.max_query_time / 1e9)
         return super().get(args)
 
 
@@ -50,12 +50,12 @@ def test_a_change_is_told_to_all_who_wait_for_it() -> None:
         clients = await waiting(room, 40)
         others = await waiting(room, 1, "index=4")
         assert len(held.asked) == 2
-        assert room.server.flights.subscribers == 39
+        assert room.server.coalescer.subscribers == 39
         held.asked[0].set_result(Reply(None, 6))
         assert await indexes(clients) == ["6"] * 40
         held.asked[1].set_result(Reply(None, 7))
         assert await indexes(others) == ["7"]
-        assert room.server.flights.subscribers == 0
+        assert room.server.coalescer.subscribers == 0
 
     run(work)
 
@@ -118,20 +118,20 @@ class Waits:
 
     def __init__(self) -> None:
         self.clock = Clock()
-        self.flights = RequestCoalescer()
+        self.coalescer = RequestCoalescer()
         self.loop = cast("asyncio.AbstractEventLoop", self.clock)
 
     def begin(self, left_s: float = 0.0) -> Request:
         """Have somebody ask; return the request."""
         request = Request(cast("AppContext", None), "GET", "/v1/kv/a", NO_QUERY, {})
-        request.shares_s, request.left_s = 10.0, left_s
-        assert self.flights.begin_wait(b"key", request, self.loop) is not None
+        request.coalesce_s, request.remaining_wait_s = 10.0, left_s
+        assert self.coalescer.begin_wait(b"key", request, self.loop) is not None
         return request
 
     @property
     def wait(self) -> CoalescedBlockingRead:
         """The wait of that key."""
-        found = self.flights.get(b"key")
+        found = self.coalescer.get(b"key")
         assert isinstance(found, CoalescedBlockingRead)
         return found
 
@@ -141,7 +141,7 @@ def test_nobody_joins_once_the_state_was_read() -> None:
     request = waits.begin()
     early, late = Waiter(), Waiter()
     assert waits.wait.enroll(early)
-    request.shares_s = 0.0  # as ``reads`` does when it has the reply
+    request.coalesce_s = 0.0  # as ``reads`` does when it has the reply
     assert not waits.wait.enroll(late)
     waits.wait.complete(request, b"news")
     assert (early.got, late.got, late.subscribed_to) == (b"news", None, None)
@@ -159,7 +159,7 @@ def test_each_waits_as_long_as_it_asked_for() -> None:
     waits.clock.run_until(1014.1)
     # Only what spreads the answers is left to them.
     assert all(0 < left < 10 / 16 for left in first.asked + second.asked)
-    assert waits.flights.subscribers == 0
+    assert waits.coalescer.subscribers == 0
 
 
 def test_another_asks_when_only_the_time_of_the_first_is_up() -> None:
@@ -187,7 +187,7 @@ def test_all_ask_when_the_next_is_answered_at_once() -> None:
         assert waits.wait.enroll(subscriber)
     waits.wait.lost()
     assert [subscriber.asked for subscriber in subscribers] == [[10.0]] * 3
-    assert waits.flights.get(b"key") is None
+    assert waits.coalescer.get(b"key") is None
 
 
 def test_another_asks_when_the_first_leaves() -> None:
@@ -195,11 +195,11 @@ def test_another_asks_when_the_first_leaves() -> None:
         held = Held(room)
         first, gone, *others = await waiting(room, 4)
         gone.writer.close()
-        await until(lambda: room.server.flights.subscribers == 2)
+        await until(lambda: room.server.coalescer.subscribers == 2)
         first.writer.close()
         await until(lambda: len(held.asked) == 2)
         await until(held.asked[0].cancelled)
-        assert 290 < held.waits[1] <= 300
+        assert 290 < held.needs_sync[1] <= 300
         held.asked[1].set_result(Reply(None, 6))
         assert await indexes(others) == ["6"] * 2
 
@@ -210,8 +210,8 @@ def test_all_ask_for_themselves_once_the_role_changes() -> None:
     async def work(room: Room) -> None:
         held = Held(room)
         clients = await waiting(room, 3)
-        room.server.app.leads = lambda: False
-        room.server.app.forget()
+        room.server.app.has_lease = lambda: False
+        room.server.app.invalidate_cache()
         await until(lambda: len(held.asked) == 3)
         for asked in held.asked:
             asked.set_result(Reply(None, 6))

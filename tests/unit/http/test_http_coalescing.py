@@ -68,7 +68,7 @@ def test_those_who_come_later_share_the_next_round() -> None:
         await until(lambda: len(slow.asked) == 3)
         slow.asked[2].set_result(Reply(None, 9))
         assert (await last.answer())[1]["X-Consul-Index"] == "9"
-        assert not room.server.flights
+        assert not room.server.coalescer
 
     run(work)
 

@@ -12,14 +12,16 @@ from pyconsul.types.config_entries import (
     KINDS,
     ConfigEntry,
     GatewayService,
-    complete,
+    fill_zero_values,
 )
 from pyconsul.types.messages import Reply, Row
 
 
 def shown(kind: str, **fields: Any) -> dict[str, Any]:
     given = {"Kind": kind, "Name": "n", **fields}
-    entry = ConfigEntry(kind=kind, name="n", fields=complete(KINDS[kind], given))
+    entry = ConfigEntry(
+        kind=kind, name="n", fields=fill_zero_values(KINDS[kind], given)
+    )
     return json.loads(entry_json(entry))
 
 
@@ -67,7 +69,7 @@ def test_texts_that_are_no_number_are_refused_as_go_does():
 
 def test_a_negative_number_that_was_kept_before_counts_for_nothing():
     held = {"Routes": [{"Destination": {"NumRetries": -1}}]}
-    routes = complete(KINDS["service-router"], held)["Routes"]
+    routes = fill_zero_values(KINDS["service-router"], held)["Routes"]
     assert routes[0]["Destination"]["NumRetries"] == 0
 
 
@@ -165,7 +167,7 @@ def test_writing_passes_operation_and_expected_index():
 
 def test_reading_answers_lists_entries_and_404_with_the_index():
     caller = FakeCaller()
-    fields = complete(KINDS["terminating-gateway"], {"Name": "t"})
+    fields = fill_zero_values(KINDS["terminating-gateway"], {"Name": "t"})
     row = Row(ConfigEntry(kind="terminating-gateway", name="t", fields=fields))
     caller.answers = {
         "ConfigEntry.List": Reply([row], 9),

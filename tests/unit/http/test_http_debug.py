@@ -27,7 +27,7 @@ def get() -> Callable[[str], Any]:
     app = HttpApp(FakeCaller(), routes, HttpOptions())
 
     def get(path: str) -> Any:
-        return app.answer(app.open("GET", f"/debug/pprof/{path}".encode(), {}))
+        return app.handle(app.open("GET", f"/debug/pprof/{path}".encode(), {}))
 
     return get
 

@@ -11,7 +11,7 @@ from http_fakes import FakeCaller, ask, make_face, opened
 from pyconsul.http.bodies.encoding import stored_service_view
 from pyconsul.http.routes.ui.data import summaries
 from pyconsul.http.routing import Response
-from pyconsul.types.coordinates import Coordinate, DatacenterMap, MeasuredTrips, origin
+from pyconsul.types.coordinates import Coordinate, DatacenterMap, RttStats, origin
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
 from pyconsul.types.internal import NodeInfo, RaftConfiguration, RaftServer
 from pyconsul.types.messages import QuerySource, Reply, Row
@@ -67,13 +67,13 @@ def test_the_round_trip_of_two_servers_is_that_of_whoever_measured_it() -> None:
         DatacenterMap(datacenter=name, coordinates=place) for name in ("dc1", "b")
     ]
     caller.answers["Coordinate.ListDatacenters"] = Reply(servers)
-    trips = MeasuredTrips(samples=100, median=0.02, p99=0.05)
+    trips = RttStats(samples=100, median=0.02, p99=0.05)
     caller.answers["Coordinate.RoundTrips"] = Reply(trips)
     app = make_face(caller)
 
     async def asked(query: str) -> Response:
         path = f"GET /v1/coordinate/round-trip?{query}"
-        answer = app.answer(opened(app, path))
+        answer = app.handle(opened(app, path))
         return answer if isinstance(answer, Response) else await answer
 
     async def main() -> None:

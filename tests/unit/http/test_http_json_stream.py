@@ -57,7 +57,7 @@ def ask(made: JsonStream[int], line: str, packed: bool) -> tuple[Response, bytes
     headers = {b"accept-encoding": b"gzip"} if packed else {}
 
     async def main() -> tuple[Response, bytes]:
-        answer = made.answer(opened(make_face(), line, headers=headers))
+        answer = made.respond(opened(make_face(), line, headers=headers))
         response = answer if isinstance(answer, Response) else await answer
         if response.stream is None:
             return response, response.body
@@ -89,14 +89,14 @@ def test_pieces_make_the_same_json(
         expected = indented(expected) + b"\n"
     line = "GET /v1/kv/?recurse" + "&pretty" * pretty
     whole, body = ask(JsonStream(items, write, opening, closing), line, packed)
-    assert (zlib.decompress(body, 31) if whole.packed else body) == expected
-    assert whole.packed == (packed and len(expected) >= 1400)
+    assert (zlib.decompress(body, 31) if whole.gzipped else body) == expected
+    assert whole.gzipped == (packed and len(expected) >= 1400)
     if count:
-        monkeypatch.setattr(json_stream, "WHOLE", 1)
-        monkeypatch.setattr(json_stream, "PIECE", 200)
+        monkeypatch.setattr(json_stream, "MAX_SINGLE_BODY", 1)
+        monkeypatch.setattr(json_stream, "CHUNK_BYTES", 200)
         long, body = ask(JsonStream(items, write, opening, closing), line, packed)
         assert long.stream is not None
-        assert long.packed == packed
+        assert long.gzipped == packed
         assert (gzip.decompress(body) if packed else body) == expected
 
 
@@ -110,7 +110,7 @@ def test_equal_waiters_share_one_body() -> None:
     async def main() -> None:
         made = JsonStream(range(10_000), write)
         request = opened(make_face(), "GET /v1/kv/?recurse")
-        answers = [made.answer(request) for _ in range(5)]
+        answers = [made.respond(request) for _ in range(5)]
         waiting = [one for one in answers if isinstance(one, asyncio.Future)]
         for one in waiting[1:2]:
             one.cancel()  # the others still get theirs
@@ -155,7 +155,7 @@ def test_a_client_that_does_not_read_costs_a_piece() -> None:
             room.caller.put(f"a/{at:03}", b"v" * 100_000)
         client = await room.connect()
         client.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: h\r\n\r\n")
-        unread = room.server.unread
+        unread = room.server.write_backlog
         await until(lambda: len(unread) == 1)
         assert unread.size < 1 << 20
         await client.head()

@@ -28,7 +28,7 @@ class Node:
         self.contact = 0
         options = HttpOptions(node_name="n", datacenter="dc1")
         self.server = HttpServer(self.caller, build_routes(options), options)
-        self.server.app.leads = lambda: self.leads
+        self.server.app.has_lease = lambda: self.leads
         self.server.app.contact_ms = lambda: self.contact
         self.reader = cast("asyncio.StreamReader", None)
         self.writer = cast("asyncio.StreamWriter", None)
@@ -43,7 +43,7 @@ class Node:
     def becomes(self, *, leads: bool, contact: int) -> None:
         """Take a new role, which is looked at anew every millisecond."""
         self.leads, self.contact = leads, contact
-        self.server.forget_role()
+        self.server.recheck_leadership()
 
     def reads(self) -> int:
         return sum(method == "KVS.Get" for method, _ in self.caller.calls)
@@ -122,7 +122,7 @@ async def test_what_another_process_answered_is_never_kept(node: Node) -> None:
         for _ in range(4):
             await node.get(target)
     assert node.reads() == 8
-    assert not node.server.app.hot.answers
+    assert not node.server.app.response_cache.entries
 
 
 @on_node
@@ -139,7 +139,7 @@ def test_a_stale_answer_is_split_at_its_contact_only() -> None:
     body = b"X-Consul-Lastcontact: 5\r\n"
     for _ in range(2):
         hot.offer(b"k", 200, head, body, [], 10)
-    answer = hot.answers[b"k"]
+    answer = hot.entries[b"k"]
     assert answer.head == b"X-Consul-Lastcontact: "
     assert answer.tail == b"\r\nContent-Length: 4\r\n\r\n" + body
     assert answer.body is None
@@ -182,7 +182,7 @@ def test_the_second_question_may_wait_as_well() -> None:
         queue = list(futures)
         caller.call = lambda method, args: queue.pop(0)
         request = opened(app, "GET /v1/catalog/nodes?max_stale=1s")
-        answer = app.answer(request)
+        answer = app.handle(request)
         assert isinstance(answer, asyncio.Future)
         futures[0].set_result(Reply([], 3, last_contact_ms=5000))
         await asyncio.sleep(0)
@@ -193,7 +193,7 @@ def test_the_second_question_may_wait_as_well() -> None:
         # A client that leaves takes the question along that is under way.
         queue[:] = [loop.create_future(), futures[2]]
         first = queue[0]
-        answer = app.answer(opened(app, "GET /v1/catalog/nodes?max_stale=1s"))
+        answer = app.handle(opened(app, "GET /v1/catalog/nodes?max_stale=1s"))
         assert isinstance(answer, asyncio.Future)
         first.set_result(Reply([], 3, last_contact_ms=5000))
         await asyncio.sleep(0)

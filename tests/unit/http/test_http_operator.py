@@ -50,7 +50,7 @@ def ask(
     async def main() -> Response:
         app = make_face(caller, **options)
         line = f"{method} {path}?{query}" if query else f"{method} {path}"
-        answer = app.answer(opened(app, line, body))
+        answer = app.handle(opened(app, line, body))
         return answer if isinstance(answer, Response) else await answer
 
     return asyncio.run(main())

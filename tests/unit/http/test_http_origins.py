@@ -51,7 +51,7 @@ def test_a_name_that_is_made_to_mean_this_machine(
     app = make_face(FakeCaller())
     headers = {b"origin": origin.encode(), b"host": origin.partition("://")[2].encode()}
     request = app.open("PUT", b"/v1/kv/a", headers, remote)
-    answer = app.answer(request)
+    answer = app.handle(request)
     assert isinstance(answer, Response)
     assert answer.status == status
 
@@ -83,7 +83,7 @@ def test_reads_by_a_name_that_is_made_to_mean_this_machine(
     program = {b"host": host, b"user-agent": b"Go-http-client/1.1"}
     browser = program | more | {b"accept-language": b"en"}
     for headers, expected in ((program, 404), (browser, status)):
-        answer = app.answer(app.open("GET", b"/v1/kv/a", headers, remote))
+        answer = app.handle(app.open("GET", b"/v1/kv/a", headers, remote))
         assert isinstance(answer, Response)
         assert answer.status == expected
 
@@ -95,6 +95,6 @@ def test_a_program_of_node_reads_by_any_name() -> None:
         b"sec-fetch-mode": b"cors",
     }
     request = make_face().open("GET", b"/v1/kv/a", headers, "127.0.0.1")
-    answer = make_face().answer(request)
+    answer = make_face().handle(request)
     assert isinstance(answer, Response)
     assert answer.status == 404

@@ -18,34 +18,34 @@ def offer_twice(hot: ResponseCache, key: bytes, cell: FakeCell, size: int = 10) 
 def test_kept_from_the_second_sight_until_a_cell_fires() -> None:
     hot, cell, other = ResponseCache(), FakeCell(), FakeCell()
     hot.offer(b"k", 200, b"head", b"body", [cell, other])
-    assert not hot.answers
+    assert not hot.entries
     assert not cell.waiters
     hot.offer(b"k", 200, b"head", b"body", [cell, other])
-    answer = hot.answers[b"k"]
+    answer = hot.entries[b"k"]
     assert (answer.head, answer.body) == (b"headbody", None)
     cell.fire()
-    assert not hot.answers
+    assert not hot.entries
     assert not other.waiters
-    assert hot.kept_bytes == 0
+    assert hot.size_bytes == 0
 
 
 def test_bounded_in_bytes_oldest_first() -> None:
     hot, cell = ResponseCache(max_bytes=3000), FakeCell()
     for name in (b"a", b"b", b"c"):
         offer_twice(hot, name, cell, 800)
-    assert list(hot.answers) == [b"b", b"c"]
-    assert hot.kept_bytes <= 3000
+    assert list(hot.entries) == [b"b", b"c"]
+    assert hot.size_bytes <= 3000
     assert len(cell.waiters) == 2
 
 
 def test_large_answers_are_not_kept_and_clear_leaves_cells() -> None:
     hot, cell = ResponseCache(), FakeCell()
     offer_twice(hot, b"big", cell, (1 << 20) + 1)
-    assert not hot.answers
+    assert not hot.entries
     offer_twice(hot, b"k", cell, 5000)
-    assert hot.answers[b"k"].body == b"x" * 5000
+    assert hot.entries[b"k"].body == b"x" * 5000
     hot.clear()
-    assert not hot.answers
+    assert not hot.entries
     assert not cell.waiters
 
 
@@ -54,7 +54,7 @@ def test_stale_answers_without_their_age_are_not_kept() -> None:
     for key, head in ((b"told", b"X-Consul-Lastcontact: 3\r\n\r\n"), (b"not", b"\r\n")):
         for _ in range(2):
             hot.offer(key, 200, head, b"body", [cell], max_contact_ms=5)
-    assert list(hot.answers) == [b"told"]
+    assert list(hot.entries) == [b"told"]
 
 
 def test_recent_replies_are_bounded_and_age_once_untrue() -> None:
@@ -157,25 +157,25 @@ def test_a_cached_execution_outlives_the_leader() -> None:
 
 class Counted:
     def __init__(self) -> None:
-        self.told: list[tuple[int, float]] = []
+        self.denial_log_times: list[tuple[int, float]] = []
 
     def add_many(self, count: int, value: float) -> None:
-        self.told.append((count, value))
+        self.denial_log_times.append((count, value))
 
 
 def test_uses_of_a_kept_answer_are_told_once() -> None:
     hot, cell, tally = ResponseCache(), FakeCell(), Counted()
     for _ in range(2):
         hot.offer(b"k", 200, b"head", b"body", [cell], tally=tally)
-    answer = hot.answers[b"k"]
-    hot.tell()
-    assert tally.told == []
+    answer = hot.entries[b"k"]
+    hot.report_hits()
+    assert tally.denial_log_times == []
     answer.hits, answer.seconds = 3, 0.5
-    hot.tell()
-    hot.tell()
+    hot.report_hits()
+    hot.report_hits()
     answer.hits = 4
     cell.fire()  # what nobody was told of by then must not be lost
-    assert tally.told == [(3, 500.0), (1, 500.0)]
+    assert tally.denial_log_times == [(3, 500.0), (1, 500.0)]
 
 
 def test_one_entry_is_fetched_no_more_often_than_allowed() -> None:

@@ -52,7 +52,7 @@ class Room:
         self.caller = FakeCaller()
         settings = HttpOptions(node_name="n", datacenter="dc1", **options)
         self.server = HttpServer(self.caller, build_routes(settings), settings)
-        self.server.app.leads = lambda: True
+        self.server.app.has_lease = lambda: True
         self.port = 0
         self.clients: list[Client] = []
 
@@ -375,7 +375,7 @@ def test_requests_with_a_kept_answer_are_counted() -> None:
         client = await room.connect()
         for _ in range(10):
             await client.ask("GET /v1/kv/a?raw")
-        room.server.app.hot.tell()
+        room.server.app.response_cache.report_hits()
         assert times.alone == 2
         ((count, milliseconds),) = times.kept
         assert count == 8

@@ -45,7 +45,7 @@ class Saved:
 
 
 class Port:
-    """A ``SnapshotPort`` that keeps what it was asked."""
+    """A ``SnapshotService`` that keeps what it was asked."""
 
     def __init__(self, saved: Saved | None = None) -> None:
         self.saved = saved

@@ -33,7 +33,7 @@ def get(folder: Path, target: str) -> Response:
     app = HttpApp(FakeCaller(), routes, options)
 
     async def run() -> Response:
-        answer = app.answer(app.open("GET", target.encode(), {}))
+        answer = app.handle(app.open("GET", target.encode(), {}))
         return answer if isinstance(answer, Response) else await answer
 
     return asyncio.run(run())

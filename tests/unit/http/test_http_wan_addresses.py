@@ -65,7 +65,7 @@ def ask(target: str, *, translate: bool) -> tuple[Any, bytes]:
     options = HttpOptions(datacenter="dc1", translate_wan_addrs=translate)
     app = HttpApp(Far(), build_routes(options), options)
     request = app.open("GET", target.encode(), {})
-    answer = app.answer(request)
+    answer = app.handle(request)
     assert isinstance(answer, Response)
     return json.loads(answer.body), app.render(request, answer)[0]
 

@@ -41,7 +41,7 @@ def extensions(certificate: x509.Certificate) -> list[tuple[str, bool]]:
 
 def test_ids_are_those_that_consul_gives() -> None:
     root = recorded_root()
-    facts = certificates.facts_of(root["RootCert"])
+    facts = certificates.certificate_info(root["RootCert"])
     assert facts.id == root["ID"]
     assert facts.key_id == root["SigningKeyID"]
     assert facts.serial_number == root["SerialNumber"]
@@ -81,7 +81,7 @@ def test_any_root_signs_leaves(settings: Settings, kind: type[Any]) -> None:
     leaf.verify_directly_issued_by(
         x509.load_pem_x509_certificate(root.certificate.encode())
     )
-    facts = certificates.facts_of(pem)
+    facts = certificates.certificate_info(pem)
     assert (facts.serial_text, facts.not_before) == ("01:02", NOW - MINUTE)
     assert facts.not_after == NOW - MINUTE + HOUR
     names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -91,7 +91,7 @@ def test_any_root_signs_leaves(settings: Settings, kind: type[Any]) -> None:
 
 def test_a_request_for_an_authority_has_a_name() -> None:
     """Consul has Vault sign the subject that is asked for, and needs one."""
-    _, csr = certificates.ask_for_authority(Settings(), DOMAIN)
+    _, csr = certificates.make_intermediate_request(Settings(), DOMAIN)
     name = x509.load_pem_x509_csr(csr.encode()).subject.rfc4514_string()
     assert re.fullmatch(r"CN=sec-[0-9a-f]{7}\.consul\.ca\.05247733\.consul", name)
 
@@ -105,7 +105,7 @@ def test_a_root_that_is_brought_along_is_checked() -> None:
 
     def brought(private_key: str, root_cert: str) -> Issuer:
         given = Settings(private_key=private_key, root_cert=root_cert)
-        return certificates.brought_along(given)
+        return certificates.configured_root(given)
 
     assert brought(root.private_key, root.certificate) == root
     for private_key, certificate, problem in [
@@ -122,7 +122,7 @@ def test_a_key_that_is_brought_along_alone_gets_a_root() -> None:
     key = certificates.make_key(Settings(key_bits=384))
     made = certificates.make_root(DOMAIN, Settings(private_key=key), 1, NOW)
     assert made.private_key == key
-    assert certificates.facts_of(made.certificate).key_bits == 384
+    assert certificates.certificate_info(made.certificate).key_bits == 384
 
 
 def test_an_unreadable_key_is_not_quoted() -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from pyconsul.http.routes.config_entries import decode_entry
-from pyconsul.http.routes.discovery_chain import shown_chain
+from pyconsul.http.routes.discovery_chain import chain_view
 from pyconsul.mesh import chain_cache
 from pyconsul.mesh.chain import Chain, ChainError, CompileRequest, compile_chain
 from pyconsul.mesh.chain_cache import ChainCache
-from pyconsul.types.config_entries import KINDS, complete
+from pyconsul.types.config_entries import KINDS, fill_zero_values
 from pyconsul.types.durations import parse_duration
 
 DATA = Path(__file__).parents[2] / "data" / "mesh" / "chains.json"
@@ -24,7 +24,7 @@ Entries = dict[tuple[str, str], dict[str, Any]]
 def put(entries: Entries, **entry: Any) -> None:
     kind = entry["Kind"]
     fields = decode_entry(json.dumps(entry).encode()).fields
-    entries[kind, entry["Name"]] = complete(KINDS[kind], fields)
+    entries[kind, entry["Name"]] = fill_zero_values(KINDS[kind], fields)
 
 
 def ask(entries: Entries, service: str, **more: Any) -> Chain:
@@ -59,7 +59,7 @@ def test_chains_are_those_of_consul(name: str):
         put(entries, **entry)
     for one in case["chains"]:
         found = asked(entries, one["name"], one["overrides"]).compiled
-        shown = json.loads(json.dumps(shown_chain(found)))
+        shown = json.loads(json.dumps(chain_view(found)))
         assert bool(shown.pop("CustomizationHash", "")) == one["customised"]
         for target in shown["Targets"].values():
             assert target.pop("ConnectTimeout")  # not there before 1.8
@@ -97,7 +97,7 @@ def test_load_balancing_is_at_resolvers_and_at_the_splitter_before_them():
     balancer = {"Policy": "maglev", "HashPolicies": [{"SourceIP": True}]}
     put(entries, Kind="service-resolver", Name="api", LoadBalancer=balancer)
     put(entries, Kind="service-splitter", Name="api", Splits=[{"Weight": 100}])
-    nodes = shown_chain(ask(entries, "api").compiled)["Nodes"]
+    nodes = chain_view(ask(entries, "api").compiled)["Nodes"]
     assert [node["LoadBalancer"] for node in nodes.values()] == [balancer, balancer]
 
 
@@ -154,11 +154,11 @@ def test_a_chain_is_kept_until_an_entry_that_it_looked_for_changes():
 
     kept = ChainCache(find)
     question = CompileRequest(service="api", datacenter="dc1")
-    first = kept.ask(question)
+    first = kept.get(question)
     put(entries, Kind="service-defaults", Name="db", Protocol="grpc")
-    assert kept.ask(question) is first
+    assert kept.get(question) is first
     put(entries, Kind="service-splitter", Name="api", Splits=[{"Weight": 100}])
-    assert kept.ask(question).compiled.start_node == "splitter:api.default"
+    assert kept.get(question).compiled.start_node == "splitter:api.default"
     assert ("service-defaults", "db") not in looked
 
 
@@ -166,6 +166,6 @@ def test_what_is_kept_has_a_bound(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(chain_cache, "_PARTS_MAX", 20)
     kept = ChainCache(lambda kind, name: None)
     questions = [CompileRequest(service=f"s{n}", datacenter="dc1") for n in range(9)]
-    chains = [kept.ask(question) for question in questions]
-    assert kept.ask(questions[8]) is chains[8]
-    assert kept.ask(questions[0]) is not chains[0]
+    chains = [kept.get(question) for question in questions]
+    assert kept.get(questions[8]) is chains[8]
+    assert kept.get(questions[0]) is not chains[0]

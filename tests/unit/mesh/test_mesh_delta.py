@@ -28,66 +28,74 @@ def said(told: list[Response]) -> str:
 
 def subscribed(**versions: str) -> DeltaStream:
     stream = DeltaStream()
-    stream.tell(world(**versions), is_whole=True)
+    stream.update(world(**versions), is_whole=True)
     for kind in (CLUSTER, LISTENER):
-        stream.take(Request(kind))
-    stream.take(Request(ENDPOINTS, ["api"]))
+        stream.handle_request(Request(kind))
+    stream.handle_request(Request(ENDPOINTS, ["api"]))
     return stream
 
 
 def test_instances_come_at_once_though_clusters_are_not_acknowledged() -> None:
     stream = DeltaStream()
-    assert said(stream.take(Request(CLUSTER))) == ""
+    assert said(stream.handle_request(Request(CLUSTER))) == ""
     here = world(C_api="1", E_api="1", L_in="1")
-    assert said(stream.tell(here, is_whole=True)) == "C+api1"
-    assert said(stream.take(Request(ENDPOINTS, ["api"]))) == "E+api1"
-    assert said(stream.take(Request(LISTENER))) == "L+in1"
-    assert said(stream.take(Request(CLUSTER))) == ""  # an acknowledgement
+    assert said(stream.update(here, is_whole=True)) == "C+api1"
+    assert said(stream.handle_request(Request(ENDPOINTS, ["api"]))) == "E+api1"
+    assert said(stream.handle_request(Request(LISTENER))) == "L+in1"
+    assert said(stream.handle_request(Request(CLUSTER))) == ""  # an acknowledgement
 
 
 def test_only_news_is_told_and_a_changed_cluster_needs_its_instances_again() -> None:
     stream = subscribed(C_api="1", E_api="1", L_in="1")
-    assert said(stream.tell(world(C_api="1", E_api="2", L_in="1"), is_whole=True)) == (
-        "E+api2"
-    )
-    assert said(stream.tell(world(C_api="2", E_api="2", L_in="2"), is_whole=True)) == (
-        "C+api2 E+api2 L+in2"
-    )
+    assert said(
+        stream.update(world(C_api="1", E_api="2", L_in="1"), is_whole=True)
+    ) == ("E+api2")
+    assert said(
+        stream.update(world(C_api="2", E_api="2", L_in="2"), is_whole=True)
+    ) == ("C+api2 E+api2 L+in2")
 
 
 def test_what_is_gone_goes_after_what_refers_to_it_and_only_when_all_is_known() -> None:
     stream = subscribed(C_api="1", E_api="1", L_out="1")
-    assert said(stream.tell(world(L_in="1"), is_whole=False)) == "L+in1"
-    gone = said(stream.tell(world(L_in="1"), is_whole=True))
+    assert said(stream.update(world(L_in="1"), is_whole=False)) == "L+in1"
+    gone = said(stream.update(world(L_in="1"), is_whole=True))
     assert gone == "E-api L-out C-api"
 
 
 def test_who_comes_back_is_not_told_what_it_has() -> None:
     stream = DeltaStream()
-    stream.tell(world(C_api="1", C_db="2", E_api="1"), is_whole=True)
+    stream.update(world(C_api="1", C_db="2", E_api="1"), is_whole=True)
     again = Request(CLUSTER, known={"api": "1", "db": "1", "old": "1"})
-    assert said(stream.take(again)) == "C+db2 C-old"
-    assert said(stream.take(Request(ENDPOINTS, ["api"], known={"api": "1"}))) == ""
-    assert said(stream.take(Request(ENDPOINTS, (), ["api"]))) == ""
-    assert said(stream.take(Request(ENDPOINTS, ["api"]))) == "E+api1"
+    assert said(stream.handle_request(again)) == "C+db2 C-old"
+    assert (
+        said(stream.handle_request(Request(ENDPOINTS, ["api"], known={"api": "1"})))
+        == ""
+    )
+    assert said(stream.handle_request(Request(ENDPOINTS, (), ["api"]))) == ""
+    assert said(stream.handle_request(Request(ENDPOINTS, ["api"]))) == "E+api1"
 
 
 def test_routes_are_sent_by_name_and_it_is_said_that_there_are_none() -> None:
     stream = subscribed(R_api="1", R_db="1")
-    assert said(stream.take(Request(ROUTES, ["api", "nobody"]))) == "R+api1 R-nobody"
-    assert said(stream.tell(world(R_nobody="1", R_api="1"), is_whole=True)) == (
+    assert (
+        said(stream.handle_request(Request(ROUTES, ["api", "nobody"])))
+        == "R+api1 R-nobody"
+    )
+    assert said(stream.update(world(R_nobody="1", R_api="1"), is_whole=True)) == (
         "R+nobody1"
     )
 
 
 def test_what_was_refused_together_is_told_again_one_by_one() -> None:
     stream = DeltaStream()
-    stream.tell(world(C_bad="1", C_good="1"), is_whole=True)
-    (first,) = stream.take(Request(CLUSTER))
+    stream.update(world(C_bad="1", C_good="1"), is_whole=True)
+    (first,) = stream.handle_request(Request(CLUSTER))
     assert said([first]) == "C+bad1 C+good1"
-    again = stream.take(Request(CLUSTER, nonce=first.nonce, is_refusal=True))
+    again = stream.handle_request(Request(CLUSTER, nonce=first.nonce, is_nack=True))
     assert [said([one]) for one in again] == ["C+bad1", "C+good1"]
     for one in again:  # who is refused alone stays away
-        assert stream.take(Request(CLUSTER, nonce=one.nonce, is_refusal=True)) == []
-    (news,) = stream.tell(world(C_bad="2", C_good="2"), is_whole=True)
-    assert stream.take(Request(CLUSTER, nonce=news.nonce)) == []
+        assert (
+            stream.handle_request(Request(CLUSTER, nonce=one.nonce, is_nack=True)) == []
+        )
+    (news,) = stream.update(world(C_bad="2", C_good="2"), is_whole=True)
+    assert stream.handle_request(Request(CLUSTER, nonce=news.nonce)) == []

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pyconsul.mesh.envoy.clusters import _load_balancing
-from pyconsul.mesh.envoy.settings import milliseconds, own_json, upstream
+from pyconsul.mesh.envoy.settings import milliseconds, parse_custom_json, upstream
 from pyconsul.types.discovery_chain import (
     LeastRequestConfig,
     LoadBalancer,
@@ -33,7 +33,7 @@ def test_limits_may_be_texts_and_zero() -> None:
 @pytest.mark.parametrize("given", ["{}", "[]", "{", '{"name": 5}'])
 def test_own_resources_need_a_name(given: str) -> None:
     with pytest.raises(ValueError, match="envoy_cluster_json: "):
-        own_json(given, "envoy_cluster_json")
+        parse_custom_json(given, "envoy_cluster_json")
 
 
 def test_balancers_are_made_to_fit() -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from pyconsul.mesh.intentions import (
-    Default,
-    Exceptional,
+    DefaultPolicy,
     NotAServiceError,
     Requests,
+    RuleException,
     authorize,
     exceptions,
 )
@@ -20,7 +20,7 @@ from pyconsul.types.intentions import (
     precedence_key,
 )
 
-DENIES = Default(allows=False, has_acls=True)
+DENIES = DefaultPolicy(allows=False, has_acls=True)
 ADMIN = IntentionHTTPPermission(path_prefix="/admin")
 GET = IntentionHTTPPermission(methods=["GET"])
 
@@ -58,12 +58,12 @@ def test_permissions_allow_no_connection_as_such():
         "Matched L7 intention: default/web => default/api"
         " (Precedence: 9, Permissions: 1)"
     )
-    assert may(found, "web", Default()) == (False, said)
+    assert may(found, "web", DefaultPolicy()) == (False, said)
 
 
 def test_without_an_intention_the_default_decides():
     assert may([], "web") == (False, "Default behavior configured by ACLs")
-    assert may([], "web", Default()) == (
+    assert may([], "web", DefaultPolicy()) == (
         True,
         "ACLs disabled, access is allowed by default",
     )
@@ -91,10 +91,10 @@ def test_any_source_means_those_that_nothing_before_decides_about():
         ("*", "*", "allow"),
     )
     assert exceptions(found, default_allows=True, http=False) == [
-        Exceptional("bad"),
-        Exceptional("*", but_not=("web", "bad")),
+        RuleException("bad"),
+        RuleException("*", but_not=("web", "bad")),
     ]
-    assert exceptions(found, default_allows=False, http=False) == [Exceptional("web")]
+    assert exceptions(found, default_allows=False, http=False) == [RuleException("web")]
 
 
 def test_a_proxy_never_allows_what_a_more_precise_intention_denies():
@@ -111,17 +111,17 @@ def test_an_earlier_permission_wins():
     ]
     found = intentions(("web", "api", permissions))
     assert exceptions(found, default_allows=False, http=True) == [
-        Exceptional("web", requests=(Requests(GET, unless=(ADMIN,)),))
+        RuleException("web", requests=(Requests(GET, unless=(ADMIN,)),))
     ]
     assert exceptions(found, default_allows=True, http=True) == [
-        Exceptional("web", requests=(Requests(ADMIN),))
+        RuleException("web", requests=(Requests(ADMIN),))
     ]
 
 
 def test_who_sees_no_requests_denies_what_depends_on_them():
     allowed = IntentionPermission(action="allow", http=GET)
     found = intentions(("web", "api", [allowed]))
-    assert exceptions(found, default_allows=True, http=False) == [Exceptional("web")]
+    assert exceptions(found, default_allows=True, http=False) == [RuleException("web")]
     assert exceptions(found, default_allows=False, http=False) == []
 
 
@@ -141,4 +141,4 @@ def test_who_is_in_doubt_does_not_get_in(default_allows):
         http=True,
     )
     like = Requests(anything) if default_allows else Requests(GET, unless=(anything,))
-    assert found == [Exceptional("web", requests=(like,))]
+    assert found == [RuleException("web", requests=(like,))]

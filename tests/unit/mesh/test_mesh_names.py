@@ -8,7 +8,7 @@ from pyconsul.mesh.names import (
     AgentName,
     ServiceName,
     SpiffeError,
-    read_name,
+    parse_spiffe_uri,
     trust_domain,
 )
 
@@ -33,19 +33,19 @@ def test_a_service_is_named_as_by_consul(name: str, path: str, subject: str) -> 
     domain = "cccccccc-1111-4222-8333-444444444444.consul"
     assert one.uri == f"spiffe://{domain}/ns/default/dc/dc1/svc/{path}"
     assert one.common_name == f"{subject}.svc.default.cccccccc.consul"
-    assert read_name(one.uri) == one
+    assert parse_spiffe_uri(one.uri) == one
 
 
 def test_a_service_with_a_slash_has_no_name() -> None:
     with pytest.raises(SpiffeError, match=r"/svc/a/b$"):
-        read_name(service("a/b").uri)
+        parse_spiffe_uri(service("a/b").uri)
 
 
 def test_an_agent_is_named_by_its_node() -> None:
     agent = AgentName(trust_domain=DOMAIN, datacenter="dc1", node="n1")
     assert agent.uri == f"spiffe://{DOMAIN}/agent/client/dc/dc1/id/n1"
     assert agent.common_name == "n1.agnt.cccccccc.consul"
-    assert read_name(agent.uri) == agent
+    assert parse_spiffe_uri(agent.uri) == agent
 
 
 @pytest.mark.parametrize(
@@ -63,4 +63,4 @@ def test_an_agent_is_named_by_its_node() -> None:
 )
 def test_other_uris_name_nobody(uri: str) -> None:
     with pytest.raises(SpiffeError, match="not in the expected format"):
-        read_name(uri)
+        parse_spiffe_uri(uri)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from pyconsul.mesh.chain import ChainError, CompileRequest, compile_chain
 from pyconsul.mesh.protocols import Protocols
-from pyconsul.types.config_entries import KINDS, complete
+from pyconsul.types.config_entries import KINDS, fill_zero_values
 
 NAMES = "abcd"
 names = st.sampled_from(["", *NAMES])
@@ -57,7 +57,7 @@ def chain_speaks(find: Any, name: str) -> str | None:
 @given(worlds)
 def test_a_quick_answer_is_that_of_the_chain(world: dict[Any, Any]) -> None:
     entries = {
-        key: complete(KINDS[key[0]], given)
+        key: fill_zero_values(KINDS[key[0]], given)
         for key, given in world.items()
         if given is not None
     }
@@ -68,10 +68,10 @@ def test_a_quick_answer_is_that_of_the_chain(world: dict[Any, Any]) -> None:
 
 
 def test_what_is_usual_has_a_quick_answer() -> None:
-    http = complete(KINDS["service-defaults"], {"Protocol": "http"})
+    http = fill_zero_values(KINDS["service-defaults"], {"Protocol": "http"})
     routes = [{"Destination": {"Service": "b"}}]
     entries = {("service-defaults", name): http for name in NAMES}
-    entries["service-router", "a"] = complete(
+    entries["service-router", "a"] = fill_zero_values(
         KINDS["service-router"], {"Routes": routes}
     )
     quick = Protocols(lambda kind, name: entries.get((kind, name)))

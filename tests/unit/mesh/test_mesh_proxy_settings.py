@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyconsul.mesh.proxy_settings import configured, question
+from pyconsul.mesh.proxy_settings import configured, service_config_request
 from pyconsul.types.mesh import (
     ExposeConfig,
     MeshGatewayConfig,
@@ -76,11 +76,13 @@ def test_a_transparent_proxy_also_gets_settings_of_what_it_may_reach():
 
 
 def test_servers_are_asked_about_proxies_and_gateways_only():
-    assert question(NodeService(id="web", service="web")) is None
-    gateway = question(NodeService(kind="mesh-gateway", id="gw", service="gate"))
+    assert service_config_request(NodeService(id="web", service="web")) is None
+    gateway = service_config_request(
+        NodeService(kind="mesh-gateway", id="gw", service="gate")
+    )
     assert gateway is not None
     assert gateway.name == "gate"
     query = {"DestinationType": "prepared_query", "DestinationName": "geo"}
-    asked = question(proxy(Upstreams=[{"DestinationName": "db"}, query]))
+    asked = service_config_request(proxy(Upstreams=[{"DestinationName": "db"}, query]))
     assert asked is not None
     assert [one.id for one in asked.upstream_ids or ()] == ["db"]

@@ -12,8 +12,8 @@ from pyconsul.mesh.settings import (
     SettingsError,
     from_file,
     read_settings,
+    redact_secrets,
     unknown,
-    without_key,
 )
 from pyconsul.types.durations import HOUR
 
@@ -89,7 +89,7 @@ def test_a_wrong_value_is_named(config: dict[str, Any], problem: str) -> None:
 
 
 def test_the_private_key_is_not_shown() -> None:
-    assert without_key({"private_key": "k", "PrivateKey": "", "a": 1}) == {
+    assert redact_secrets({"private_key": "k", "PrivateKey": "", "a": 1}) == {
         "private_key": HIDDEN,
         "PrivateKey": "",
         "a": 1,

@@ -201,7 +201,7 @@ def test_queries_gather_answers_and_acks() -> None:
                 timeout_s=1.0,
             )
             result, _ = await asyncio.gather(c.pool.query(params), answer())
-            assert result.answers == {"a": b"hi!"}
+            assert result.responses == {"a": b"hi!"}
             assert result.acks == ["a"]
 
     run(scenario)

@@ -16,11 +16,11 @@ from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.net.gossip.rpc_port import (
     TAG_GOSSIP,
     Hello,
-    RpcPort,
+    RpcPortTransport,
     framed,
     read_frame,
     read_hello,
-    refuse,
+    reject_hello,
 )
 from pyconsul.serf.member import Status
 from pyconsul.types.errors import ConsulError
@@ -42,7 +42,7 @@ class Server:
     async def start(self) -> None:
         self.listener = await asyncio.start_server(self.accept, "127.0.0.1", 0)
         port = self.listener.sockets[0].getsockname()[1]
-        self.port = RpcPort(self.datacenter, self.peer, port)
+        self.port = RpcPortTransport(self.datacenter, self.peer, port)
         options = PoolOptions(
             name=f"s.{self.datacenter}",
             bind_host="127.0.0.1",
@@ -63,7 +63,7 @@ class Server:
             assert hello.to == self.datacenter
             self.packets += hello.packets
             if self.refusal:
-                refuse(writer, self.refusal)
+                reject_hello(writer, self.refusal)
             else:
                 await self.port.accept(hello, reader, writer)
         except (EOFError, OSError):
@@ -149,7 +149,7 @@ def test_a_server_without_areas_is_told_apart():
         listener = await asyncio.start_server(hang_up, "127.0.0.1", 0)
         port = listener.sockets[0].getsockname()[1]
         with pytest.raises(StreamError, match="has no network areas"):
-            await RpcPort("dc1", "dc2", 8300).connect("127.0.0.1", port)
+            await RpcPortTransport("dc1", "dc2", 8300).connect("127.0.0.1", port)
         listener.close()
 
     asyncio.run(main())

@@ -272,7 +272,7 @@ async def test_rebalancing_finds_a_healthy_server(agent: Agent) -> None:
 @client
 async def test_waits_are_as_long_as_the_configuration_says(agent: Agent) -> None:
     agent.caller.times.max_wait_s = 1500.0
-    agent.caller.times.answer_s = 5.0
+    agent.caller.times.reply_s = 5.0
     long = KeyRequest(key="k", min_query_index=9, max_query_time=1200 * 10**9)
     waiting = [agent.call("KVS.Get", long), agent.call("KVS.Get", GET)]
     (_, _, _, blocking), (_, _, _, plain) = agent.pool.calls

@@ -46,25 +46,25 @@ def test_a_rebalance_puts_a_healthy_server_first() -> None:
     assert sorted(order) == ["a:8300", "b:8300", "c:8300"]
     servers.remove("a")
     servers.add("d", "d:8300")
-    servers.settle(order, "c:8300")
+    servers.finish_rebalance(order, "c:8300")
     assert servers.first == "c:8300"
     assert set(servers.addresses) == {"b:8300", "c:8300", "d:8300"}
-    servers.settle(servers.shuffle(), "a:8300")  # it left in the meantime
+    servers.finish_rebalance(servers.shuffle(), "a:8300")  # it left in the meantime
     assert "a:8300" not in servers.addresses
 
 
 def test_offline_until_a_server_comes_or_answers() -> None:
     servers = three()
-    servers.settle(servers.shuffle(), "")
+    servers.finish_rebalance(servers.shuffle(), "")
     assert (servers.first, servers.offline) == ("", True)
     assert servers.rebalance_after_s(10) <= 15
     servers.add("a", "a:8300")
     assert servers.first
-    servers.settle(servers.shuffle(), "")
-    servers.settle(servers.shuffle(), "b:8300")
+    servers.finish_rebalance(servers.shuffle(), "")
+    servers.finish_rebalance(servers.shuffle(), "b:8300")
     assert servers.first == "b:8300"
     empty = ServerList(Random(1))
-    empty.settle([], "")
+    empty.finish_rebalance([], "")
     assert not empty.offline
 
 

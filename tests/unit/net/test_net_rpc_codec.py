@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from pyconsul.net.rpc.codec.methods import METHODS
-from pyconsul.net.rpc.codec.replies import ANSWERS
+from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
 from pyconsul.net.rpc.codec.requests import ARGUMENTS
 from pyconsul.net.rpc.framing import encode_pair
 from pyconsul.types import (
@@ -34,7 +34,7 @@ from pyconsul.types import (
 from pyconsul.types.gomsgpack import pack, raw_bytes, unpack
 from pyconsul.types.gotime import write_time
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.passthrough import PASSED
+from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 
 DATA = Path(__file__).parents[2] / "data" / "rpc"
 CALLS: list[dict[str, Any]] = json.loads((DATA / "rpc.json").read_text())["rpc"]
@@ -108,7 +108,7 @@ def test_every_captured_method_is_here():
 
 
 def test_the_tables_name_the_same_methods_and_all_exist_in_consul():
-    assert set(ARGUMENTS) == set(ANSWERS) == set(METHODS)
+    assert set(ARGUMENTS) == set(REPLY_FORMATS) == set(METHODS)
     assert set(METHODS) - LATER <= set(SCHEMA["methods"])
 
 
@@ -208,8 +208,8 @@ WIRE_NAMES = {
     "ServerHealth": "AutopilotServerHealth",
     "ServiceCheckRef": "ServiceCheck",
     "ServiceConfig": "ServiceConfigResponse",
-    "TokenAnswer": "ACLTokenResponse",
-    "TokenBatchAnswer": "ACLTokenBatchResponse",
+    "TokenResponse": "ACLTokenResponse",
+    "TokenBatchResponse": "ACLTokenBatchResponse",
 }
 # Fields of ours that have no place, or another one, on the wire.
 OURS_ALONE = {
@@ -305,7 +305,7 @@ def test_zero_arguments_as_go_writes_them_are_read_as_ours(name: str):
         )
         return
     args = method.args_from_plain(unpack(bytes.fromhex(zero)))
-    if name in PASSED:
+    if name in PASSTHROUGH_METHODS:
         assert pack(method.args_to_plain(args)).hex() == zero
         args = replace(args, plain={})
     assert args == method.kind()
@@ -327,7 +327,7 @@ def test_a_zero_reply_as_go_writes_it_is_read(name: str):
         return
     args = method.kind()
     plain = unpack(bytes.fromhex(zero))
-    if name in PASSED:
+    if name in PASSTHROUGH_METHODS:
         written = method.reply_to_plain(method.reply_from_plain(plain, args), args)
         assert pack(written).hex() == zero
     reply = method.reply_from_plain(plain, args)

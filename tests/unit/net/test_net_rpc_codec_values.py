@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from pyconsul.net.rpc.codec.methods import METHODS, is_read
-from pyconsul.net.rpc.codec.values import RowMemo, healthy_from_plain
+from pyconsul.net.rpc.codec.values import RowCache, check_service_node_from_plain
 from pyconsul.types import config_entries, messages, operator, prepared_queries, records
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.gomsgpack import pack, unpack
@@ -205,7 +205,7 @@ def test_lists_of_entries_of_every_kind_cross():
         config_entries.ConfigEntry(
             kind=kind,
             name=config_entries.FIXED_NAMES.get(kind, "n"),
-            fields=config_entries.complete(
+            fields=config_entries.fill_zero_values(
                 config_entries.KINDS.get(kind, ()),
                 {} if kind == "mesh" else {"Kind": kind, "Name": "n"},
             ),
@@ -285,7 +285,9 @@ def test_an_unchanged_instance_is_the_same_row_on_the_client():
 
 
 def test_rows_read_before_are_limited():
-    memo = RowMemo(healthy_from_plain, lambda plain: plain["Service"]["ID"], limit=4)
+    memo = RowCache(
+        check_service_node_from_plain, lambda plain: plain["Service"]["ID"], limit=4
+    )
     for at in range(50):
         plain = {"Node": {"Node": "n"}, "Service": {"ID": str(at)}, "Checks": None}
         assert memo.row(plain) is memo.row(dict(plain))

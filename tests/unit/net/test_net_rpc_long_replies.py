@@ -15,7 +15,7 @@ from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.net.rpc import large_replies
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import PairReader, encode_pair
-from pyconsul.net.rpc.large_replies import encode_long, is_long, read_long
+from pyconsul.net.rpc.large_replies import decode_large, encode_large, is_large
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.server import RpcServer
 from pyconsul.types.messages import KeyListRequest, KeyRequest, Reply, Row
@@ -53,13 +53,13 @@ def test_the_bytes_are_those_of_any_reply(name: str, count: int, piece: int) -> 
     reply = Reply(values(name, count), 5, known_leader=False, last_contact_ms=3)
     usual = encode_pair(HEADER, method.reply_to_plain(reply, args))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(large_replies, "PIECE", piece)
-        pieces = result(encode_long(HEADER, method, reply, args))
+        patch.setattr(large_replies, "CHUNK_BYTES", piece)
+        pieces = result(encode_large(HEADER, method, reply, args))
     assert b"".join(pieces) == usual
     reader = PairReader(1 << 30)
     pair = reader.feed(usual)
     assert pair is not None
-    again = result(read_long(method, pair[1], args))
+    again = result(decode_large(method, pair[1], args))
     assert (again.index, again.known_leader, again.last_contact_ms) == (5, False, 3)
     shown = [row.record if isinstance(row, Row) else row for row in again.value]
     sent = [row.record if isinstance(row, Row) else row for row in reply.value]
@@ -68,10 +68,10 @@ def test_the_bytes_are_those_of_any_reply(name: str, count: int, piece: int) -> 
 
 def test_what_is_short_or_no_list_is_dealt_with_at_once() -> None:
     method = METHODS["KVS.List"]
-    assert not is_long(method, [1] * large_replies.LONG)
-    assert is_long(method, [1] * (large_replies.LONG + 1))
-    assert not is_long(method, None)
-    assert not is_long(METHODS["Status.Peers"], ["a"] * 1000)
+    assert not is_large(method, [1] * large_replies.LARGE_REPLY_ITEMS)
+    assert is_large(method, [1] * (large_replies.LARGE_REPLY_ITEMS + 1))
+    assert not is_large(method, None)
+    assert not is_large(METHODS["Status.Peers"], ["a"] * 1000)
 
 
 def test_a_long_reply_arrives_between_others() -> None:

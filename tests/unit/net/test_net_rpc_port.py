@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from net_rpc_fakes import METHODS, FakeCaller, loopback, run, until
 
 from pyconsul.net.rpc.dispatch import RpcDispatcher, Service
-from pyconsul.net.rpc.errors import ENDING, RpcConnectionError
+from pyconsul.net.rpc.errors import STREAM_CLOSING_ERRORS, RpcConnectionError
 from pyconsul.net.rpc.framing import FramingError, PairReader, encode_pair
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
 from pyconsul.types.errors import StartError
@@ -331,7 +331,9 @@ def test_any_bytes_are_answered_or_refused(parts: list[bytes], step: int) -> Non
     assert channel.credit == fed  # nothing waits, so all of it is granted again
     answers = list(unpack_stream([channel.written], 1 << 20))
     assert len(answers) % 2 == 0
-    refused = [a["Error"] for a in answers[::2] if a["Error"].startswith(ENDING)]
+    refused = [
+        a["Error"] for a in answers[::2] if a["Error"].startswith(STREAM_CLOSING_ERRORS)
+    ]
     assert channel.finished == bool(refused)
     assert len(refused) <= 1
     conversation.cancel()

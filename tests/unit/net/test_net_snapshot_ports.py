@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.resolver import OpenResolver
+from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.endpoints.context import ServerOptions
 from pyconsul.endpoints.server import Server
 from pyconsul.net.disk.store import MemoryStore
@@ -156,7 +156,7 @@ def test_a_state_that_cannot_be_read_changes_nothing(state: bytes, text: str) ->
 
 
 def test_only_management_may() -> None:
-    class Resolver(OpenResolver):
+    class Resolver(AllowAllResolver):
         def resolve(self, token: str) -> Authorizer:
             return Authorizer((), default_allow=True)
 
@@ -185,7 +185,7 @@ def test_other_datacenters_are_asked_where_they_are_known() -> None:
         with pytest.raises(NoPathToDatacenterError):
             await one.ports.save(request)
         assert await one.save(SnapshotRequest(datacenter="dc1"))
-        one.ports.elsewhere = {"dc2": "127.0.0.1:1"}.__getitem__
+        one.ports.remote_server = {"dc2": "127.0.0.1:1"}.__getitem__
         with pytest.raises(RpcConnectionError):
             await one.ports.save(request)
 

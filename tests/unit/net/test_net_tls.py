@@ -42,7 +42,7 @@ def test_calls_go_by_tls_or_not(files: list[TlsFiles]) -> None:
             ]
             assert [len((await one).value) for one in answers] == [1, 200_000]
             assert there.server.connections == 2
-            pool.renew()
+            pool.retire_connections()
             again = pool.call(there.address, "KVS.Get", {"Value": 2}, timeout_s=9)
             assert (await again).value == 2
             assert there.server.connections == 3

@@ -16,7 +16,7 @@ from pyconsul.mesh.names import ServiceName
 from pyconsul.mesh.settings import Settings
 from pyconsul.net.tls import TlsFiles
 from pyconsul.types.durations import HOUR
-from pyconsul_client.mesh.identity import settle
+from pyconsul_client.mesh.identity import configure_context
 from pyconsul_client.options import Options
 
 DOMAIN = "11111111-2222-3333-4444-555555555555.consul"
@@ -26,7 +26,7 @@ WEB = ServiceName(trust_domain=DOMAIN, datacenter="dc1", service="web")
 def of_mesh(file: Path) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    settle(context)
+    configure_context(context)
     context.load_verify_locations(file)
     return context
 
@@ -49,9 +49,9 @@ def test_an_authority_below_another_is_enough(
 ) -> None:
     now = time.time_ns()
     root = certificates.make_root(DOMAIN, Settings(), 1, now)
-    key, csr = certificates.ask_for_authority(Settings(), DOMAIN)
+    key, csr = certificates.make_intermediate_request(Settings(), DOMAIN)
     request = certificates.read_request(csr)
-    below = certificates.sign_authority(root, request, DOMAIN, 2, now, 9 * HOUR)
+    below = certificates.sign_intermediate(root, request, DOMAIN, 2, now, 9 * HOUR)
     issuer = Issuer(certificate=below, private_key=key)
     own = certificates.make_key(Settings())
     request = certificates.read_request(certificates.make_request(own, WEB.uri))

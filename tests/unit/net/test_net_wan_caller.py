@@ -183,7 +183,7 @@ async def test_errors_of_the_other_side_say_that_they_were_passed_on(
 @wan
 async def test_a_server_that_gossip_misses_is_asked_last(there: Wan) -> None:
     first = there.caller.address_in("dc2")
-    there.caller.doubt_server("dc2", "a.dc2" if first == A else "b.dc2")
+    there.caller.deprioritize_server("dc2", "a.dc2" if first == A else "b.dc2")
     assert there.caller.address_in("dc2") == there.other(first)
 
 

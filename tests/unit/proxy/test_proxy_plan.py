@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from pyconsul.proxy.config import PlanError, Public, UpstreamListener, of_registration
+from pyconsul.proxy.config import (
+    PlanError,
+    PublicListener,
+    UpstreamListener,
+    of_registration,
+)
 
 
 def registered(**config):
@@ -21,22 +26,22 @@ def registered(**config):
 
 def test_a_registration_is_a_plan():
     plan = of_registration(registered())
-    assert plan.public == Public("", 21000, "127.0.0.1", 80)
-    assert plan.entrances == (
+    assert plan.public == PublicListener("", 21000, "127.0.0.1", 80)
+    assert plan.upstreams == (
         UpstreamListener("127.0.0.1", 9191, "db", datacenter="dc2", connect_s=0.25),
     )
     told = of_registration(
         registered(bind_address="::1", bind_port=1, local_service_address="h:2")
     )
-    assert told.public == Public("::1", 1, "h", 2)
+    assert told.public == PublicListener("::1", 1, "h", 2)
 
 
 def test_gateways_are_those_of_the_upstream_else_of_the_proxy():
     given = registered()
     given["Proxy"]["MeshGateway"] = {"Mode": "local"}
-    assert of_registration(given).entrances[0].gateways == "local"
+    assert of_registration(given).upstreams[0].gateways == "local"
     given["Proxy"]["Upstreams"][0]["MeshGateway"] = {"Mode": "remote"}
-    assert of_registration(given).entrances[0].gateways == "remote"
+    assert of_registration(given).upstreams[0].gateways == "remote"
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from pyconsul.mesh import certificates
 from pyconsul.mesh.names import ServiceName
 from pyconsul.mesh.settings import Settings
 from pyconsul.proxy.tunnel import Tunnel, handshake
-from pyconsul_client.mesh.identity import settle
+from pyconsul_client.mesh.identity import configure_context
 from pyconsul_client.system.memory_certs import load_certificate
 
 
@@ -33,7 +33,7 @@ def contexts():
     for context in made:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
-        settle(context)
+        configure_context(context)
         context.load_verify_locations(cadata=root.certificate)
         load_certificate(context, leaf, key)
     return made

@@ -21,7 +21,7 @@ from pyconsul.net.raft.driver import RaftDriver
 from pyconsul.net.raft.pending import CHUNK_BYTES
 from pyconsul.raft import wire, wire_readers
 from pyconsul.raft.messages import COMMAND, AppendRequest, Entry
-from pyconsul.state.chunks import Chunks
+from pyconsul.state.chunks import ChunkAssembler
 from pyconsul.types.errors import (
     CommandError,
     ConsulError,
@@ -320,7 +320,7 @@ class WholeRows(Rows):
 
     def __init__(self) -> None:
         super().__init__()
-        self.chunks = Chunks()
+        self.chunks = ChunkAssembler()
         self.came: list[tuple[int, int]] = []
 
     def apply(self, index: int, data: bytes) -> object:
@@ -504,7 +504,7 @@ def test_a_restore_onto_a_full_disk_changes_nothing(
         driver = await lone(DiskStore(tmp_path), fsm)
         await driver.propose(b"old")
         with monkeypatch.context() as patched:
-            patched.setattr(snapshots, "sync_folder", is_full)
+            patched.setattr(snapshots, "sync_directory", is_full)
             with pytest.raises(ConsulError, match="No space left on device"):
                 await driver.user_restore([b'{"new":7}'], 5000)
         await driver.propose(b"after")

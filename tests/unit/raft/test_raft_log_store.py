@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul.net.disk.records import HEADER_BYTES, record_size
-from pyconsul.net.disk.store import MemoryStore, Recovered
+from pyconsul.net.disk.store import MemoryStore, RecoveredState
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.raft.messages import (
     COMMAND,
@@ -48,7 +48,7 @@ def write(store: DiskStore, *batches: list[Entry], state: HardState | None = Non
         assert errors == [None]
 
 
-def opened(path: Path) -> tuple[DiskStore, Recovered]:
+def opened(path: Path) -> tuple[DiskStore, RecoveredState]:
     store = DiskStore(path, segment_bytes=SEGMENT)
     return store, store.open()
 

@@ -398,7 +398,7 @@ def test_refusals_and_bad_requests_are_answered() -> None:
         vote = VoteRequest(sender="x", target="me", term=1, last_index=0, last_term=0)
         client.writer.write(encoder.request(vote))
         await until(lambda: len(client.receiver.got) == 1)
-        client.transport.refuse_waiting("the disk is full")
+        client.transport.reject_pending("the disk is full")
         assert (await client.answer())[0] == "the disk is full"
         client.writer.write(b"\x03\x81\xafProtocolVersion\x09")
         assert "protocol version 9" in (await client.answer())[0]

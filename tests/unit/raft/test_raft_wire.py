@@ -55,12 +55,12 @@ def test_a_stranger_at_the_address_does_not_answer_for_the_server() -> None:
         encoder = wire.Encoder(name, "10.0.0.2:8300")
         data = encoder.response(wire.VOTE, vote)
         if name == "lost":
-            assert read_response(wire.ask(request), data)
+            assert read_response(wire.request_context(request), data)
             continue
         with pytest.raises(
             wire.WrongPeerError, match="'new' responded instead of 'lost'"
         ):
-            read_response(wire.ask(request), data)
+            read_response(wire.request_context(request), data)
 
 
 @pytest.mark.parametrize("case", VECTORS, ids=lambda c: c["id"])
@@ -83,7 +83,7 @@ def test_messages_of_a_real_cluster(case: dict[str, Any]) -> None:
     if "response_hex" not in case:
         return
     answer = bytes.fromhex(case["response_hex"])
-    message = read_response(wire.ask(incoming.message), answer)
+    message = read_response(wire.request_context(incoming.message), answer)
     if isinstance(message, HeartbeatResponse):
         assert case["id"] == "raft-appendentries-heartbeat"
         assert encoder.response(kind, message).endswith(b"\xa4Term" + b"\x02")
@@ -158,7 +158,7 @@ def test_what_follows_a_snapshot_header_is_raw() -> None:
 
 def test_answers_are_completed_by_what_was_asked() -> None:
     encoder = wire.Encoder("me", "h:2")
-    append = wire.ask(REQUESTS[0])
+    append = wire.request_context(REQUESTS[0])
     yes = AppendResponse(
         sender="me", target="a", term=300, success=True, index=70_002, commit=70_002
     )
@@ -167,29 +167,31 @@ def test_answers_are_completed_by_what_was_asked() -> None:
         sender="me", target="a", term=301, success=False, index=69_999, hint_index=12
     )
     assert read_response(append, encoder.response(wire.APPEND, no)) == no
-    beat = wire.ask(HeartbeatRequest(sender="a", target="me", term=3, round=8))
+    beat = wire.request_context(
+        HeartbeatRequest(sender="a", target="me", term=3, round=8)
+    )
     alive = HeartbeatResponse(sender="me", target="a", term=3, round=8)
     assert read_response(beat, encoder.response(wire.APPEND, alive)) == alive
     installed = AppendResponse(
         sender="me", target="a", term=3, success=True, index=META.index
     )
-    snapshot = wire.ask(REQUESTS[6])
+    snapshot = wire.request_context(REQUESTS[6])
     assert read_response(snapshot, encoder.response(wire.SNAPSHOT, installed)) == (
         installed
     )
     gone = TimeoutNowResponse(sender="me", target="a", term=0)
-    now = wire.ask(REQUESTS[7])
+    now = wire.request_context(REQUESTS[7])
     assert read_response(now, encoder.response(wire.TIMEOUT_NOW, gone)) == gone
     for kind, pre in ((wire.VOTE, False), (wire.PRE_VOTE, True)):
         vote = VoteResponse(sender="me", target="a", term=3, granted=True, pre=pre)
-        asked = wire.ask(REQUESTS[5 if pre else 3])
+        asked = wire.request_context(REQUESTS[5 if pre else 3])
         assert read_response(asked, encoder.response(kind, vote)) == vote
 
 
 def test_a_granted_pre_vote_may_name_the_voters_own_term() -> None:
     vote = VoteResponse(sender="me", target="a", term=2, granted=True, pre=True)
     data = wire.Encoder("me", "h:2").response(wire.PRE_VOTE, vote)
-    assert read_response(wire.ask(REQUESTS[5]), data).term == 3
+    assert read_response(wire.request_context(REQUESTS[5]), data).term == 3
 
 
 def test_an_error_is_a_text_and_a_map() -> None:

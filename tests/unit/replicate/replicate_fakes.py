@@ -13,10 +13,10 @@ from urllib.parse import parse_qsl, unquote
 from pyconsul_client.errors import ApiError, TransportError
 from pyconsul_client.http.responses import Response
 from pyconsul_client.tool.logger import ToolLogger
-from pyconsul_replicate.job import Job, Settings
+from pyconsul_replicate.job import Job, JobSettings
 from pyconsul_replicate.model import Rules, parse_pair
 from pyconsul_replicate.store import Store
-from pyconsul_replicate.twoway.sync import TwoWay
+from pyconsul_replicate.twoway.sync import TwoWayJob
 
 QUIET = 9
 """A level no line has."""
@@ -189,10 +189,10 @@ def make_job(
     """Return a job between two fakes."""
     return Job(
         parse_pair(word),
-        rules or Rules(own="status"),
+        rules or Rules(status_dir="status"),
         Store(source),  # pyright: ignore[reportArgumentType]
         Store(destination),  # pyright: ignore[reportArgumentType]
-        Settings(status_dir="status", addressed=True, **settings),
+        JobSettings(status_dir="status", addressed=True, **settings),
         ToolLogger(QUIET),
     )
 
@@ -205,14 +205,14 @@ def make_two_way(
     rules: Rules | None = None,
     show: Callable[[str], None] = print,
     **settings: Any,
-) -> TwoWay:
+) -> TwoWayJob:
     """Return a two-way job between two fakes."""
-    return TwoWay(
+    return TwoWayJob(
         parse_pair(word),
-        rules or Rules(own="status"),
+        rules or Rules(status_dir="status"),
         Store(source),  # pyright: ignore[reportArgumentType]
         Store(destination),  # pyright: ignore[reportArgumentType]
-        Settings(status_dir="status", addressed=True, **settings),
+        JobSettings(status_dir="status", addressed=True, **settings),
         ToolLogger(QUIET),
         policy=policy,
         show=show,

@@ -12,7 +12,7 @@ from pyconsul_client.tool.logger import ToolLogger
 from pyconsul_replicate.cli import REPLICATE
 from pyconsul_replicate.config import Config, load
 from pyconsul_replicate.runner import Runner
-from pyconsul_replicate.status_page import answer
+from pyconsul_replicate.status_page import respond
 
 
 def read(*argv: str, **environ: str) -> Config:
@@ -43,7 +43,7 @@ def test_flags_beat_files_and_lists_append(tmp_path: Path) -> None:
         file, "-status-dir=of/flag", "-exclude=app/y", "-exclude-match=re:z$",
         "-prefix=other@dc3:moved", "-no-delete",
     )  # fmt: skip
-    assert config.job.status_dir == config.rules.own == "of/flag"
+    assert config.job.status_dir == config.rules.status_dir == "of/flag"
     assert config.rules.excludes == ("app/x", "app/y")
     assert config.rules.patterns == ("*/tmp", "re:z$")
     assert config.rules.max_deletes == 7
@@ -122,13 +122,13 @@ def test_a_daemon_tries_for_ever_unless_told() -> None:
 def test_the_status_page() -> None:
     config = read('-prefix=a"b@dc1', "-dest-addr=x:1", "-dest-addr=y:2")
     runner = Runner(config, ToolLogger(QUIET))
-    status, _, body = answer(runner.jobs, "/metrics")
+    status, _, body = respond(runner.jobs, "/metrics")
     assert status == 200
     line = (
         'pyconsul_replicate_written_total{source="a\\"b",datacenter="dc1",'
         'destination="a\\"b",to="http://x:1"} 0'
     )
     assert line in body.decode()
-    assert answer(runner.jobs, "/health")[0] == 503
-    assert b'"written": 0' in answer(runner.jobs, "/status")[2]
-    assert answer(runner.jobs, "/other")[0] == 404
+    assert respond(runner.jobs, "/health")[0] == 503
+    assert b'"written": 0' in respond(runner.jobs, "/status")[2]
+    assert respond(runner.jobs, "/other")[0] == 404

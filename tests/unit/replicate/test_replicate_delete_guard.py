@@ -11,9 +11,9 @@ import pytest
 from replicate_fakes import FakeAgent, Row, make_job, two
 
 from pyconsul_replicate.batches import Fence
-from pyconsul_replicate.delete_guard import WINDOW_S, Guard, PassContext
+from pyconsul_replicate.delete_guard import WINDOW_S, DeleteGuard, PassContext
 from pyconsul_replicate.election import default_key
-from pyconsul_replicate.errors import LeadLostError, RefusedError
+from pyconsul_replicate.errors import IncompletePassError, LeadershipLostError
 from pyconsul_replicate.model import Rules, parse_pair
 from pyconsul_replicate.plan import Delete
 from pyconsul_replicate.report import Counters, size
@@ -37,9 +37,9 @@ class Clock:
         return self.now
 
 
-def guarded(source: FakeAgent, clock: Clock, **rules: Any) -> Guard:
+def guarded(source: FakeAgent, clock: Clock, **rules: Any) -> DeleteGuard:
     store = Store(source)  # pyright: ignore[reportArgumentType]
-    return Guard(PAIR, Rules(**rules), store, lambda _: True, clock)
+    return DeleteGuard(PAIR, Rules(**rules), store, lambda _: True, clock)
 
 
 def deletes(*names: str) -> list[Delete]:
@@ -53,13 +53,13 @@ def test_a_grace_begins_anew_for_keys_that_came_back() -> None:
     assert guard.due(deletes("a", "b"), whole=True) == []
     assert (guard.waiting, guard.next_due) == (2, 1030.0)
     clock.now = 1010.0
-    guard.back("app/a")
+    guard.cancel("app/a")
     assert guard.due(deletes("a"), whole=False) == []
     clock.now = 1030.0
     assert guard.due(deletes("a", "b"), whole=True) == deletes("b")
     # What was due and is not done is no reason to hurry.
     assert guard.next_due == 1040.0
-    guard.back("app/b")
+    guard.cancel("app/b")
     clock.now = 1041.0
     assert guard.due(deletes("a"), whole=True) == deletes("a")
     assert (guard.waiting, guard.next_due) == (1, float("inf"))
@@ -76,7 +76,7 @@ def test_deletes_in_pieces_count_together() -> None:
         sight = PassContext(50, 60, Status(), "")
         some = deletes(*"abcdefg")
         assert await guard.confirm(some, sight) == (some, "")
-        guard.carried_out(7)
+        guard.record_deletes(7)
         found, reason = await guard.confirm(deletes(*"hijk"), sight)
         assert found == []
         assert "the limit is 10 in one pass, and there were 7 just before" in reason
@@ -95,7 +95,7 @@ def test_another_cluster_of_the_same_name_deletes_nothing() -> None:
         source.set("app/b", "2")
         job = make_job(source, destination)
         await job.check()
-        await job.once()
+        await job.sync()
         (mark,) = (v for k, v in destination.values("").items() if "status" in k)
         assert json.loads(mark)["Cluster"] == "1111.consul"
         other = FakeAgent("other", "dc1", index=900, trust="2222.consul")
@@ -103,19 +103,19 @@ def test_another_cluster_of_the_same_name_deletes_nothing() -> None:
         for _ in range(2):
             job = make_job(other, destination)
             await job.check()
-            with pytest.raises(RefusedError, match="different cluster"):
-                await job.once()
+            with pytest.raises(IncompletePassError, match="different cluster"):
+                await job.sync()
             assert destination.values("app/") == {"app/a": "new", "app/b": "2"}
-        rules = Rules(own="status", allow_mass_delete=True)
+        rules = Rules(status_dir="status", allow_mass_delete=True)
         job = make_job(other, destination, rules=rules)
         await job.check()
-        await job.once()
+        await job.sync()
         assert destination.values("app/") == {"app/a": "new"}
         # From now on this is the source.
         destination.set("app/x", "extra")
         job = make_job(other, destination)
         await job.check()
-        await job.once()
+        await job.sync()
         assert destination.values("app/") == {"app/a": "new"}
 
     run(work())
@@ -129,12 +129,12 @@ def test_one_that_lost_the_lead_writes_nothing() -> None:
         destination.rows["lock"] = Row(b"me", session="mine")
         job = make_job(source, destination)
         job.destination.fence = Fence("lock", "mine")
-        await job.once()
+        await job.sync()
         assert destination.values("app/") == source.values("app/")
         destination.rows["lock"].session = "theirs"
         source.set("app/1", "2")
-        with pytest.raises(LeadLostError):
-            await job.once()
+        with pytest.raises(LeadershipLostError):
+            await job.sync()
         assert destination.values("app/1") == {"app/1": "1"} | {
             f"app/{n}": "1" for n in range(10, 20)
         }
@@ -147,15 +147,17 @@ def test_a_mass_delete_seen_by_a_daemon_is_counted_as_one() -> None:
         source, destination = two()
         for number in range(40):
             source.set(f"app/{number:02d}", "1")
-        job = make_job(source, destination, rules=Rules(own="status", max_deletes=30))
-        await job.once()
+        job = make_job(
+            source, destination, rules=Rules(status_dir="status", max_deletes=30)
+        )
+        await job.sync()
         gone = [f"app/{number:02d}" for number in range(5, 40)]
         # More than a few: the whole is looked at, which has a limit.
         assert not await job.apply([], gone, 99)
         for key in gone:
             source.drop(key)
-        with pytest.raises(RefusedError, match="refusing 35 deletes"):
-            await job.once()
+        with pytest.raises(IncompletePassError, match="refusing 35 deletes"):
+            await job.sync()
         assert len(destination.values("app/")) == 40
 
     run(work())
@@ -173,7 +175,7 @@ def test_the_lag_of_counters() -> None:
     assert counters.lag_seconds > 1e6
     counters.caught_up(20)
     assert (counters.lag_seconds, counters.lag_index) == (0.0, 0)
-    counters.heard(25)
+    counters.source_changed(25)
     assert counters.behind_since > 0
     assert counters.lag_index == 5
     counters.caught_up(23)

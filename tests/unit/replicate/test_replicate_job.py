@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from replicate_fakes import FakeAgent, make_job, two
 
 from pyconsul_client.errors import ClientError
-from pyconsul_replicate.errors import RefusedError, SetupError
+from pyconsul_replicate.errors import IncompletePassError, SetupError
 from pyconsul_replicate.job import Job
 from pyconsul_replicate.model import Rules
 from pyconsul_replicate.watch import Follower
@@ -37,7 +37,7 @@ async def with_follower(
     job: Job, work: Callable[[], Awaitable[None]], pieces: int = 8
 ) -> None:
     """Follow while ``work`` runs."""
-    await job.once()
+    await job.sync()
     task = asyncio.create_task(Follower(job, pieces).run())
     try:
         await until(lambda: job.counters.following)
@@ -68,7 +68,7 @@ def test_whatever_fails_nothing_is_lost_or_repeated(seed: int, count: int) -> No
             if attempt == 100:
                 source.trouble = destination.trouble = lambda _: ""
             try:
-                await job.once()
+                await job.sync()
             except ClientError as error:
                 if not error.retryable:
                     raise
@@ -87,12 +87,12 @@ def test_a_second_pass_writes_nothing() -> None:
         source, destination = two()
         source.set("app/a", "1")
         job = make_job(source, destination)
-        await job.once()
+        await job.sync()
         first = list(destination.writes)
         source.set("elsewhere", "x")
         status = json.loads(destination.rows[first[-1]].value)
         assert (status["Source"], status["Destination"]) == ("app/", "app/")
-        await make_job(source, destination, rules=Rules(own="status")).once()
+        await make_job(source, destination, rules=Rules(status_dir="status")).sync()
         data = [key for key in destination.writes if key.startswith("app/")]
         assert data == ["app/a"]
 
@@ -116,7 +116,7 @@ def test_a_key_that_changes_under_our_hands_is_not_overwritten_blindly() -> None
 
         destination.trouble = trouble
         job = make_job(source, destination)
-        await job.once()
+        await job.sync()
         assert destination.values("app/3") == {"app/3": "mine"}
         assert destination.values("app/4") == {"app/4": "new"}
         assert job.counters.conflicts == 1
@@ -131,7 +131,7 @@ def test_a_delete_needs_the_leaders_word() -> None:
         source.set("app/a", "1")
         source.set("app/b", "2")
         job = make_job(source, destination)
-        await job.once()
+        await job.sync()
         row = source.rows.pop("app/b")  # A listing that lacks a key ...
 
         def trouble(request: str) -> str:
@@ -140,7 +140,7 @@ def test_a_delete_needs_the_leaders_word() -> None:
             return ""
 
         source.trouble = trouble
-        await job.once()
+        await job.sync()
         assert destination.values("app/") == {"app/a": "1", "app/b": "2"}
 
     run(work())
@@ -153,7 +153,7 @@ def test_what_a_token_may_not_read_is_not_gone(count: int) -> None:
         for number in range(count):
             source.set(f"app/{number}", "1")
         source.set("app/open", "1")
-        await make_job(source, destination).once()
+        await make_job(source, destination).sync()
         before = destination.values("app/")
         for number in range(count):
             source.drop(f"app/{number}")  # As a listing for a lesser token shows.
@@ -163,8 +163,8 @@ def test_what_a_token_may_not_read_is_not_gone(count: int) -> None:
             return "forbidden" if alone and "/app/" in request else ""
 
         source.trouble = trouble
-        with pytest.raises(RefusedError, match="may not be read"):
-            await make_job(source, destination).once()
+        with pytest.raises(IncompletePassError, match="may not be read"):
+            await make_job(source, destination).sync()
         assert destination.values("app/") == before
 
     run(work())
@@ -176,7 +176,7 @@ def test_an_answer_without_an_index_is_no_answer() -> None:
         destination.set("app/a", "1")
         source.index = 0
         with pytest.raises(ClientError, match="no index"):
-            await make_job(source, destination).once()
+            await make_job(source, destination).sync()
         assert destination.values("app/") == {"app/a": "1"}
 
     run(work())
@@ -187,21 +187,21 @@ def test_an_empty_source_and_one_that_went_back() -> None:
         source, destination = two()
         source.set("app/a", "1")
         source.set("app/b", "2")
-        await make_job(source, destination).once()
+        await make_job(source, destination).sync()
         back = FakeAgent("backup", "dc1", index=3)
         back.set("app/a", "0")
-        with pytest.raises(RefusedError, match="restored"):
-            await make_job(back, destination).once()
+        with pytest.raises(IncompletePassError, match="restored"):
+            await make_job(back, destination).sync()
         # The copy of what is there went on, and refusing is no permission.
-        with pytest.raises(RefusedError, match="restored"):
-            await make_job(back, destination).once()
+        with pytest.raises(IncompletePassError, match="restored"):
+            await make_job(back, destination).sync()
         assert destination.values("app/") == {"app/a": "0", "app/b": "2"}
-        allowed = Rules(own="status", allow_mass_delete=True)
-        await make_job(back, destination, rules=allowed).once()
+        allowed = Rules(status_dir="status", allow_mass_delete=True)
+        await make_job(back, destination, rules=allowed).sync()
         assert destination.values("app/") == {"app/a": "0"}
         back.drop("app/a")
-        with pytest.raises(RefusedError, match="empty"):
-            await make_job(back, destination).once()
+        with pytest.raises(IncompletePassError, match="empty"):
+            await make_job(back, destination).sync()
 
     run(work())
 
@@ -275,7 +275,7 @@ def test_both_sides_one_cluster_and_a_loop() -> None:
             await make_job(source, source, "app/@dc1:copy/").check()
         job = make_job(source, destination, "app/@dc1:copy/")
         await job.check()
-        await job.once()
+        await job.sync()
         with pytest.raises(SetupError, match="a loop"):
             await make_job(destination, source, "copy/@dc2:app/").check()
         with pytest.raises(SetupError, match="a loop"):

@@ -14,10 +14,10 @@ from replicate_fakes import FakeAgent, make_job, two
 
 from pyconsul_replicate.errors import SetupError
 from pyconsul_replicate.model import LOCK_FLAG, SEMAPHORE_FLAG, Rules
-from pyconsul_replicate.origin import PLAIN, SHIFT, Origin, mark_of
+from pyconsul_replicate.origin import PLAIN, SHIFT, Origin, origin_tag
 from pyconsul_replicate.watch import Follower
 
-MARKED = Rules(own="status", origin=True, allow_mass_delete=True)
+MARKED = Rules(status_dir="status", origin=True, allow_mass_delete=True)
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -31,7 +31,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
 async def copy(source: FakeAgent, destination: FakeAgent) -> None:
     job = make_job(source, destination, f"app/@{source.own}", MARKED)
     await job.check()
-    await job.once()
+    await job.sync()
 
 
 def written(site: FakeAgent) -> int:
@@ -40,17 +40,17 @@ def written(site: FakeAgent) -> int:
 
 @given(st.text(min_size=1, max_size=20), st.integers(0, PLAIN))
 def test_marks(name: str, flags: int) -> None:
-    mark = mark_of(name)
+    mark = origin_tag(name)
     assert 0 < mark < 1 << 16
     assert mark not in (LOCK_FLAG >> SHIFT, SEMAPHORE_FLAG >> SHIFT)
-    if mark != mark_of("dc2"):
+    if mark != origin_tag("dc2"):
         origin = Origin(name, "dc2")
-        marked = origin.marked(flags)
+        marked = origin.tagged(flags)
         assert marked is not None
-        assert origin.plain(marked) == flags
-        assert origin.ours(marked)
-        assert not origin.ours(flags)
-        assert origin.marked(marked) is None
+        assert origin.untagged(marked) == flags
+        assert origin.is_copy(marked)
+        assert not origin.is_copy(flags)
+        assert origin.tagged(marked) is None
 
 
 @pytest.mark.parametrize("names", [("", "dc2"), ("dc1", ""), ("dc1", "dc1")])
@@ -72,7 +72,7 @@ def test_each_key_is_its_datacenters_own() -> None:
         assert here.values("app/") == {"app/a": "1", "app/b": "2", "app/both": "left"}
         assert there.values("app/") == {"app/a": "1", "app/b": "2", "app/both": "right"}
         assert there.rows["app/a"].flags & PLAIN == 5
-        assert there.rows["app/a"].flags >> SHIFT == mark_of("dc1")
+        assert there.rows["app/a"].flags >> SHIFT == origin_tag("dc1")
         assert here.rows["app/a"].flags == 5
         # Nothing turns in a circle: nothing more is written.
         counts = written(here), written(there)
@@ -126,7 +126,7 @@ def test_following_with_marks() -> None:
         there.set("app/own", "mine")
         job = make_job(here, there, "app/@dc1", MARKED)
         await job.check()
-        await job.once()
+        await job.sync()
         task = asyncio.create_task(Follower(job, 4).run())
 
         async def until(key: str, value: str | None) -> None:
@@ -136,7 +136,7 @@ def test_following_with_marks() -> None:
         here.set("app/a", "2")
         await until("app/a", "2")
         here.set("app/own", "not yours")
-        here.set("app/copy", "theirs", flags=mark_of("dc2") << SHIFT)
+        here.set("app/copy", "theirs", flags=origin_tag("dc2") << SHIFT)
         here.set("app/b", "1")
         await until("app/b", "1")
         assert there.values("app/own") == {"app/own": "mine"}
@@ -157,7 +157,7 @@ def test_marks_only_help_when_both_ways_make_them() -> None:
         here.set("app/a", "1")
         job = make_job(here, there)
         await job.check()
-        await job.once()
+        await job.sync()
         with pytest.raises(SetupError, match="a loop"):
             await copy(there, here)
         same = FakeAgent("elsewhere", "dc1")

@@ -11,27 +11,33 @@ from hypothesis import strategies as st
 from pyconsul_replicate.batches import (
     MAX_BODY,
     MAX_OPERATIONS,
-    Mark,
+    UnconditionalWrite,
     batches,
     conflicts,
     encode,
+    fits,
     indexes,
-    room,
     size_of,
     too_large,
 )
 from pyconsul_replicate.errors import ReplyError
-from pyconsul_replicate.model import LOCK_FLAG, SEMAPHORE_FLAG, Entry, Held, Rules
+from pyconsul_replicate.model import (
+    LOCK_FLAG,
+    SEMAPHORE_FLAG,
+    DestinationKey,
+    Entry,
+    Rules,
+)
 from pyconsul_replicate.model import parse_pair as pair_of
 from pyconsul_replicate.plan import (
     Delete,
-    Filter,
+    KeyFilter,
     Plan,
     Write,
+    delete_block_reason,
     delete_limit,
     plan,
     plan_changes,
-    refusal,
 )
 
 RULES = Rules()
@@ -105,20 +111,20 @@ def test_it_converges_and_leaves_the_rest_alone(
     source: State, destination: State, word: str, rules: Rules
 ) -> None:
     pair = pair_of(word)
-    accept = Filter(pair, rules)
+    accept = KeyFilter(pair, rules)
     first = plan(pair, rules, source.values(), destination)
     after = apply(destination, first)
     again = plan(pair, rules, source.values(), after)
     assert not again.writes
     assert not again.deletes
     for key, item in source.items():
-        if not accept.takes(key) or not copied(item):
+        if not accept.includes(key) or not copied(item):
             continue
         target = pair.to_destination(key)
         held = target in destination and destination[target].session
         assert held or after[target].same_content(item)
     for key in destination.keys() | after.keys():
-        mine = pair.covers_destination(key) and accept.takes(pair.to_source(key))
+        mine = pair.covers_destination(key) and accept.includes(pair.to_source(key))
         locked = key in destination and destination[key].session
         if not mine or locked:
             assert after.get(key) == destination.get(key), key
@@ -133,11 +139,13 @@ def test_changes_lead_where_a_full_pass_leads(
     before: State, after: State, destination: State, word: str, rules: Rules
 ) -> None:
     pair = pair_of(word)
-    accept = Filter(pair, rules)
+    accept = KeyFilter(pair, rules)
     there = apply(destination, plan(pair, rules, before.values(), destination))
-    held = {key: Held(e.modify_index, bool(e.session)) for key, e in there.items()}
+    held = {
+        key: DestinationKey(e.modify_index, bool(e.session)) for key, e in there.items()
+    }
     changed = [e for key, e in after.items() if before.get(key) != e]
-    removed = [key for key in before.keys() - after.keys() if accept.takes(key)]
+    removed = [key for key in before.keys() - after.keys() if accept.includes(key)]
     small = plan_changes(pair, rules, changed, removed, held, accept)
     full = plan(pair, rules, after.values(), there)
     # A full pass also repairs; whatever it writes and deletes is in the small one,
@@ -145,10 +153,10 @@ def test_changes_lead_where_a_full_pass_leads(
     assert {w.key for w in full.writes} <= {w.key for w in small.writes}
     assert not {d.key for d in small.deletes} & {w.key for w in small.writes}
     for delete in small.deletes:
-        assert accept.governs(delete.key)
+        assert accept.manages(delete.key)
         assert pair.to_source(delete.key) not in after
     for write in small.writes:
-        assert accept.governs(write.key)
+        assert accept.manages(write.key)
 
 
 @pytest.mark.parametrize(
@@ -187,12 +195,12 @@ def test_a_prefix_that_is_none(word: str) -> None:
 
 
 def test_status_keys_are_never_data() -> None:
-    rules = Rules(own="service/statuses")
-    accept = Filter(pair_of("/@dc1"), rules)
-    assert accept.takes("service/x")
-    assert not accept.takes("service/statuses/abc")
-    assert not accept.governs("service/statuses/abc")
-    assert not Filter(pair_of("a/@dc1:service/"), rules).takes("a/statuses/abc")
+    rules = Rules(status_dir="service/statuses")
+    accept = KeyFilter(pair_of("/@dc1"), rules)
+    assert accept.includes("service/x")
+    assert not accept.includes("service/statuses/abc")
+    assert not accept.manages("service/statuses/abc")
+    assert not KeyFilter(pair_of("a/@dc1:service/"), rules).includes("a/statuses/abc")
 
 
 @pytest.mark.parametrize("pattern", ["re:(", "x" * 2000])
@@ -206,7 +214,7 @@ def reason(**given: int) -> str:
         "deletes": 1, "source_keys": 5, "destination_keys": 10,
         "source_index": 9, "last_index": 9, "recent": 0,
     } | given  # fmt: skip
-    return refusal(
+    return delete_block_reason(
         pair_of("app/@dc1"), RULES,
         deletes=facts["deletes"], source_keys=facts["source_keys"],
         destination_keys=facts["destination_keys"],
@@ -224,7 +232,7 @@ def test_deletes_that_may_not_happen() -> None:
     assert "the limit is 100" in reason(deletes=101)
     assert not reason(deletes=101, destination_keys=2000)
     permitted = Rules(allow_mass_delete=True)
-    assert not refusal(
+    assert not delete_block_reason(
         pair_of("app/@dc1"), permitted, deletes=9000, source_keys=0,
         destination_keys=9000, source_index=1, last_index=9,
     )  # fmt: skip
@@ -259,14 +267,14 @@ def test_the_size_is_never_underestimated(key: str, value: bytes) -> None:
 def test_what_no_transaction_can_carry() -> None:
     assert too_large(write("k", MAX_BODY))
     assert not too_large(write("k", MAX_BODY // 2))
-    mark = Mark("status", "AAAA")
-    assert room([write("k")], mark)
-    assert not room([write("k")] * MAX_OPERATIONS, mark)
-    assert not room([write("k", MAX_BODY - 200)], mark)
+    mark = UnconditionalWrite("status", "AAAA")
+    assert fits([write("k")], mark)
+    assert not fits([write("k")] * MAX_OPERATIONS, mark)
+    assert not fits([write("k", MAX_BODY - 200)], mark)
 
 
 def test_a_transaction_on_the_wire() -> None:
-    body = encode([write("a"), Delete("b", 4)], Mark("s", "e30="))
+    body = encode([write("a"), Delete("b", 4)], UnconditionalWrite("s", "e30="))
     assert body == (
         b'[{"KV":{"verb":"cas","key":"a","value":"AAAA","flags":3,"index":7}},'
         b'{"KV":{"verb":"delete-cas","key":"b","index":4}},'

@@ -11,10 +11,10 @@ from replicate_fakes import FakeAgent, make_job, make_two_way, two
 
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
-from pyconsul_replicate.errors import RefusedError, SetupError
+from pyconsul_replicate.errors import IncompletePassError, SetupError
 from pyconsul_replicate.model import CONFLICT_DIR, LOCK_FLAG, Rules
 from pyconsul_replicate.twoway.merge import POLICIES
-from pyconsul_replicate.twoway.sync import TwoWay
+from pyconsul_replicate.twoway.sync import TwoWayJob
 
 DECIDED = [policy for policy in POLICIES if policy != "refuse"]
 
@@ -32,9 +32,9 @@ async def until(ready: Callable[[], bool]) -> None:
         await asyncio.sleep(0)
 
 
-async def with_following(job: TwoWay, work: Callable[[], Awaitable[None]]) -> None:
+async def with_following(job: TwoWayJob, work: Callable[[], Awaitable[None]]) -> None:
     await job.check()
-    await job.once()
+    await job.sync()
     task = asyncio.create_task(job.follow())
     try:
         await until(lambda: job.counters.following)
@@ -55,14 +55,14 @@ def test_both_directions_and_deletes() -> None:
         here.set("app/a", "1", flags=7)
         there.set("app/b", "2")
         there.set("other", "x")
-        await make_two_way(here, there, "refuse").once()
+        await make_two_way(here, there, "refuse").sync()
         assert here.values("app/") == {"app/a": "1", "app/b": "2"}
         assert same(here, there)
         assert there.rows["app/a"].flags == 7
         here.drop("app/b")
         there.drop("app/a")
         here.set("app/c", "3")
-        await make_two_way(here, there, "refuse").once()
+        await make_two_way(here, there, "refuse").sync()
         assert same(here, there)
         assert here.values("app/") == {"app/c": "3"}
         assert there.values("other") == {"other": "x"}
@@ -76,11 +76,11 @@ def test_a_conflict_is_decided_and_the_loser_kept(policy: str) -> None:
     async def work() -> None:
         here, there = two()
         here.set("app/a", "old")
-        await make_two_way(here, there, policy).once()
+        await make_two_way(here, there, policy).sync()
         here.set("app/a", "left", flags=1)
         there.set("app/a", "right", flags=2)
         job = make_two_way(here, there, policy)
-        await job.once()
+        await job.sync()
         assert job.counters.decided_conflicts == 1
         assert same(here, there)
         # Seen at once, there is no last one: the source's counts.
@@ -101,20 +101,20 @@ def test_a_conflict_that_is_refused_waits_for_another_write() -> None:
         here.set("app/b", "goes on")
         for _ in range(2):
             job = make_two_way(here, there, "refuse")
-            with pytest.raises(RefusedError, match=r'1 keys .* "app/a"'):
-                await job.once()
+            with pytest.raises(IncompletePassError, match=r'1 keys .* "app/a"'):
+                await job.sync()
             assert job.counters.open_conflicts == 1
         assert here.values("app/a") == {"app/a": "left"}
         assert there.values("app/a") == {"app/a": "right"}
         assert there.values("app/b") == {"app/b": "goes on"}
         # Another write at one side alone decides nothing: the other never saw it.
         here.set("app/a", "left again")
-        with pytest.raises(RefusedError):
-            await make_two_way(here, there, "refuse").once()
+        with pytest.raises(IncompletePassError):
+            await make_two_way(here, there, "refuse").sync()
         here.set("app/a", "right")
-        await make_two_way(here, there, "refuse").once()
+        await make_two_way(here, there, "refuse").sync()
         there.set("app/a", "new")
-        await make_two_way(here, there, "refuse").once()
+        await make_two_way(here, there, "refuse").sync()
         assert here.values("app/a") == {"app/a": "new"}
 
     run(work())
@@ -125,10 +125,10 @@ def test_a_conflict_ends_when_one_version_is_deleted() -> None:
         here, there = two()
         here.set("app/a", "left")
         there.set("app/a", "right")
-        with pytest.raises(RefusedError):
-            await make_two_way(here, there, "refuse").once()
+        with pytest.raises(IncompletePassError):
+            await make_two_way(here, there, "refuse").sync()
         here.drop("app/a")
-        await make_two_way(here, there, "refuse").once()
+        await make_two_way(here, there, "refuse").sync()
         assert here.values("app/a") == there.values("app/a") == {"app/a": "right"}
 
     run(work())
@@ -140,12 +140,12 @@ def test_a_write_beats_a_delete(policy: str) -> None:
         here, there = two()
         here.set("app/a", "1")
         here.set("app/b", "1")
-        await make_two_way(here, there, policy).once()
+        await make_two_way(here, there, policy).sync()
         here.drop("app/a")
         there.set("app/a", "2")
         here.set("app/b", "2")
         there.drop("app/b")
-        await make_two_way(here, there, policy).once()
+        await make_two_way(here, there, policy).sync()
         assert here.values("app/") == {"app/a": "2", "app/b": "2"}
         assert same(here, there)
 
@@ -169,17 +169,17 @@ def test_the_last_one_seen_wins() -> None:
                 first.set(key, f"first of {key}")
                 assert len(second.writes) == heard
                 with pytest.raises(ClientError):
-                    await job.once()
+                    await job.sync()
                 second.set(key, f"second of {key}")
                 second.trouble = lambda _: ""
                 # ... and has changed itself when it can.
-                await job.once()
+                await job.sync()
                 assert here.values(key) == {key: f"second of {key}"}
                 assert there.values(key) == {key: f"second of {key}"}
                 kept = first.rows[f"{CONFLICT_DIR}/{key}"].value.decode()
                 assert kept == f"first of {key}"
 
-        await job.once()
+        await job.sync()
         await changes()
 
     run(work())
@@ -200,7 +200,7 @@ def test_a_key_that_changes_under_our_hands() -> None:
 
         there.trouble = trouble
         job = make_two_way(here, there, "destination")
-        await job.once()
+        await job.sync()
         assert job.counters.conflicts == 1
         assert here.values("app/") == {"app/a": "mine", "app/b": "1"}
         assert same(here, there)
@@ -212,7 +212,7 @@ def test_one_that_was_overtaken_writes_nothing() -> None:
     async def work() -> None:
         here, there = two()
         here.set("app/z", "1")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         here.set("app/a", "1")
         # Between the reading and the writing of one, another does the work, and a
         # user deletes what it has copied.
@@ -226,10 +226,10 @@ def test_one_that_was_overtaken_writes_nothing() -> None:
             return await put(target, body)
 
         there.put = held  # type: ignore[method-assign]
-        task = asyncio.create_task(slow.once())
+        task = asyncio.create_task(slow.sync())
         await entered.wait()
         there.put = put  # type: ignore[method-assign]
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         there.drop("app/a")
         gate.set()
         await task
@@ -246,20 +246,20 @@ def test_large_values_and_many_keys() -> None:
             there.set(f"app/r{number:03d}", "y")
         here.set("app/large", "l" * 400_000)
         there.set("app/large", "r" * 400_000)
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         assert same(here, there)
         assert len(here.values("app/")) == 601
         kept = there.rows[f"{CONFLICT_DIR}/app/large"].value
         assert kept == b"r" * 400_000
         counts = len(here.writes), len(there.writes)
         job = make_two_way(here, there, "source")
-        await job.once()
+        await job.sync()
         assert (len(here.writes), len(there.writes)) == counts
         # What was written is known, however large: a change is no conflict.
         there.set("app/large", "s" * 400_000)
         there.set("app/l007", "z")
         job = make_two_way(here, there, "refuse")
-        await job.once()
+        await job.sync()
         assert same(here, there)
         assert job.counters.decided_conflicts == 0
         # The status keys stay small.
@@ -274,20 +274,20 @@ def test_locked_keys_are_left_alone() -> None:
         here, there = two()
         for key in ("app/a", "app/b", "app/c"):
             here.set(key, "1")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         here.set("app/a", "2", session="s")
         here.set("app/b", "2")
         there.set("app/b", "1", session="s")
         here.set("app/c", "2", flags=LOCK_FLAG)
         job = make_two_way(here, there, "source")
-        await job.once()
+        await job.sync()
         assert job.counters.skipped_locked == 3
         assert set(there.values("app/").values()) == {"1"}
         # Let go, with other contents at both sides: a conflict.
         there.set("app/b", "3")
         here.set("app/a", "2")
         job = make_two_way(here, there, "source")
-        await job.once()
+        await job.sync()
         assert there.values("app/a") == {"app/a": "2"}
         assert there.values("app/b") == {"app/b": "2"}
         assert job.counters.decided_conflicts == 1
@@ -300,16 +300,16 @@ def test_other_excludes_delete_nothing() -> None:
         here, there = two()
         there.set("app/tmp/a", "1")
         here.set("app/b", "1")
-        some = Rules(own="status", excludes=("app/tmp/",))
-        await make_two_way(here, there, "source", rules=some).once()
+        some = Rules(status_dir="status", excludes=("app/tmp/",))
+        await make_two_way(here, there, "source", rules=some).sync()
         assert not here.values("app/tmp/")
         there.drop("app/b")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         assert here.values("app/tmp/") == {"app/tmp/a": "1"}
         # Nothing is known of what was deleted meanwhile: it comes back.
         assert there.values("app/b") == {"app/b": "1"}
         here.drop("app/tmp/a")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         assert not there.values("app/tmp/")
 
     run(work())
@@ -324,13 +324,13 @@ def test_a_restored_side_deletes_nothing(trust: str) -> None:
             here.set(f"app/{number}", "1")
         job = make_two_way(here, there, "source")
         await job.check()
-        await job.once()
+        await job.sync()
         index = 500 if trust else 5
         back = FakeAgent("backup", "dc1", index=index, trust=trust or here.trust)
         back.set("app/0", "0")
         job = make_two_way(back, there, "source")
         await job.check()
-        await job.once()
+        await job.sync()
         assert same(back, there)
         assert there.values("app/") == {"app/0": "0", "app/1": "1", "app/2": "1"}
         assert there.values(CONFLICT_DIR) == {f"{CONFLICT_DIR}/app/0": "1"}
@@ -338,7 +338,7 @@ def test_a_restored_side_deletes_nothing(trust: str) -> None:
         there.drop("app/1")
         job = make_two_way(back, there, "source")
         await job.check()
-        await job.once()
+        await job.sync()
         assert same(back, there)
 
     run(work())
@@ -349,26 +349,26 @@ def test_deletes_have_limits_in_both_directions() -> None:
         here, there = two()
         for number in range(5):
             here.set(f"app/{number}", "1")
-        await make_two_way(here, there, "source").once()
-        few = Rules(own="status", max_deletes=1)
+        await make_two_way(here, there, "source").sync()
+        few = Rules(status_dir="status", max_deletes=1)
         for side in (here, there):
             gone = {key: side.rows[key].value.decode() for key in ("app/1", "app/2")}
             for key in gone:
                 side.drop(key)
             job = make_two_way(here, there, "source", rules=few)
-            with pytest.raises(RefusedError, match="limit is 1"):
-                await job.once()
+            with pytest.raises(IncompletePassError, match="limit is 1"):
+                await job.sync()
             assert job.counters.refused_deletes == 2
             for key, value in gone.items():
                 side.set(key, value)
-            await make_two_way(here, there, "source", rules=few).once()
+            await make_two_way(here, there, "source", rules=few).sync()
         for key in list(there.values("app/")):
             there.drop(key)
-        with pytest.raises(RefusedError, match="empty"):
-            await make_two_way(here, there, "source").once()
+        with pytest.raises(IncompletePassError, match="empty"):
+            await make_two_way(here, there, "source").sync()
         assert len(here.values("app/")) == 5
-        keep = Rules(own="status", delete=False)
-        await make_two_way(here, there, "source", rules=keep).once()
+        keep = Rules(status_dir="status", delete=False)
+        await make_two_way(here, there, "source", rules=keep).sync()
         assert len(here.values("app/")) == 5
 
     run(work())
@@ -385,16 +385,16 @@ def test_trees_of_each_kind(word: str, at: str) -> None:
         here.set("apple", "mine")
         here.set("app/k", "k")
         job = make_two_way(here, there, "source", word)
-        await job.once()
+        await job.sync()
         target = job.pair.to_destination(at)
         there.set(target, "2")
         there.set("service/consul-replicate/leader/x", "theirs")
-        await make_two_way(here, there, "source", word).once()
+        await make_two_way(here, there, "source", word).sync()
         assert here.values(at)[at] == "2"
         assert ("apple" in there.rows) == (word == "/@dc1")
         assert "service/consul-replicate/leader/x" not in here.rows
         counts = len(here.writes), len(there.writes)
-        await make_two_way(here, there, "source", word).once()
+        await make_two_way(here, there, "source", word).sync()
         assert (len(here.writes), len(there.writes)) == counts
 
     run(work())
@@ -406,7 +406,7 @@ def test_loops_are_refused() -> None:
         here.set("app/a", "1")
         one_way = make_job(here, there)
         await one_way.check()
-        await one_way.once()
+        await one_way.sync()
         with pytest.raises(SetupError, match="a loop"):
             await make_two_way(here, there, "source").check()
         await make_two_way(here, there, "source", allow_loop=True).check()
@@ -414,7 +414,7 @@ def test_loops_are_refused() -> None:
             there.drop(key)
         job = make_two_way(here, there, "source")
         await job.check()
-        await job.once()
+        await job.sync()
         for left, right, word in (
             (here, there, "app/@dc1"), (there, here, "app/@dc2"),
         ):  # fmt: skip
@@ -436,7 +436,7 @@ def test_two_that_begin_at_once_see_the_loop() -> None:
         for job in jobs:
             await job.check()
         for job in jobs:
-            await job.once()
+            await job.sync()
         for job in jobs:
             with pytest.raises(SetupError, match="a loop"):
                 await job.check_loop()
@@ -448,12 +448,12 @@ def test_a_status_key_that_says_nothing() -> None:
     async def work() -> None:
         here, there = two()
         here.set("app/a", "1")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         for side in (here, there):
             for key in list(side.values("status/")):
                 side.set(key, "garbage")
         here.drop("app/a")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         assert here.values("app/") == there.values("app/") == {"app/a": "1"}
 
     run(work())
@@ -464,7 +464,7 @@ def test_looking_changes_nothing() -> None:
         here, there = two()
         here.set("app/a", "1")
         here.set("app/b", "1")
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         here.set("app/a", "22")
         there.set("app/a", "333")
         there.set("app/c", "1")
@@ -473,7 +473,7 @@ def test_looking_changes_nothing() -> None:
         counts = len(here.writes), len(there.writes)
         for policy in ("source", "refuse"):
             job = make_two_way(here, there, policy, show=lines.append)
-            assert not await job.show()
+            assert not await job.dry_run()
             assert not await job.verify()
         assert (len(here.writes), len(there.writes)) == counts
         text = "\n".join(lines)
@@ -481,9 +481,9 @@ def test_looking_changes_nothing() -> None:
         assert "- app/b at app/@there" in text
         assert "+ app/c (1 bytes, flags 0) at app/@dc1" in text
         assert "! app/a (changed at both sides)" in text
-        await make_two_way(here, there, "source").once()
+        await make_two_way(here, there, "source").sync()
         job = make_two_way(here, there, "source", show=lines.append)
-        assert await job.show()
+        assert await job.dry_run()
         assert await job.verify()
         assert "2 keys equal, 3 bytes" in lines[-1]
 
@@ -577,13 +577,13 @@ def test_a_follower_looks_again_now_and_then() -> None:
         here.set("app/a", "0")
         job = make_two_way(here, there, "source", reconcile_s=0.01)
         await job.check()
-        await job.once()
+        await job.sync()
         task = asyncio.create_task(job.follow())
         await until(lambda: job.counters.passes > 5)
         # Something else begins to copy, in one direction.
         other = make_job(here, there, allow_loop=True)
         await other.check()
-        await other.once()
+        await other.sync()
         with pytest.raises(SetupError, match="a loop"):
             await task
 

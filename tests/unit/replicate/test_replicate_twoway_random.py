@@ -21,12 +21,12 @@ from replicate_fakes import FakeAgent, make_two_way
 
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
-from pyconsul_replicate.errors import RefusedError
+from pyconsul_replicate.errors import IncompletePassError
 from pyconsul_replicate.model import CONFLICT_DIR, Rules
 from pyconsul_replicate.twoway import merge
-from pyconsul_replicate.twoway.sync import TwoWay
+from pyconsul_replicate.twoway.sync import TwoWayJob
 
-RULES = Rules(own="status", allow_mass_delete=True)
+RULES = Rules(status_dir="status", allow_mass_delete=True)
 SEEDS = st.integers(0, 2**32)
 POLICIES = st.sampled_from(merge.POLICIES)
 
@@ -126,20 +126,20 @@ class Replicator:
         self._job = self._fresh()
         self._task: asyncio.Task[None] | None = None
 
-    def _fresh(self) -> TwoWay:
+    def _fresh(self) -> TwoWayJob:
         return make_two_way(*self._sites, self._policy, rules=RULES)
 
-    def go(self) -> None:
+    def send_attempt(self) -> None:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._pass())
 
     async def _pass(self) -> None:
         try:
-            await self._job.once()
+            await self._job.sync()
             if self._follows:
                 await self._job.follow()
         except ClientError as error:
-            if not isinstance(error, RefusedError) and not error.retryable:
+            if not isinstance(error, IncompletePassError) and not error.retryable:
                 raise
 
     async def end(self, *, crash: bool) -> None:
@@ -190,7 +190,7 @@ async def play(
                 for _ in range(rng.randint(0, 30)):
                     await asyncio.sleep(0)
             case _:
-                rng.choice(workers).go()
+                rng.choice(workers).send_attempt()
         for _ in range(rng.randint(0, 3)):
             await asyncio.sleep(0)
     one.trouble = two.trouble = lambda _: ""
@@ -208,15 +208,15 @@ async def rest(sites: tuple[Site, Site], policy: str, passes: int = 1) -> set[st
     for _ in range(passes):
         job = make_two_way(one, two, policy, rules=RULES)
         try:
-            await job.once()
-        except RefusedError:
+            await job.sync()
+        except IncompletePassError:
             assert policy == "refuse"
     before = len(one.writes), len(two.writes)
     for _ in range(2):
         job = make_two_way(one, two, policy, rules=RULES)
         try:
-            await job.once()
-        except RefusedError:
+            await job.sync()
+        except IncompletePassError:
             assert job.counters.open_conflicts
     assert (len(one.writes), len(two.writes)) == before, "it goes on writing"
     here, there = one.values("app/"), two.values("app/")

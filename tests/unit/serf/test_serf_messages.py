@@ -13,10 +13,10 @@ from pyconsul.serf.clock import LTIME_MAX
 from pyconsul.serf.keys import encode_request
 from pyconsul.serf.messages import (
     JoinIntent,
-    KeyAnswer,
     KeyRequest,
     Kind,
     LeaveIntent,
+    NodeKeyResponse,
     Query,
     TagFilter,
     WireMember,
@@ -120,7 +120,7 @@ def test_filters_of_a_real_agent() -> None:
 def test_key_answer_of_the_test_node() -> None:
     (vector,) = [m for m in MESSAGES if m["id"] == "key-response"]
     payload = bytes.fromhex(vector["body"]["Payload"][4:])
-    found = codec.decode_typed(payload, Kind.KEY_RESPONSE, KeyAnswer)
+    found = codec.decode_typed(payload, Kind.KEY_RESPONSE, NodeKeyResponse)
     assert found.result
     assert len(found.keys) == 2
     assert found.primary_key == found.keys[0]

@@ -16,17 +16,19 @@ from pyconsul.serf.events import EventBuffer, QueryBuffer
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.serf.members import MemberTable
 from pyconsul.serf.messages import EventMessage, JoinIntent, LeaveIntent
-from pyconsul.serf.round_trips import KEPT, RoundTrips
+from pyconsul.serf.round_trips import SAMPLES_MAX, RoundTrips
 from pyconsul.serf.settings import CONSUL, Settings
 from pyconsul.serf.snapshot import COMPACT_BYTES_MIN, SnapshotLog
-from pyconsul.types.coordinates import HEIGHT_MIN, Coord, origin, round_trip
+from pyconsul.types.coordinates import HEIGHT_MIN, Coord, estimate_rtt, origin
 
 
 def test_the_latest_round_trips_are_kept() -> None:
     trips = RoundTrips()
-    for number in range(2 * KEPT + 1):
+    for number in range(2 * SAMPLES_MAX + 1):
         trips.add("a", float(number))
-    assert sorted(trips.of("a")) == [float(n) for n in range(KEPT + 1, 2 * KEPT + 1)]
+    assert sorted(trips.of("a")) == [
+        float(n) for n in range(SAMPLES_MAX + 1, 2 * SAMPLES_MAX + 1)
+    ]
     trips.forget("a")
     trips.add("a", 1.0)
     assert list(trips.of("a")) == [1.0]
@@ -143,7 +145,7 @@ class Table:
         else:
             self.table.join_intent(JoinIntent(ltime=5, node="x"), 0.0)
         if status in (Status.LEFT, Status.FAILED):
-            self.table.gone(node("x"), 10.0)
+            self.table.departed(node("x"), 10.0)
         assert self.status == status
         self.events.clear()
         return self.table
@@ -224,7 +226,7 @@ def test_intents_about_unknown_members_wait_for_them() -> None:
     assert not table.join_intent(JoinIntent(ltime=7, node="x"), 0.0)
     table.joined(node("x"))
     assert world.status is Status.LEAVING
-    table.gone(node("x"), 1.0)
+    table.departed(node("x"), 1.0)
     assert world.status is Status.LEFT
     # One that is five minutes old does not count any more.
     table.leave_intent(LeaveIntent(ltime=8, node="y"), 0.0)
@@ -296,7 +298,7 @@ def test_coordinates_converge() -> None:
         clients[one].update(str(two), clients[two].coordinate, rtt)
     errors = [
         abs(
-            round_trip(clients[a].coordinate, clients[b].coordinate)
+            estimate_rtt(clients[a].coordinate, clients[b].coordinate)
             - (0.001 + math.dist(places[a], places[b]))
         )
         for a in range(10)

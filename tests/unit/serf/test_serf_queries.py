@@ -12,17 +12,17 @@ from pyconsul.gossip.keyring import Keyring
 from pyconsul.gossip.messages import MergeRefusedError
 from pyconsul.serf import codec
 from pyconsul.serf.core import Serf
-from pyconsul.serf.keys import KeyResponse, KeyTally, decode_key, shortened
-from pyconsul.serf.messages import EventMessage, KeyAnswer, Kind, QueryResponse
+from pyconsul.serf.keys import KeyResponse, KeyTally, decode_key, truncated_responses
+from pyconsul.serf.messages import EventMessage, Kind, NodeKeyResponse, QueryResponse
 from pyconsul.serf.outputs import (
     ConflictLost,
     KeyringChanged,
     KeysDone,
     NameConflict,
     QueryAck,
-    QueryAnswer,
     QueryDone,
     QueryEvent,
+    QueryReply,
 )
 from pyconsul.serf.queries import QueryParams
 from pyconsul.serf.settings import SERF, Settings
@@ -73,7 +73,7 @@ def test_query_with_acks_and_answers() -> None:
     answer_all(pool, "a", "b", "c")
     pool.run(0.1)
     assert {ack.node for ack in pool.of("a", QueryAck)} == {"a", "b", "c"}
-    answers = {found.node: found.payload for found in pool.of("a", QueryAnswer)}
+    answers = {found.node: found.payload for found in pool.of("a", QueryReply)}
     assert answers == {"a": b"from a", "b": b"from b", "c": b"from c"}
     assert pool.of("a", QueryDone) == []
     pool.run(3.0)  # 3.2 s for a small pool
@@ -96,11 +96,11 @@ def test_a_node_counts_once_and_only_in_time() -> None:
     )
     pool.do("b", lambda serf: serf.send(a, stranger))
     pool.run(0.1)
-    assert [found.node for found in pool.of("a", QueryAnswer)] == ["b"]
+    assert [found.node for found in pool.of("a", QueryReply)] == ["b"]
     pool.run(2.0)
     pool.do("b", lambda serf: serf.send(a, response.replace(b"\xa1b", b"\xa1c")))
     pool.run(0.1)
-    assert len(pool.of("a", QueryAnswer)) == 1
+    assert len(pool.of("a", QueryReply)) == 1
 
 
 def test_answers_are_checked() -> None:
@@ -156,7 +156,7 @@ def test_relayed_answers_arrive_when_the_direct_way_is_lost() -> None:
     answer_all(pool, "b")
     pool.run(0.5)
     assert "b" in {ack.node for ack in pool.of("a", QueryAck)}
-    assert {found.node for found in pool.of("a", QueryAnswer)} == {"b"}
+    assert {found.node for found in pool.of("a", QueryReply)} == {"b"}
 
 
 def test_relays_of_relays_are_dropped() -> None:
@@ -273,10 +273,10 @@ def test_unknown_key_operation() -> None:
 
 def test_long_key_lists_are_truncated() -> None:
     keys = [text_of(bytes([number]) * 32) for number in range(50)]
-    full = KeyAnswer(result=True, keys=keys, primary_key=keys[0])
+    full = NodeKeyResponse(result=True, keys=keys, primary_key=keys[0])
     sizes = [
         (len(codec.encode_typed(Kind.KEY_RESPONSE, short)), short)
-        for short in shortened(full)
+        for short in truncated_responses(full)
     ]
     fitting = next(short for size, short in sizes if size <= 900)
     count = len(fitting.keys)

@@ -6,7 +6,7 @@ import pytest
 from state_help import Log
 
 from pyconsul.state import commands
-from pyconsul.state.chunks import MAX_CHUNKS, Place, read_place
+from pyconsul.state.chunks import MAX_CHUNKS, ChunkInfo, decode_chunk_info
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import unpack_stream
@@ -118,4 +118,4 @@ def test_chunks_must_agree_and_unknown_fields_are_skipped() -> None:
     refused = store.apply_chunk(2, 1, b"x", extensions(1, 1, 3))
     assert isinstance(refused, CommandError)
     later = b"\x39" + bytes(8) + b"\x45" + bytes(4) + b"\x4a\x01z\x50\x07"
-    assert read_place(extensions(300, 1, 2) + later) == Place(300, 1, 2)
+    assert decode_chunk_info(extensions(300, 1, 2) + later) == ChunkInfo(300, 1, 2)

@@ -13,7 +13,7 @@ from pyconsul.state.tables.config_entries import (
     SCHEMA,
     decode_record,
     encode_config_entry,
-    entry_of,
+    entry_from_wire,
     record_body,
 )
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
@@ -29,7 +29,7 @@ def write(log: Log, kind: str, name: str, op: str = "upsert", **fields: Any) -> 
     entry = ConfigEntry(
         kind=kind,
         name=name,
-        fields=entry_of(kind, {"Kind": kind, "Name": name, **fields}).fields,
+        fields=entry_from_wire(kind, {"Kind": kind, "Name": name, **fields}).fields,
         modify_index=modify_index,
     )
     return log.apply(encode_config_entry(ConfigEntryRequest(op=op, entry=entry)))
@@ -103,8 +103,8 @@ def test_of_two_kept_by_an_earlier_version_the_newer_counts():
             log.store.table(SCHEMA).insert(one, 9)
         kept = log.store.config_entry("service-splitter", "web").value.record
         assert kept.name == "Web"
-        assert log.store.routed_to("old").value == []
-        assert log.store.routed_to("new").value == ["Web"]
+        assert log.store.services_routing_to("old").value == []
+        assert log.store.services_routing_to("new").value == ["Web"]
 
 
 def test_cas_wants_the_index_and_zero_means_absent():
@@ -270,7 +270,7 @@ def test_redirects_are_followed_far_but_not_in_circles():
         target = {"Service": f"s{number + 1}"}
         assert write(log, "service-resolver", f"s{number}", Redirect=target) is True
     plain = {"Redirect": {"Service": "s0"}}
-    last = entry_of("service-resolver", {"Name": "s40", **plain})
+    last = entry_from_wire("service-resolver", {"Name": "s40", **plain})
     with pytest.raises(CommandError, match=r"circular .*: \[s40.default"):
         log.store.check_change(last, "dc1")
     # Logs of earlier versions have circles: what was accepted once stays.
@@ -298,7 +298,7 @@ def test_a_snapshot_holds_entries_and_a_restored_store_goes_on():
 
 
 def test_what_a_newer_server_wrote_is_kept():
-    entry = entry_of(
+    entry = entry_from_wire(
         "service-defaults",
         {"Name": "web", "Protocol": 3, "RateLimits": {"A": 1}, "ModifyIndex": 5},
     )

@@ -5,13 +5,7 @@ from state_help import Counter, Log, image
 
 from pyconsul.state import commands
 from pyconsul.state.store import StateStore
-from pyconsul.types.coordinates import (
-    Coord,
-    Coordinate,
-    distance,
-    origin,
-    round_trip,
-)
+from pyconsul.types.coordinates import Coord, Coordinate, distance, estimate_rtt, origin
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import unpack
 
@@ -88,11 +82,11 @@ def test_a_malformed_batch_is_refused():
 
 
 def test_round_trip_is_symmetric_and_never_negative_by_adjustment():
-    assert round_trip(at(0.5), at(1.0)) == round_trip(at(1.0), at(0.5))
-    assert round_trip(at(0.5), at(1.0)) == pytest.approx(0.50002)
+    assert estimate_rtt(at(0.5), at(1.0)) == estimate_rtt(at(1.0), at(0.5))
+    assert estimate_rtt(at(0.5), at(1.0)) == pytest.approx(0.50002)
     pulled = at(1.0, adjustment=-9.0)
-    assert round_trip(at(0.5), pulled) == pytest.approx(0.50002)
-    assert round_trip(origin(), origin()) == 2e-5
+    assert estimate_rtt(at(0.5), pulled) == pytest.approx(0.50002)
+    assert estimate_rtt(origin(), origin()) == 2e-5
 
 
 def places(**found: float) -> dict[str, Coordinate]:

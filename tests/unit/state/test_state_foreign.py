@@ -13,7 +13,7 @@ from pyconsul.state.tables.declared import (
     CA_CONFIG,
     CA_ROOTS,
     INTENTIONS,
-    KINDS,
+    SCHEMAS,
     TOKENS,
 )
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -21,7 +21,8 @@ from pyconsul.types.gomsgpack import pack
 
 ACCESSOR = "5bba1656-f547-e771-395b-f1e4603c269d"
 POLICIES, ROLES, RULES, METHODS = (
-    next(kind for kind in KINDS if kind.number == number) for number in (19, 23, 25, 27)
+    next(kind for kind in SCHEMAS if kind.number == number)
+    for number in (19, 23, 25, 27)
 )
 
 

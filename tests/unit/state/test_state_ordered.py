@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyconsul.state.memdb import ordered
-from pyconsul.state.memdb.ordered import OrderedTable, cut_on
+from pyconsul.state.memdb.ordered import OrderedTable, finish_truncated_list
 
 KEYS = st.text(alphabet="ab/\U0010ffff", max_size=5)
 
@@ -52,10 +52,10 @@ def test_it_agrees_with_a_plain_dict(
             elif step < 8 and key in model:
                 assert table.remove(key) == model.pop(key)
             elif step == 8:
-                taken = table.take(prefix)
+                taken = table.pop_prefix(prefix)
                 assert [key for chunk in taken for key in chunk.keys] == below
                 if index % 2:
-                    table.put_back(taken)
+                    table.reinsert(taken)
                 else:
                     model = {k: v for k, v in model.items() if k not in below}
             elif step == 9:
@@ -65,9 +65,9 @@ def test_it_agrees_with_a_plain_dict(
             below = sorted(key for key in model if key.startswith(prefix))
             assert table.keys(prefix) == below
             assert table.values(prefix) == [model[key] for key in below]
-            assert table.newest(prefix) == max((model[k] for k in below), default=0)
-            found, left = table.cut_keys(prefix, separator, index % 5 or 999)
-            for _ in cut_on(found, left, prefix, separator):
+            assert table.max_index(prefix) == max((model[k] for k in below), default=0)
+            found, left = table.list_truncated(prefix, separator, index % 5 or 999)
+            for _ in finish_truncated_list(found, left, prefix, separator):
                 pass
             assert found == cut(below, prefix, separator)
             assert table.get(key) == model.get(key)
@@ -87,7 +87,7 @@ def test_many_keys_cross_chunks():
     left = sorted(set(names) - set(names[::3]))
     assert table.keys("k/0") == [name for name in left if name.startswith("k/0")]
     assert table.keys() == left
-    assert table.cut_keys("", "/", 9) == (["k/"], [])
+    assert table.list_truncated("", "/", 9) == (["k/"], [])
 
 
 def test_a_table_may_be_written_while_it_is_swept():
@@ -98,6 +98,6 @@ def test_a_table_may_be_written_while_it_is_swept():
         table.put(name, new)
         model[name] = new
         prefix = f"{chance.randrange(200):03}"
-        table.take(prefix)
+        table.pop_prefix(prefix)
         model = {k: v for k, v in model.items() if not k.startswith(prefix)}
     assert table.keys() == sorted(k for k, v in model.items() if v > 15_000)

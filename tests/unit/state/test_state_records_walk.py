@@ -22,7 +22,7 @@ from pyconsul.state.snapshot_inspect import Summary, by_size, check_state, recor
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.catalog import Catalog
-from pyconsul.state.tables.catalog_rows import Group, Instance, NodeEntry
+from pyconsul.state.tables.catalog_rows import Instance, InstanceGroup, NodeEntry
 from pyconsul.state.tables.kv import KVTable
 from pyconsul.types.gomsgpack import MsgpackError, pack
 
@@ -112,7 +112,7 @@ def test_a_state_is_prepared_before_it_replaces_anything():
 
 def test_replaced_and_checked_states_leave_nothing_behind():
     def left() -> Counter[type]:
-        kinds = (Tables, KVTable, Catalog, NodeEntry, Instance, Group)
+        kinds = (Tables, KVTable, Catalog, NodeEntry, Instance, InstanceGroup)
         return Counter(type(one) for one in gc.get_objects() if isinstance(one, kinds))
 
     gc.collect()

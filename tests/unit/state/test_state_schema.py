@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from state_help import Counter, image
 
-from pyconsul.state.memdb.schema import Schema, Table, reads
+from pyconsul.state.memdb.schema import Schema, Table, struct_reader
 from pyconsul.state.store import StateStore
-from pyconsul.state.tables.declared import FEDERATION_STATES, INTENTIONS, KINDS
+from pyconsul.state.tables.declared import FEDERATION_STATES, INTENTIONS, SCHEMAS
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import MsgpackError, from_plain, pack, to_plain
 from pyconsul.types.intentions import Intention
@@ -37,14 +37,14 @@ AREAS = Schema(
     name="areas",
     number=10,
     key=lambda area: area.name,
-    read=reads(Area),
+    read=struct_reader(Area),
     indexes={"peer": lambda area: (area.peer,)},
     commands={10: apply},
 )
 
 
 def store() -> StateStore:
-    return StateStore(kinds=(*(k for k in KINDS if k.number != 10), AREAS))
+    return StateStore(kinds=(*(k for k in SCHEMAS if k.number != 10), AREAS))
 
 
 def write(state: StateStore, index: int, *areas: Area) -> object:

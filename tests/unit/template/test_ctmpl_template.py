@@ -54,8 +54,8 @@ def test_an_error_while_data_is_missing_is_no_error() -> None:
     views.answer(kv("a"), pair("a", "1"))
     with pytest.raises(TemplateError, match="index out of range"):
         template.render()
-    assert {entry.query for entry in template.failed().used} == {kv("a")}
-    assert template.failed().failed
+    assert {entry.query for entry in template.failed_outcome().used} == {kv("a")}
+    assert template.failed_outcome().failed
 
 
 def test_pending_data_needs_no_guards() -> None:

@@ -7,21 +7,23 @@ from typing import Any
 
 import pytest
 
-from pyconsul_template.cli import reaps
-from pyconsul_template.data.connection import same_for
-from pyconsul_template.settings.build import settle
+from pyconsul_template.cli import should_reap
+from pyconsul_template.data.connection import connection_key
+from pyconsul_template.settings.build import settings_from_dict
 
 BLOCK = {"contents": "{{ key('a') }}", "destination": "out"}
 
 
 def settings(**keys: Any) -> Any:
-    return settle({"template": [BLOCK], **keys})
+    return settings_from_dict({"template": [BLOCK], **keys})
 
 
 def test_templates_and_commands_do_not_change_how_consul_is_asked() -> None:
     other = {"contents": "x", "destination": "y", "command": "true"}
-    assert same_for(settings()) == same_for(settings(template=[other]))
-    assert same_for(settings()) == same_for(settings(log_level="debug", wait="1s"))
+    assert connection_key(settings()) == connection_key(settings(template=[other]))
+    assert connection_key(settings()) == connection_key(
+        settings(log_level="debug", wait="1s")
+    )
 
 
 @pytest.mark.parametrize(
@@ -40,17 +42,17 @@ def test_templates_and_commands_do_not_change_how_consul_is_asked() -> None:
     ],
 )
 def test_another_way_of_asking_is_another(keys: dict[str, Any]) -> None:
-    assert same_for(settings()) != same_for(settings(**keys))
+    assert connection_key(settings()) != connection_key(settings(**keys))
 
 
 def test_a_new_certificate_is_another_way(tmp_path: Path) -> None:
     path = tmp_path / "ca.pem"
     path.write_text("one")
     keys = {"consul": {"ssl": {"ca_cert": str(path)}}}
-    before = same_for(settings(**keys))
-    assert same_for(settings(**keys)) == before
+    before = connection_key(settings(**keys))
+    assert connection_key(settings(**keys)) == before
     path.write_text("another")
-    assert same_for(settings(**keys)) != before
+    assert connection_key(settings(**keys)) != before
 
 
 @pytest.mark.parametrize(
@@ -66,4 +68,4 @@ def test_a_new_certificate_is_another_way(tmp_path: Path) -> None:
     ],
 )
 def test_who_reaps(argv: list[str], is_first: bool, expected: bool) -> None:
-    assert reaps(argv, is_first=is_first) is expected
+    assert should_reap(argv, is_first=is_first) is expected

@@ -13,7 +13,7 @@ from template_process import until
 from pyconsul_template import cli
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, ConfigError
-from pyconsul_template.settings.build import parse_template_flag, settle
+from pyconsul_template.settings.build import parse_template_flag, settings_from_dict
 from pyconsul_template.settings.commands import parse_command
 from pyconsul_template.settings.files import load_files
 from pyconsul_template.settings.plans import Command, Settings, Wait
@@ -21,7 +21,7 @@ from pyconsul_template.settings.plans import Command, Settings, Wait
 
 def settled(content: dict[str, Any], **options: Any) -> Settings:
     content = {"template": [{"source": "a", "destination": "b"}], **content}
-    return settle(content, **options)
+    return settings_from_dict(content, **options)
 
 
 def test_defaults_are_the_references() -> None:
@@ -103,7 +103,7 @@ def test_a_templates_wait_beats_the_global_one_and_once_beats_both() -> None:
 )
 def test_a_wrong_template_block_is_an_error(block: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=r"template\[0\]"):
-        settle({"template": [block]})
+        settings_from_dict({"template": [block]})
 
 
 def test_perms_are_octal() -> None:

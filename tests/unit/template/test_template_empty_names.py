@@ -8,7 +8,7 @@ from template_fakes import FakeViews, pair
 from pyconsul_client.queries import Queries
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import TemplateError
-from pyconsul_template.languages import open_one
+from pyconsul_template.languages import open_single
 from pyconsul_template.settings.plans import TemplateSource
 
 UNSET = "PYCONSUL_TEST_UNSET"
@@ -19,7 +19,7 @@ MORE_LISTS = ("event", "coordinate", "configEntries", "healthState")
 def rendered(text: str, syntax: str) -> str:
     views = FakeViews()
     source = TemplateSource(contents=text, name="t", syntax=syntax)
-    found = open_one(source, Source(views)).render()
+    found = open_single(source, Source(views)).render()
     assert found.outcome.complete
     assert not views.views
     return found.content.decode()
@@ -58,5 +58,5 @@ def test_the_whole_store_is_asked_for_by_a_slash() -> None:
     views = FakeViews()
     views.answer(Queries().kv_prefix(""), [pair("a", "1"), pair("b/c", "2")])
     text = "{% for p in tree('/') %}{{ p.key }} {% endfor %}{{ ls('/') | length }}"
-    found = open_one(TemplateSource(contents=text), Source(views)).render()
+    found = open_single(TemplateSource(contents=text), Source(views)).render()
     assert found.content == b"a b/c 1"

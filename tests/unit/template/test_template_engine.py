@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pyconsul_template.data.result import Outcome
 from pyconsul_template.engine.core import (
-    HELD_REPORT_AFTER_S,
-    HELD_REPORT_EVERY_S,
+    BLOCKED_REPORT_AFTER_S,
+    BLOCKED_REPORT_EVERY_S,
     Engine,
 )
 from pyconsul_template.settings.plans import Wait
@@ -118,9 +118,9 @@ def test_quiescence_is_armed_though_another_template_is_held() -> None:
 def test_a_held_template_is_reported_with_all_its_needs() -> None:
     e = engine()
     e.rendered(0, outcome("ab", waiting="a", missing="b"), 0.0)
-    assert e.reports(HELD_REPORT_AFTER_S - 0.1) == {}
-    assert e.reports(HELD_REPORT_AFTER_S) == {0: {"a", "b"}}
-    later = HELD_REPORT_AFTER_S + HELD_REPORT_EVERY_S
+    assert e.reports(BLOCKED_REPORT_AFTER_S - 0.1) == {}
+    assert e.reports(BLOCKED_REPORT_AFTER_S) == {0: {"a", "b"}}
+    later = BLOCKED_REPORT_AFTER_S + BLOCKED_REPORT_EVERY_S
     assert e.reports(later - 0.1) == {}
     assert e.reports(later) == {0: {"a", "b"}}
 
@@ -128,9 +128,9 @@ def test_a_held_template_is_reported_with_all_its_needs() -> None:
 def test_a_rendered_template_is_held_by_no_one() -> None:
     e = engine()
     e.rendered(0, outcome("a", missing="a"), 0.0)
-    assert e.held_for(4.0) == 4.0
+    assert e.blocked_for(4.0) == 4.0
     e.rendered(0, outcome("a"), 4.0)
-    assert e.held_for(9.0) == 0.0
+    assert e.blocked_for(9.0) == 0.0
     assert e.missing() == {}
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_template.cli import TEMPLATE
 from pyconsul_template.errors import ConfigError
-from pyconsul_template.settings.build import build, settle
+from pyconsul_template.settings.build import build, settings_from_dict
 from pyconsul_template.settings.files import load_files
 from pyconsul_template.settings.flags import settings_of
 
@@ -150,7 +150,7 @@ def test_a_check_names_the_new_file_and_no_name_is_shell_text(
     check: str | list[str], argv: tuple[str, ...]
 ) -> None:
     block = {"contents": "x", "destination": "y", "check": check}
-    plan = settle({"template": [block]}).templates[0]
+    plan = settings_from_dict({"template": [block]}).templates[0]
     assert plan.check is not None
     assert plan.check.argv == argv
 
@@ -169,4 +169,4 @@ def test_a_check_names_the_new_file_and_no_name_is_shell_text(
 def test_wrong_values_are_refused(content: dict[str, object]) -> None:
     block = {"contents": "x", "destination": "y"}
     with pytest.raises(ConfigError):
-        settle({"template": [block], **content})
+        settings_from_dict({"template": [block], **content})

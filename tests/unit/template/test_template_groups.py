@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pyconsul_template.actions.commands import Change
 from pyconsul_template.actions.groups import Groups
-from pyconsul_template.settings.build import settle
+from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import GroupPlan, Settings
 
 
@@ -35,7 +35,7 @@ def settings(**group: object) -> Settings:
         {"contents": "", "destination": f"/x/{n}", "notify": "g" if n < 2 else ""}
         for n in range(3)
     ]
-    return settle({"template": blocks, "notify": {"g": group}})
+    return settings_from_dict({"template": blocks, "notify": {"g": group}})
 
 
 def change(
@@ -57,14 +57,14 @@ def paths(found: list[Change]) -> list[Path]:
 def test_it_waits_for_the_last_write_and_for_timers() -> None:
     one = settings(window="1s")
     groups, timers = Groups(one.groups, once=False), Timers(0, 1)
-    assert not groups.take(change(one, 2), 0.0)
-    assert groups.take(change(one, 0), 10.0)
+    assert not groups.accept(change(one, 2), 0.0)
+    assert groups.accept(change(one, 0), 10.0)
     assert groups.next_timer(timers) == 11.0
     timers.due[1] = 14.0
     assert groups.next_timer(timers) == 15.0
     assert released(groups, timers, 14.9) == []
     timers.due.clear()
-    assert groups.take(change(one, 1), 14.0)
+    assert groups.accept(change(one, 1), 14.0)
     assert released(groups, timers, 14.9) == []
     assert paths(released(groups, timers, 15.0)) == [Path("/x/0"), Path("/x/1")]
     assert groups.next_timer(timers) is None
@@ -77,7 +77,7 @@ def test_it_waits_no_longer_than_the_limit() -> None:
     )
     groups, timers = Groups(one.groups, once=False), Timers(0, 1)
     for now in range(20):
-        groups.take(change(one, 0), float(now))
+        groups.accept(change(one, 0), float(now))
         assert released(groups, timers, float(now)) == []
     assert paths(released(groups, timers, 20.0)) == [Path("/x/0")]
 
@@ -85,14 +85,14 @@ def test_it_waits_no_longer_than_the_limit() -> None:
 def test_no_command_before_each_member_is_there() -> None:
     one = settings()
     groups, timers = Groups(one.groups, once=False), Timers(0)
-    groups.take(change(one, 0), 0.0)
+    groups.accept(change(one, 0), 0.0)
     assert groups.next_timer(timers) is None
     assert released(groups, timers, 1e6) == []
     timers.rendered.add(1)
     assert paths(released(groups, timers, 1e6)) == [Path("/x/0")]
     one = settings(all_rendered_first=False)
     groups, timers = Groups(one.groups, once=False), Timers(0)
-    groups.take(change(one, 0), 0.0)
+    groups.accept(change(one, 0), 0.0)
     assert paths(released(groups, timers, 0.05)) == [Path("/x/0")]
 
 
@@ -100,11 +100,11 @@ def test_a_roll_back_returns_to_what_the_command_saw() -> None:
     one = settings()
     groups, timers = Groups(one.groups, once=True), Timers(0, 1)
     undone: list[str] = []
-    groups.take(change(one, 0, lambda: undone.append("seen")), 0.0)
-    groups.take(change(one, 0, lambda: undone.append("not seen")), 0.0)
+    groups.accept(change(one, 0, lambda: undone.append("seen")), 0.0)
+    groups.accept(change(one, 0, lambda: undone.append("not seen")), 0.0)
     (found,) = released(groups, timers, 0.0)
     found.undo()
     assert undone == ["seen"]
-    groups.take(change(one, 1), 0.0)
+    groups.accept(change(one, 1), 0.0)
     assert paths(groups.release_all()) == [Path("/x/1")]
     assert groups.release_all() == []

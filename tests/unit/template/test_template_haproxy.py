@@ -13,12 +13,12 @@ import pytest
 from pyconsul_template.actions import haproxy_socket
 from pyconsul_template.actions.haproxy import (
     Backend,
-    Running,
     Server,
+    ServerState,
     commands_for,
+    diff_configs,
     differences,
     parse_state,
-    update_of,
 )
 from pyconsul_template.actions.haproxy_socket import Haproxy, HaproxyError
 
@@ -42,18 +42,18 @@ def anyio_backend() -> str:
 
 
 def update(new: str, old: str = OLD) -> Any:
-    return update_of(old.encode(), new.encode())
+    return diff_configs(old.encode(), new.encode())
 
 
-def running(address: str, port: int = 80, **more: int) -> Running:
+def running(address: str, port: int = 80, **more: int) -> ServerState:
     given = {"weight": 1, "admin_state": 0, "check_state": 6, **more}
-    return Running(address, port, **given)
+    return ServerState(address, port, **given)
 
 
 NOW = {"a": running("10.0.0.1", weight=5), "b": running("10.0.0.2")}
 
 
-def commands(new: str, now: dict[str, Running] = NOW) -> list[str] | None:
+def commands(new: str, now: dict[str, ServerState] = NOW) -> list[str] | None:
     (backend,) = update(new)
     return commands_for(backend, now)
 
@@ -189,7 +189,7 @@ def test_too_much_at_once_is_a_reload() -> None:
     old = f"backend web\n{lines}"
     assert update(old.replace(":80\n", ":81\n"), old) is None
     assert len(update(old.replace(":80\n", ":81\n", 300), old)[0].changed()) == 300
-    assert update_of(b"\xff", b"") is None
+    assert diff_configs(b"\xff", b"") is None
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,9 @@ def test_too_much_at_once_is_a_reload() -> None:
         {**NOW, "b": running("10.0.0.2", 81)},
     ],
 )
-def test_another_haproxy_than_the_old_file_is_reloaded(now: dict[str, Running]) -> None:
+def test_another_haproxy_than_the_old_file_is_reloaded(
+    now: dict[str, ServerState],
+) -> None:
     assert commands(OLD.replace("weight 5", "weight 6"), now) is None
 
 

@@ -9,7 +9,7 @@ from template_fakes import FakeViews, entry, pair
 from pyconsul_client.queries import Queries
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.errors import TemplateError
-from pyconsul_template.languages import open_one
+from pyconsul_template.languages import open_single
 from pyconsul_template.settings.plans import TemplateSource
 
 Q = Queries()
@@ -26,13 +26,13 @@ def views() -> FakeViews:
 
 def error_of(text: str, views: FakeViews) -> str:
     with pytest.raises(TemplateError) as caught:
-        open_one(TemplateSource(contents=text, name="t"), Source(views)).render()
+        open_single(TemplateSource(contents=text, name="t"), Source(views)).render()
     return str(caught.value)
 
 
 def problems(text: str, syntax: str = "jinja2") -> list[str]:
     source = TemplateSource(contents=text, name="t", syntax=syntax)
-    return [str(error) for error in open_one(source, Source(NoData())).lint()]
+    return [str(error) for error in open_single(source, Source(NoData())).lint()]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_a_function_is_no_value(text: str, name: str, views: FakeViews) -> None:
     ],
 )
 def test_what_stays_right(text: str, expected: str, views: FakeViews) -> None:
-    template = open_one(TemplateSource(contents=text), Source(views))
+    template = open_single(TemplateSource(contents=text), Source(views))
     assert template.render().content.decode() == expected
     assert template.lint() == []
 
@@ -139,9 +139,9 @@ def test_check_finds_nothing_in_templates_that_work() -> None:
 )
 def test_a_go_template_taken_for_jinja2_is_recognized(text: str) -> None:
     with pytest.raises(TemplateError, match=r"^t:1: .*a Go template\? name it"):
-        open_one(TemplateSource(contents=text, name="t"), Source(NoData()))
+        open_single(TemplateSource(contents=text, name="t"), Source(NoData()))
     with pytest.raises(TemplateError) as caught:
-        open_one(TemplateSource(contents="{{ 1 + }}", name="t"), Source(NoData()))
+        open_single(TemplateSource(contents="{{ 1 + }}", name="t"), Source(NoData()))
     assert "Go" not in str(caught.value)
 
 

@@ -12,7 +12,7 @@ from pyconsul_client.queries import Queries
 from pyconsul_template.ctmpl import template as go
 from pyconsul_template.ctmpl.functions import Environment, function_table
 from pyconsul_template.ctmpl.lookups import GoLookups
-from pyconsul_template.ctmpl.loop_cache import asked
+from pyconsul_template.ctmpl.loop_cache import cacheable_lookup
 from pyconsul_template.ctmpl.nodes import Branch
 from pyconsul_template.ctmpl.parser import parse
 from pyconsul_template.data.source import Source
@@ -181,9 +181,9 @@ def test_turns_of_kept_loops_count(monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(text, "gotemplate")
     assert site.text() == "." * 12
     # Two services of 2 and 1 instances, 4 turns for each of these.
-    monkeypatch.setattr(go, "TURNS_MAX", 15)
+    monkeypatch.setattr(go, "ITERATIONS_MAX", 15)
     assert site.text() == "." * 12
-    monkeypatch.setattr(go, "TURNS_MAX", 14)
+    monkeypatch.setattr(go, "ITERATIONS_MAX", 14)
     with pytest.raises(TemplateError, match="loop iterations"):
         site.text()
 
@@ -210,7 +210,7 @@ def loop_of(text: str) -> Branch:
     ],
 )
 def test_loops_that_can_be_kept(text: str) -> None:
-    assert asked(loop_of(text)) is not None
+    assert cacheable_lookup(loop_of(text)) is not None
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ def test_loops_that_can_be_kept(text: str) -> None:
     ],
 )
 def test_loops_that_cannot_be_kept(text: str) -> None:
-    assert asked(loop_of(text)) is None
+    assert cacheable_lookup(loop_of(text)) is None
 
 
 def test_texts_are_kept_for_each_list_of_a_loop() -> None:

@@ -12,14 +12,14 @@ from template_fakes import FakeViews, entry, pair
 from pyconsul_client.queries import Queries
 from pyconsul_template import cli
 from pyconsul_template.actions.child import child_environment
-from pyconsul_template.data.dedup import SharedAnswer, is_shareable, pack, unpack
+from pyconsul_template.data.dedup import SharedResult, is_shareable, pack, unpack
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import OutputError, RunError
 from pyconsul_template.output import dry_run as dry
 from pyconsul_template.output.files import stage
-from pyconsul_template.settings.build import settle
+from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import ChildPlan, Command, Target
-from pyconsul_template.status.page import answer
+from pyconsul_template.status.page import respond
 from pyconsul_template.status.report import Status, explanation, overview, status_of
 from pyconsul_template.status.statsd import lines_of
 
@@ -34,7 +34,7 @@ def anyio_backend() -> str:
 def runner_of(folder: Path, text: str, **keys: Any) -> tuple[Runner, FakeViews]:
     explain = keys.pop("explain", False)
     block = {"contents": text, "destination": str(folder / "out"), **keys}
-    settings = settle({"template": [block], "once": True}, explain=explain)
+    settings = settings_from_dict({"template": [block], "once": True}, explain=explain)
     views = FakeViews()
     runner = Runner(settings, lambda _: None)
     views.on_change = runner.changed
@@ -63,7 +63,7 @@ async def test_the_status_names_templates_and_dependencies(tmp_path: Path) -> No
 @pytest.mark.anyio
 async def test_metrics_are_prometheus_text_and_statsd(tmp_path: Path) -> None:
     status = await status_after(tmp_path)
-    text = answer("/metrics", "", lambda: status)[2].decode()
+    text = respond("/metrics", "", lambda: status)[2].decode()
     lines = text.splitlines()
     assert "# TYPE pyconsul_template_ready gauge" in lines
     assert "pyconsul_template_ready 1" in lines
@@ -77,7 +77,7 @@ async def test_metrics_are_prometheus_text_and_statsd(tmp_path: Path) -> None:
 
 def test_the_endpoint_answers_only_what_it_knows() -> None:
     def status(path: str) -> int:
-        return answer(path, "x", lambda: None)[0]
+        return respond(path, "x", lambda: None)[0]
 
     assert status("/ready") == 503
     assert status("/status") == 503
@@ -104,19 +104,19 @@ def test_shared_answers_survive_the_way_through_kv() -> None:
     shared = []
     for query, data in queries.items():
         views.answer(query, data)
-        one = SharedAnswer(query, views.get(query)).share()
+        one = SharedResult(query, views.get(query)).share()
         assert one is not None
         shared.append(one)
     values = pack(shared)
     found = unpack(values)
     assert found is not None
     for query, data in queries.items():
-        follower = SharedAnswer(query, None)
+        follower = SharedResult(query, None)
         assert not follower.ready
-        assert follower.take(found[query.path, query.params])
+        assert follower.update(found[query.path, query.params])
         assert follower.ready
         assert follower.data == data
-        assert not follower.take(found[query.path, query.params])
+        assert not follower.update(found[query.path, query.params])
     assert unpack({**values, "0000": values["0000"][:-1]}) is None
     assert unpack({"head": values["head"]}) is None
     assert unpack({}) is None

@@ -16,7 +16,7 @@ from pyconsul_client.errors import TransportError
 from pyconsul_client.queries import Queries
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import RunError, TemplateError
-from pyconsul_template.settings.build import settle
+from pyconsul_template.settings.build import settings_from_dict
 
 Q = Queries()
 
@@ -40,7 +40,7 @@ class Bench:
 
     def start(self, *blocks: dict[str, Any], **config: Any) -> Runner:
         dry = config.pop("dry", False)
-        settings = settle({"template": list(blocks), **config}, dry=dry)
+        settings = settings_from_dict({"template": list(blocks), **config}, dry=dry)
         runner = self.runner = Runner(settings, self.printed.append)
         self.views.on_change = runner.changed
         runner.prepare(self.views)
@@ -273,7 +273,7 @@ async def test_a_value_that_does_not_parse_keeps_the_old_file(
             await bench.start(bench.block(text, syntax=syntax), **more).run()
     # After a reload the files are there from before.
     runner = bench.start(bench.block(text, syntax=syntax))
-    runner.goes_on = True
+    runner.has_previous_output = True
     async with asyncio.TaskGroup() as group:
         task = group.create_task(runner.run())
         await bench.until(1)
@@ -329,7 +329,9 @@ async def test_children_are_told_once_of_files_that_change_together(
         bench.set(key, "1")
     blocks = [bench.block(f"{{{{ key('{key}') }}}}", key) for key in "ab"]
     blocks.append(bench.block("{{ key('b') }}", "c", on_change="restart"))
-    runner = Runner(settle({"template": blocks}), print, on_pass=told.append)
+    runner = Runner(
+        settings_from_dict({"template": blocks}), print, on_pass=told.append
+    )
     bench.runner, bench.views.on_change = runner, runner.changed
     runner.prepare(bench.views)
     async with asyncio.TaskGroup() as group:

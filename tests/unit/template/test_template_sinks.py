@@ -12,11 +12,11 @@ import pytest
 from pyconsul_template.actions.quiescence import Quiescence, limit_s
 from pyconsul_template.data.result import Outcome, Output, Rendered
 from pyconsul_template.errors import ConfigError, OutputError
-from pyconsul_template.output import folder_swap as swapping
-from pyconsul_template.output.folder_swap import Text
+from pyconsul_template.output import directory_swap as swapping
+from pyconsul_template.output.directory_swap import FileContent
 from pyconsul_template.output.variables import Variables
 from pyconsul_template.output.writer import TemplateState
-from pyconsul_template.settings.build import settle
+from pyconsul_template.settings.build import settings_from_dict
 from pyconsul_template.settings.plans import Settings, Target
 
 
@@ -37,7 +37,7 @@ class Timers:
 
 
 def settings(**keys: Any) -> Settings:
-    return settle(keys)
+    return settings_from_dict(keys)
 
 
 class Given:
@@ -57,35 +57,35 @@ class Given:
         outcome = Outcome[Any](frozenset(), frozenset(), frozenset())
         plan = self.settings.templates[index]
         output = Output(index, plan, Rendered(content, outcome))
-        assert self.variables.take(output, now)
+        assert self.variables.accept(output, now)
         return self.states[index].written > written
 
     def settle(self, now: float) -> bool:
         """Give out what is due; return whether nothing is held back."""
         assert asyncio.run(self.variables.release(self.timers, now)) == ()
-        return self.variables.are_given
+        return self.variables.is_published
 
     def next_timer(self) -> float | None:
         return self.variables.next_timer(self.timers)
 
     def of(self, child: str) -> dict[str, str]:
-        return self.variables.of(child)
+        return self.variables.for_child(child)
 
 
 def test_changes_wait_for_one_another_but_not_for_ever() -> None:
     timers, quiet = Timers(), Quiescence([0, 1], 1.0, limit_s(1.0, [30.0]))
-    assert quiet.at(timers) is None
+    assert quiet.due_at(timers) is None
     quiet.changed(100.0)
-    assert quiet.at(timers) == 101.0
+    assert quiet.due_at(timers) == 101.0
     quiet.changed(100.5)
-    assert quiet.at(timers) == 101.5
+    assert quiet.due_at(timers) == 101.5
     timers.due[1] = 105.0
-    assert quiet.at(timers) == 106.0
+    assert quiet.due_at(timers) == 106.0
     timers.due[1] = 200.0
-    assert quiet.at(timers) == 131.0
+    assert quiet.due_at(timers) == 131.0
     timers.due[7] = 1.0
     quiet.done()
-    assert quiet.at(timers) is None
+    assert quiet.due_at(timers) is None
     assert not quiet.has_changed
 
 
@@ -197,8 +197,8 @@ def test_a_template_of_a_set_shows_its_command() -> None:
     assert found.templates[0].destination == str(Path("l/f").absolute())
 
 
-def text(content: bytes, mode: int | None = None) -> Text:
-    return Text(content, Target(path=Path("/unused"), mode=mode))
+def text(content: bytes, mode: int | None = None) -> FileContent:
+    return FileContent(content, Target(path=Path("/unused"), mode=mode))
 
 
 def versions(folder: Path) -> list[str]:
@@ -247,11 +247,11 @@ def test_old_sets_are_removed_and_nothing_else(tmp_path: Path) -> None:
         swap = swapping.prepare(link, {"a": text(b"%d" % number)}, None)
         swapping.switch(swap)
         swaps.append(swap)
-    swapping.tidy(link, 2)
-    assert [swap.folder.exists() for swap in swaps] == [False, True, True, True]
+    swapping.remove_old_versions(link, 2)
+    assert [swap.directory.exists() for swap in swaps] == [False, True, True, True]
     swapping.undo(swaps[3])
-    swapping.tidy(link, 0)
-    assert [swap.folder.exists() for swap in swaps] == [False, False, True, False]
+    swapping.remove_old_versions(link, 0)
+    assert [swap.directory.exists() for swap in swaps] == [False, False, True, False]
     for name in (*others, "kept", own.format(1), own.format(2)):
         assert (tmp_path / name).exists(), name
 

@@ -55,7 +55,7 @@ def test_many_share_the_time_of_a_turn() -> None:
             await asyncio.sleep(0)
             most, before = max(most, len(done) - before), len(done)
         assert len(done) == 200
-        assert most <= timeslice.TURN_S * 1000 * 2
+        assert most <= timeslice.SLICE_S * 1000 * 2
 
     asyncio.run(main())
 

@@ -13,8 +13,8 @@ from pyconsul.types.discovery_chain import (
     DiscoverySplit,
     DiscoveryTarget,
 )
-from pyconsul.ui.models.chain_tree import journey
-from pyconsul.ui.pages.config import written
+from pyconsul.ui.models.chain_tree import build_chain_tree
+from pyconsul.ui.pages.config import format_json
 
 
 def chain(**nodes: DiscoveryGraphNode) -> CompiledDiscoveryChain:
@@ -40,7 +40,7 @@ def test_each_step_names_the_entry_that_decides_the_next() -> None:
         end=DiscoveryGraphNode(name="a", resolver=resolver),
     )
     entries = ["proxy-defaults/global", "service-splitter/web"]
-    tree = journey(DiscoveryChain(chain=found, entries=entries))
+    tree = build_chain_tree(DiscoveryChain(chain=found, entries=entries))
     share = tree.start.then[0]
     target = share.then[0]
     assert tree.start.entry == "service-splitter/web"
@@ -52,7 +52,7 @@ def test_each_step_names_the_entry_that_decides_the_next() -> None:
 def test_a_chain_without_end_is_cut() -> None:
     splits = [DiscoverySplit(weight=50, next_node="start")] * 2
     found = chain(start=DiscoveryGraphNode(name="web.default", splits=splits))
-    assert journey(DiscoveryChain(chain=found)).is_cut
+    assert build_chain_tree(DiscoveryChain(chain=found)).is_cut
 
 
 def test_json_for_people_is_json() -> None:
@@ -61,6 +61,6 @@ def test_json_for_people_is_json() -> None:
         "e": [],
         "f": {"g": "x" * 90},
     }
-    text = written(value)
+    text = format_json(value)
     assert json.loads(text) == value
     assert '    {"d": [1, 2]}' in text.splitlines()

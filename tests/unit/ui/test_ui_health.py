@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import math
 
-from pyconsul.types.coordinates import Coord, round_trip
+from pyconsul.types.coordinates import Coord, estimate_rtt
 from pyconsul.types.internal import Change, Changes
 from pyconsul.types.messages import Row
 from pyconsul.types.records import CheckServiceNode, HealthCheck, Node, NodeService
-from pyconsul.ui.models.check_ages import Ages
+from pyconsul.ui.models.check_ages import CheckAges
 from pyconsul.ui.models.failure_causes import causes
-from pyconsul.ui.models.health import calls, services
-from pyconsul.ui.models.network_map import atlas
-from pyconsul.ui.pages.overview import folded
+from pyconsul.ui.models.health import services, upstreams_by_service
+from pyconsul.ui.models.network_map import build_network_map
+from pyconsul.ui.pages.overview import collapse_changes
 
 
 def check(node: str, name: str, status: str, service: str = "") -> HealthCheck:
@@ -55,7 +55,7 @@ def test_an_instance_is_as_well_as_its_sidecar() -> None:
         "web": ["critical", "passing"],
         "p": ["unknown"],
     }
-    assert calls(found) == {"web": ["db"]}
+    assert upstreams_by_service(found) == {"web": ["db"]}
     (cause,) = causes([dead], found)
     assert (cause.service, cause.where, cause.touches) == ("web", "on a", ("web",))
 
@@ -76,19 +76,22 @@ def test_one_full_disk_is_one_cause_and_a_dead_node_has_no_others() -> None:
 
 def test_ages() -> None:
     one, other = check("a", "x", "critical"), check("b", "x", "critical")
-    known = Ages(Changes(started=5, since={"a/x": 7, "b/x": 9}))
+    known = CheckAges(Changes(started=5, since={"a/x": 7, "b/x": 9}))
     assert (known.changed([one, other]), known.lasts([one, other], "critical")) == (
         9,
         7,
     )
     assert known.lasts([one, check("c", "x", "critical")], "critical") == 0
     assert "&gt;" in known.show(0)
-    assert Ages(None).show(0) == ""
+    assert CheckAges(None).show(0) == ""
 
 
 def test_a_hundred_keys_at_once_are_one_thing() -> None:
     keys = [Change(at=100 - n, kind="key", state="written", name="k") for n in range(9)]
-    assert [more for _, more in folded([*keys, Change(kind="check")])] == [8, 0]
+    assert [more for _, more in collapse_changes([*keys, Change(kind="check")])] == [
+        8,
+        0,
+    ]
 
 
 def test_the_map_keeps_distances_and_names_groups() -> None:
@@ -98,14 +101,16 @@ def test_the_map_keeps_distances_and_names_groups() -> None:
         for n in range(3)
     }
     states = dict.fromkeys(places, "passing") | {"c0": "critical"}
-    found = atlas(places, states, {name: {"zone": name[0]} for name in places}, "a0")
+    found = build_network_map(
+        places, states, {name: {"zone": name[0]} for name in places}, "a0"
+    )
     assert found is not None
     dots = {dot.name: (dot.x, dot.y) for dot in found.dots}
     assert dots["a0"] == (found.x, found.y)
     pixels = found.rings[0] / found.step
     for name in ("b0", "c0"):
-        real = round_trip(places["a0"], places[name]) - 2e-5
+        real = estimate_rtt(places["a0"], places[name]) - 2e-5
         assert math.isclose(math.dist(dots["a0"], dots[name]), real * pixels, abs_tol=4)
     assert found.dots[-1].name == "c0"  # drawn last, so that nothing hides it
     assert [label.name for label in found.labels] == ["a", "b", "c"]
-    assert atlas({"a": places["a0"]}, states, {}) is None
+    assert build_network_map({"a": places["a0"]}, states, {}) is None

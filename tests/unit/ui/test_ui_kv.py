@@ -10,19 +10,19 @@ import pytest
 from http_fakes import FakeCaller, make_face, opened
 
 from pyconsul.state import commands
-from pyconsul.state.memdb.key_encoding import by_bytes
+from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import ConsulError, NoLeaderError
 from pyconsul.types.messages import TxnRequest
 from pyconsul.types.records import DirEntry
-from pyconsul.ui.kv.edits import Edit, StaleError, carry_out, delete_tree
-from pyconsul.ui.kv.folders import BESIDE, Names, search
+from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, delete_tree
+from pyconsul.ui.kv.folders import MAX_SIBLINGS, KeyIndex, search
 from pyconsul.ui.routes import add_routes
 
 
 def test_folders_and_their_counts() -> None:
     keys = ["a/", "a/b", "a/b/c", "a/b/d", "a0", "é/x", "\udcff/y", "z//y", *"012"]
-    names = Names(sorted(keys, key=by_bytes))
+    names = KeyIndex(sorted(keys, key=to_byte_key))
     for folder in ("", "a/", "a/b/", "é/", "\udcff/", "z/", "z//", "nothing/"):
         expected = sum(key.startswith(folder) for key in keys)
         assert names.count(folder) == expected, folder
@@ -38,12 +38,12 @@ def test_folders_and_their_counts() -> None:
 
 
 def test_the_tree_shows_some_folders_and_always_the_open_one() -> None:
-    names = Names([f"{n:03}/x" for n in range(100)])
+    names = KeyIndex([f"{n:03}/x" for n in range(100)])
     shown = list(names.tree("070/"))
-    assert len(shown) == BESIDE + 1
+    assert len(shown) == MAX_SIBLINGS + 1
     assert shown[-2].key == "070/"
-    assert shown[-1].more == 100 - BESIDE
-    assert [one.key for one in Names(["a/x", "b/x"]).tree("new/")] == [
+    assert shown[-1].more == 100 - MAX_SIBLINGS
+    assert [one.key for one in KeyIndex(["a/x", "b/x"]).tree("new/")] == [
         "a/",
         "b/",
         "new/",
@@ -83,7 +83,7 @@ class Cluster:
 
 def write(cluster: Any, *keys: str) -> Any:
     edits = [Edit(key, None, DirEntry(key=key, value=b"1", flags=7)) for key in keys]
-    return asyncio.run(carry_out(cluster, edits))
+    return asyncio.run(apply_edits(cluster, edits))
 
 
 def entry(cluster: Any, key: str) -> DirEntry:
@@ -98,13 +98,13 @@ def test_many_keys_go_and_come_back_as_they_were() -> None:
     back = write(cluster, *KEYS)
     assert cluster.keys() == KEYS
     assert cluster.index == 3
-    asyncio.run(carry_out(cluster, back))
+    asyncio.run(apply_edits(cluster, back))
     assert cluster.keys() == []
     write(cluster, *KEYS)
     again = [Edit(key, None, entry(cluster, key)) for key in KEYS]
     assert asyncio.run(delete_tree(cluster, "a/", again)) == again
     assert (cluster.keys(), cluster.index) == ([], 10)
-    asyncio.run(carry_out(cluster, again))
+    asyncio.run(apply_edits(cluster, again))
     assert entry(cluster, "a/149").flags == 7
 
 
@@ -139,7 +139,7 @@ def test_a_text_outlives_servers_that_are_away() -> None:
 
     async def save() -> Any:
         line = "POST /ui/dc1/kv/a/edit?do=edit"
-        return await app.answer(opened(app, line, fields, headers))  # type: ignore[misc]
+        return await app.handle(opened(app, line, fields, headers))  # type: ignore[misc]
 
     page = asyncio.run(save())
     assert page.status == 500

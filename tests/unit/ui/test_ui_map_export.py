@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from xml.etree import ElementTree
 
-from pyconsul.ui.models.map_export import Spot, services_svg, services_text
+from pyconsul.ui.models.map_export import ServiceStatus, services_svg, services_text
 
 SVG = "{http://www.w3.org/2000/svg}"
-WELL = Spot("passing", "1 passing")
+WELL = ServiceStatus("passing", "1 passing")
 
 
 def test_callers_stand_left_of_whom_they_call() -> None:

@@ -8,7 +8,7 @@ from pyconsul.http.routing import clean_path, decode_path, parse_query
 from pyconsul.types.errors import BadRequestError
 from pyconsul.ui.forms import read_form
 from pyconsul.ui.tables import ROWS, table
-from pyconsul.ui.urls import named, segment, tail, up
+from pyconsul.ui.urls import escape_path, relative_root, segment, unescape_segment
 
 NAMES = [
     "web",
@@ -30,19 +30,21 @@ def test_a_name_comes_back_out_of_an_address(name: str) -> None:
     path = decode_path(b"/ui/dc1/services/" + segment(name).encode())
     assert path.isprintable()
     assert clean_path(path) == path
-    assert named(path.split("/")[4]) == name
+    assert unescape_segment(path.split("/")[4]) == name
     assert path.count("/") == 4
 
 
 @pytest.mark.parametrize("key", ["a", "a/", "a//b", "/a", "", "a/../b", "a/%/b c/d?"])
 def test_a_key_comes_back_out_of_an_address(key: str) -> None:
-    path = decode_path(b"/ui/dc1/kv/" + tail(key).encode())
+    path = decode_path(b"/ui/dc1/kv/" + escape_path(key).encode())
     assert clean_path(path) == path
-    assert "/".join(named(part) for part in path.split("/")[4:]) == key
+    assert "/".join(unescape_segment(part) for part in path.split("/")[4:]) == key
 
 
 def test_the_way_up() -> None:
-    assert [up(path) for path in ("log-in.html", "dc1/services", "dc1/kv/a/")] == [
+    assert [
+        relative_root(path) for path in ("log-in.html", "dc1/services", "dc1/kv/a/")
+    ] == [
         "./",
         "../",
         "../../../",

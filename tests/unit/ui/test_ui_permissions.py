@@ -11,11 +11,11 @@ from pyconsul.types.intentions import (
     IntentionPermission,
 )
 from pyconsul.ui.editors.http_permissions import (
-    Fields,
-    can_show,
-    fields_of,
+    PermissionRow,
+    describe_match,
+    fits_in_form,
     permissions,
-    requests,
+    to_row,
 )
 
 
@@ -35,15 +35,15 @@ def test_rights_come_back_as_they_were() -> None:
         right("deny", path_regex="/(a|b)"),
         right(path_exact="/"),
     ]
-    assert permissions(map(fields_of, rights)) == rights
-    assert can_show(rights)
-    assert requests(rights[0]).startswith("GET, PUT /v1/… x-a !x-b=a = b x-c~=^v")
-    assert fields_of(rights[1]).path == "regex"
+    assert permissions(map(to_row, rights)) == rights
+    assert fits_in_form(rights)
+    assert describe_match(rights[0]).startswith("GET, PUT /v1/… x-a !x-b=a = b x-c~=^v")
+    assert to_row(rights[1]).path == "regex"
 
 
 def test_what_the_form_cannot_say_is_not_offered_in_it() -> None:
     two = IntentionHTTPHeaderPermission(name="x-a", prefix="a", suffix="b")
-    assert not can_show([right(path_prefix="/", header=[two])])
+    assert not fits_in_form([right(path_prefix="/", header=[two])])
     with pytest.raises(BadRequestError, match="=half"):
-        permissions([Fields(headers="=half")])
-    assert permissions([Fields("deny")]) == []
+        permissions([PermissionRow(headers="=half")])
+    assert permissions([PermissionRow("deny")]) == []

@@ -26,7 +26,7 @@ def anyio_backend() -> str:
 
 async def ask(app: HttpApp, line: str, body: bytes = b"", **headers: str) -> Any:
     raw = {name.replace("_", "-").encode(): v.encode() for name, v in headers.items()}
-    return await app.answer(opened(app, line, body, raw))
+    return await app.handle(opened(app, line, body, raw))
 
 
 async def fill_in(app: HttpApp, path: str, **fields: str) -> Any:

@@ -61,7 +61,7 @@ def dumps(caller: FakeCaller) -> int:
 
 async def ask(app: HttpApp, line: str, body: bytes = b"", **headers: str) -> Response:
     raw = {name.replace("_", "-").encode(): v.encode() for name, v in headers.items()}
-    answer = app.answer(opened(app, line, body, raw))
+    answer = app.handle(opened(app, line, body, raw))
     return answer if isinstance(answer, Response) else await answer
 
 
@@ -109,7 +109,7 @@ async def test_text_stays_text(caller) -> None:
 
 
 async def test_a_page_waits_until_it_differs(caller, monkeypatch) -> None:
-    monkeypatch.setattr(page_cache, "GAP_S", 0.0)
+    monkeypatch.setattr(page_cache, "MIN_RENDER_INTERVAL_S", 0.0)
     app = site(caller)
     page = (await ask(app, "GET /ui/dc1/services")).body.decode()
     (index,) = re.findall(r'data-index="(\w+)"', page)

@@ -7,15 +7,15 @@ from random import Random
 import pytest
 
 from pyconsul.ui.kv.text_diff import (
-    around,
     changes,
     diff,
-    formatted,
+    format_json,
     is_secret,
-    join,
     json_problem,
+    merge,
     preview,
-    sent,
+    preview_match,
+    restore_newlines,
     text_of,
 )
 
@@ -26,7 +26,9 @@ from pyconsul.ui.kv.text_diff import (
 def test_a_form_brings_back_the_same_bytes(text: str) -> None:
     value = text.encode()
     assert text_of(value) == text
-    assert sent(text.replace("\r\n", "\n").replace("\n", "\r\n"), text) == text
+    assert (
+        restore_newlines(text.replace("\r\n", "\n").replace("\n", "\r\n"), text) == text
+    )
 
 
 @pytest.mark.parametrize("value", [b"a\rb", b"a\r\nb\n", b"a\0", b"\xff"])
@@ -55,8 +57,8 @@ BASE = "one\ntwo\nthree\nfour\n"
 def test_two_changes_are_joined_unless_they_touch(
     mine: str, theirs: str, both: str | None
 ) -> None:
-    assert join(BASE, mine, theirs) == both
-    assert join(BASE, theirs, mine) == both
+    assert merge(BASE, mine, theirs) == both
+    assert merge(BASE, theirs, mine) == both
 
 
 def test_changes_lead_from_one_text_to_the_other() -> None:
@@ -90,7 +92,7 @@ def test_a_diff_shows_the_lines_around_and_no_more_than_fits() -> None:
 
 def test_json_is_indented_and_nothing_else() -> None:
     text = '{"b": [1.10, {}, []], "a": "{,\\"}", "b": 1e400}\n'
-    assert formatted(text) == (
+    assert format_json(text) == (
         '{\n  "b": [\n    1.10,\n    {},\n    []\n  ],\n'
         '  "a": "{,\\"}",\n  "b": 1e400\n}\n'
     )
@@ -102,9 +104,10 @@ def test_what_a_list_shows_of_a_value() -> None:
     assert preview("é".encode() * 1000) == "é" * 200 + "…"
     assert preview(b"a\xff") is None
     assert (
-        around("é".encode() * 90 + b" Port 80", "port") == "…" + "é" * 14 + " Port 80"
+        preview_match("é".encode() * 90 + b" Port 80", "port")
+        == "…" + "é" * 14 + " Port 80"
     )
-    assert around(b"port 80", "port") == "port 80"
+    assert preview_match(b"port 80", "port") == "port 80"
     assert [
         name
         for name in ("db/password", "secrets/x", "tokens.md/a", "api-key", "port")

@@ -10,7 +10,7 @@ import pytest
 from pyconsul_client.watches.change_filter import IDS_MAX, ChangeFilter
 from pyconsul_client.watches.diff import difference
 from pyconsul_client.watches.payload import shape
-from pyconsul_watch.command import falls_apart
+from pyconsul_watch.command import joining_splits_arguments
 from pyconsul_watch.output import render
 
 
@@ -47,7 +47,7 @@ def instance(node: str, id: str, index: int = 1) -> dict[str, Any]:
     ],
 )
 def test_words_that_a_shell_would_tear(words: list[str], apart: bool) -> None:
-    assert falls_apart(words) is apart
+    assert joining_splits_arguments(words) is apart
 
 
 def test_what_differs_is_named() -> None:
@@ -85,50 +85,50 @@ def test_everything_has_a_name(type: str, data: Any, name: str) -> None:
 def test_the_order_of_a_query_is_no_news_and_its_index_never_falls() -> None:
     news = ChangeFilter("query")
     one, two = instance("n1", "a", 4), instance("n2", "b", 9)
-    first = news.judge(1, {"Service": "web", "Nodes": [two, one]})
+    first = news.process(1, {"Service": "web", "Nodes": [two, one]})
     assert first is not None
     assert first.index == 9
-    assert news.judge(1, {"Service": "web", "Nodes": [one, two]}) is None
-    third = news.judge(1, {"Service": "web", "Nodes": [one]})
+    assert news.process(1, {"Service": "web", "Nodes": [one, two]}) is None
+    third = news.process(1, {"Service": "web", "Nodes": [one]})
     assert third is not None
     assert third.index == 9
 
 
 def test_an_event_is_told_once_whatever_list_it_comes_in() -> None:
     news = ChangeFilter("event")
-    assert names(news.judge(1, [])) == []
-    first = news.judge(2, [event(1)])
+    assert names(news.process(1, [])) == []
+    first = news.process(2, [event(1)])
     assert names(first) == ["e1"]
     # Another agent has them in another order, and may lack some.
-    assert names(news.judge(3, [event(2), event(1)])) == ["e2"]
-    assert news.judge(4, [event(1)]) is None
-    assert names(news.judge(5, [event(3), event(2)])) == ["e3"]
+    assert names(news.process(3, [event(2), event(1)])) == ["e2"]
+    assert news.process(4, [event(1)]) is None
+    assert names(news.process(5, [event(3), event(2)])) == ["e3"]
 
 
 def test_the_first_list_after_a_restart_is_what_came_since() -> None:
     news = ChangeFilter("event", skip_first=True, seen=[event(1)["ID"]])
-    assert news.judge(1, [event(1)]) is None
-    call = news.judge(2, [event(1), event(2)])
+    assert news.process(1, [event(1)]) is None
+    call = news.process(2, [event(1), event(2)])
     assert names(call) == ["e2"]
     assert news.take_finished() is None
     assert call is not None
     news.done(call)
     assert news.take_finished() == [event(2)["ID"]]
-    news.pass_over([event(2), event(4)])
-    assert news.judge(3, [event(4)]) is None
+    news.skip([event(2), event(4)])
+    assert news.process(3, [event(4)]) is None
 
 
 def test_ids_of_events_do_not_pile_up() -> None:
     news = ChangeFilter("event")
     for number in range(IDS_MAX + 1):
-        assert news.judge(1, [event(number)]) is not None
-    assert names(news.judge(1, [event(0)])) == ["e0"]
-    assert news.judge(1, [event(IDS_MAX)]) is None
+        assert news.process(1, [event(number)]) is not None
+    assert names(news.process(1, [event(0)])) == ["e0"]
+    assert news.process(1, [event(IDS_MAX)]) is None
 
 
 def test_a_call_that_was_broken_off_gives_its_events_to_the_next() -> None:
     news = ChangeFilter("event")
-    before, after = news.judge(1, [event(1)]), news.judge(2, [event(1), event(2)])
+    before, after = news.process(1, [event(1)]), news.process(2, [event(1), event(2)])
     assert before is not None
     assert after is not None
     joined = news.join(before, after)

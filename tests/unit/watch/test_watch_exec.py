@@ -11,7 +11,7 @@ from watch_mains import exec_main
 
 from pyconsul_client.options import resolve
 from pyconsul_watch.exec_job import MAX_SCRIPT, Agent, make_job
-from pyconsul_watch.exec_results import Answer, Results, by_node
+from pyconsul_watch.exec_results import NodeResponse, Results, by_node
 
 KEYS = "/v1/kv/_rexec/id/"
 WROTE = ("ack", "exit")
@@ -170,9 +170,9 @@ def test_acls_may_hide_nodes(agent, acls, known):
 def test_who_acknowledged_has_to_finish():
     results = Results()
     for node, kind in (("n1", "ack"), ("n2", "ack"), ("n1", "exit")):
-        results.note(Answer(node, kind))
+        results.record(NodeResponse(node, kind))
     assert not results.complete(frozenset({"n1"}))
-    results.note(Answer("n2", "exit"))
+    results.record(NodeResponse("n2", "exit"))
     assert results.complete(frozenset({"n1"}))
     assert not results.complete(frozenset({"n1", "n3"}))
     assert not results.complete(frozenset())
@@ -267,18 +267,18 @@ def test_jobs():
 
 
 def test_answers_and_sums():
-    parse = Answer.parse
+    parse = NodeResponse.parse
     assert parse("n", "other", b"") is None
     assert parse("", "ack", b"") is None
     assert parse("n", "exit", b"what").code == 1
     assert parse("n", "exit", b"-1").code == -1
     results = Results()
     assert not results.failed
-    results.note(parse("n", "ack", b""))
+    results.record(parse("n", "ack", b""))
     assert (results.unfinished, results.failed) == ({"n"}, True)
-    results.note(parse("n", "exit", b"0"))
+    results.record(parse("n", "exit", b"0"))
     assert (results.unfinished, results.failed) == (set(), False)
-    results.note(parse("m", "exit", b"1"))
+    results.record(parse("m", "exit", b"1"))
     assert results.failed
     keys = ["p/i/b/exit", "p/i/a/exit", "p/i/a/out/00001", "p/i/a/out/00000"]
     assert by_node([*keys, "p/i/b/ack", "p/i/a/ack"]) == [

@@ -43,7 +43,7 @@ class Cache:
         self.path = path
         self._key = _read_key(key_file) if key_file else b""
 
-    def keep(self, variables: Mapping[bytes, bytes]) -> None:
+    def write(self, variables: Mapping[bytes, bytes]) -> None:
         """Replace the cache with ``variables``; raises OSError."""
         pairs = {
             os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()
@@ -105,7 +105,7 @@ def default_path(
         if not directory:
             raise ValueError("no directory for the cache: set -cache FILE")
         directory = os.path.join(directory, "envconsul")
-    what = json.dumps([url, [source.question for source in sources]])
+    what = json.dumps([url, [source.query for source in sources]])
     return os.path.join(directory, sha256(what.encode()).hexdigest()[:32] + ".json")
 
 

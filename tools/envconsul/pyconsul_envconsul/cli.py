@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from pyconsul_client.tool.commandline import Call
+    from pyconsul_client.tool.commandline import ToolArguments
 
     from .runner import Runner
 
@@ -36,12 +36,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     return run(ENVCONSUL, "envconsul", argv)
 
 
-def _run(call: Call) -> int:
+def _run(call: ToolArguments) -> int:
     line = CommandLine(call)
     if call.verb:
         return _show_status(line)
     config = line.config(dict(os.environ))
-    call.journal = config.journal
+    call.journal = config.logger
     from .runner import Runner
 
     runner = Runner(line, config)
@@ -55,7 +55,7 @@ def _run(call: Call) -> int:
     if line.format:
         return _print(runner, line)
     if line.replace:
-        runner.become()
+        runner.exec_command()
     return runner.run()
 
 
@@ -74,7 +74,7 @@ def _show_status(line: CommandLine) -> int:
 def _print(runner: Runner, line: CommandLine) -> int:
     from .output import render, write_private
 
-    data = render(runner.printed(), line.format, runner.config.journal.warn)
+    data = render(runner.fetch_variables(), line.format, runner.config.logger.warn)
     if not line.out:
         if sys.stdout.isatty():
             data = os.fsencode(printable(os.fsdecode(data), keep="\n\t"))

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-    from pyconsul_client.tool.commandline import Call
+    from pyconsul_client.tool.commandline import ToolArguments
     from pyconsul_client.tool.schema import Values
 
     from .cache import Cache
@@ -216,7 +216,7 @@ class Config:
     ) -> None:
         given = Settings(values)
         self.values = values
-        self.journal = common.make_journal(values, "envconsul")
+        self.logger = common.make_logger(values, "envconsul")
         self.options = common.connection(values)
         self.rules = common.child_rules(values)
         self.program = _program(given.exec, direct=direct)
@@ -264,7 +264,7 @@ class CommandLine:
     Raises FlagError for a ``-service-format-`` flag without a service.
     """
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ToolArguments) -> None:
         self.call = call
         self.services: list[Values] = []
         given: Any = call.value("services")

@@ -17,7 +17,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from .sources import Answer, Question, Source
+    from .sources import QueryResult, Source, SourceQuery
 
     Variables = dict[bytes, bytes]
 
@@ -67,7 +67,7 @@ def encoded(text: str) -> bytes:
 
 def collect(
     sources: Sequence[Source],
-    results: Mapping[Question, Answer],
+    results: Mapping[SourceQuery, QueryResult],
     *,
     sanitize: bool,
     upcase: bool,
@@ -79,7 +79,7 @@ def collect(
     """
     found: Variables = {}
     for source in sources:
-        for name, value in source.variables(results[source.question]):
+        for name, value in source.variables(results[source.query]):
             if upcase:
                 name = name.upper()
             if sanitize:
@@ -94,7 +94,7 @@ def collect(
     return found
 
 
-def passable(variables: Variables, dropped: Callable[[str], None]) -> Variables:
+def drop_oversized(variables: Variables, dropped: Callable[[str], None]) -> Variables:
     """Drop the variables that are too large, which would prevent the child's start."""
     kept: Variables = {}
     for name, value in variables.items():

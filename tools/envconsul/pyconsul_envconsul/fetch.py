@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from pyconsul_client.tool.backoff import Backoff
     from pyconsul_client.tool.logger import ToolLogger
 
-    from .sources import Answer, Question, Source
+    from .sources import QueryResult, Source, SourceQuery
 
 TIMEOUT = 30.0
 """Socket timeout for the agent's response, in seconds."""
@@ -40,18 +40,18 @@ def fetch_all(
     backoff: Backoff,
     journal: ToolLogger,
     waits: Callable[[], None],
-) -> dict[Question, Answer]:
+) -> dict[SourceQuery, QueryResult]:
     """Fetch the result of each distinct query, retrying according to ``backoff``.
 
     ``waits`` is called before each retry delay. Raises ToolError (14) when the retries
     are exhausted.
     """
-    found: dict[Question, Answer] = {}
+    found: dict[SourceQuery, QueryResult] = {}
     for source in sources:
-        question = source.question
+        question = source.query
         while question not in found:
             try:
-                found[question] = ask(question, options, max_stale)
+                found[question] = fetch_one(question, options, max_stale)
                 backoff.reset()
             except OptionsError as error:
                 raise ToolError(exits.BAD_CONFIG, str(error)) from error
@@ -66,7 +66,7 @@ def fetch_all(
     return found
 
 
-def ask(question: Question, options: Options, max_stale: float) -> Answer:
+def fetch_one(question: SourceQuery, options: Options, max_stale: float) -> QueryResult:
     """Fetch the result of one query; raises ClientError.
 
     A stale result older than ``max_stale`` is fetched again from the leader.
@@ -88,7 +88,7 @@ def ask(question: Question, options: Options, max_stale: float) -> Answer:
         raise ProtocolError(f"unexpected response: {error}") from error
 
 
-def target(question: Question, *, stale: bool) -> str:
+def target(question: SourceQuery, *, stale: bool) -> str:
     """Return the request target, percent-encoded."""
     path, params = question
     pairs = [*params, ("stale", "")] if stale else list(params)
@@ -99,7 +99,7 @@ def target(question: Question, *, stale: bool) -> str:
 
 
 def _get(
-    question: Question, options: Options, *, stale: bool
+    question: SourceQuery, options: Options, *, stale: bool
 ) -> tuple[int, dict[str, str], bytes]:
     return request(
         "GET", target(question, stale=stale), options=options, timeout=TIMEOUT

@@ -75,7 +75,7 @@ class RestartSlot:
             anyio.run(self._main)
         except Exception as error:
             # For example, invalid TLS files. Log the error and leave the child running.
-            self._config.journal.error(f"waiting to restart: {error}")
+            self._config.logger.error(f"waiting to restart: {error}")
         with self._lock:
             self._loop = None
         if not self._stopped:
@@ -115,10 +115,10 @@ class RestartSlot:
                             await anyio.sleep(config.restart_hold)
                     return
                 except LockLostError as error:
-                    config.journal.warn(f"{config.restart_lock}: {error}")
+                    config.logger.warn(f"{config.restart_lock}: {error}")
                     return
                 except ClientError as error:
-                    config.journal.warn(
+                    config.logger.warn(
                         f"{config.restart_lock}: {error} (retry in {RETRY:g}s)"
                     )
                     await anyio.sleep(RETRY)

@@ -12,7 +12,7 @@ from pyconsul_client.tool.exits import ToolError
 from pyconsul_client.tool.pidfile import PidFile
 from pyconsul_client.tool.supervisor import SHELL, Program, Supervisor
 
-from .environment import collect, encoded, passable
+from .environment import collect, drop_oversized, encoded
 from .fetch import fetch_all
 
 TYPE_CHECKING = False
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from .config import CommandLine, Config
     from .environment import Variables
     from .rolling_restart import RestartSlot
-    from .sources import Answer, Question
+    from .sources import QueryResult, SourceQuery
     from .watch import Watch
 
-PATIENCE = 10.0
+WARN_INTERVAL = 10.0
 """Seconds between warnings about missing variables, and before a crashed watch
 restarts.
 """
@@ -89,13 +89,13 @@ class Runner:
     def _next(self) -> tuple[list[str], Variables]:
         """Return the command, and the environment it would be started with."""
         whole = self._full_environment(self._variables)
-        return self.config.program.argv, passable(whole, self._warn_once)
+        return self.config.program.argv, drop_oversized(whole, self._warn_once)
 
     def _full_environment(self, variables: Variables) -> Variables:
         base = {} if self.config.pristine else self._parent
         return self.config.filters(base | variables)
 
-    def printed(self) -> Variables:
+    def fetch_variables(self) -> Variables:
         """Fetch once and return the filtered variables from Consul, for ``-format``."""
         self._fetch_required()
         return self.config.filters(self._variables)
@@ -111,7 +111,7 @@ class Runner:
         self._fetch_required()
         return before, self._full_environment(self._variables)
 
-    def become(self) -> None:
+    def exec_command(self) -> None:
         """Fetch the variables and replace this process with the command.
 
         Never returns. Raises ToolError.
@@ -160,7 +160,7 @@ class Runner:
             },
             "counts": dict(self._counts),
             "missing": self._missing(),
-            "sources": [source.question[0] for source in self.config.sources],
+            "sources": [source.query[0] for source in self.config.sources],
             "variables": sorted(os.fsdecode(name) for name in self._variables),
         }
 
@@ -218,9 +218,9 @@ class Runner:
                 limit = config.missing_timeout
             if limit is not None and now - started >= limit:
                 raise ToolError(exits.FAILED, f"required and missing: {names}")
-            if now - warned_at >= PATIENCE:
+            if now - warned_at >= WARN_INTERVAL:
                 warned_at = now
-                config.journal.warn(f"waiting for: {names}")
+                config.logger.warn(f"waiting for: {names}")
             self._begin_status()
             time.sleep(POLL)
 
@@ -240,7 +240,7 @@ class Runner:
                 config.options,
                 config.max_stale,
                 backoff,
-                config.journal,
+                config.logger,
                 self._wait_for_consul,
             )
         except ToolError as error:
@@ -253,7 +253,7 @@ class Runner:
         self._variables = self._collect(results)
         self._write_cache()
 
-    def _collect(self, results: Mapping[Question, Answer]) -> Variables:
+    def _collect(self, results: Mapping[SourceQuery, QueryResult]) -> Variables:
         config = self.config
         return collect(
             config.sources,
@@ -273,17 +273,17 @@ class Runner:
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            self.config.journal.warn(text)
+            self.config.logger.warn(text)
 
     def _write_cache(self) -> None:
         cache = self.config.cache
         if cache is None or self._line.diff:
             return
         try:
-            cache.keep(self._variables)
+            cache.write(self._variables)
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
-            self.config.journal.warn(f"{cache.path}: {reason}")
+            self.config.logger.warn(f"{cache.path}: {reason}")
 
     def _cached(self) -> Variables | None:
         cache = self.config.cache
@@ -300,7 +300,7 @@ class Runner:
             config.program,
             config.rules,
             self.environment,
-            config.journal,
+            config.logger,
             handlers=handlers,
             stops=frozenset({config.kill_signal} - {0}),
         )
@@ -328,7 +328,7 @@ class Runner:
         notifier.alive(
             f"{child}, {count} variables, {supervisor.core.restarts} restarts"
         )
-        when = time.monotonic() + notifier.pause_s
+        when = time.monotonic() + notifier.interval_s
         supervisor.later("alive", when, self._heartbeat)
 
     def _wait_for_consul(self) -> None:
@@ -353,7 +353,7 @@ class Runner:
             self._status.start()
         except ToolError as error:
             # A failed status server must not stop the child.
-            self.config.journal.error(str(error))
+            self.config.logger.error(str(error))
 
     def _begin_watch(self) -> None:
         from .watch import Watch
@@ -361,7 +361,7 @@ class Runner:
         supervisor = self._supervisor
         assert supervisor is not None
 
-        def on_results(results: dict[Question, Answer]) -> None:
+        def on_results(results: dict[SourceQuery, QueryResult]) -> None:
             supervisor.call(lambda: self._on_results(watch, results))
 
         def on_crash(reason: str) -> None:
@@ -377,11 +377,13 @@ class Runner:
     def _crashed(self, reason: str) -> None:
         supervisor = self._supervisor
         assert supervisor is not None
-        self.config.journal.error(f"watching: {reason}; starting again")
-        when = time.monotonic() + PATIENCE
+        self.config.logger.error(f"watching: {reason}; starting again")
+        when = time.monotonic() + WARN_INTERVAL
         supervisor.later("watch", when, self._begin_watch)
 
-    def _on_results(self, watch: Watch, results: dict[Question, Answer]) -> None:
+    def _on_results(
+        self, watch: Watch, results: dict[SourceQuery, QueryResult]
+    ) -> None:
         if watch is not self._watch:
             return
         before = self._variables
@@ -389,7 +391,7 @@ class Runner:
         if missing := self._missing():
             # Keep the child running rather than restart it without required variables.
             names = ", ".join(missing)
-            self.config.journal.warn(f"required and missing: {names}")
+            self.config.logger.warn(f"required and missing: {names}")
             self._variables = before
             return
         if self._variables != before:
@@ -437,7 +439,7 @@ class Runner:
             return
         self._applied = self._variables
         if force or config.on_change in _RESTARTS:
-            config.journal.info("the environment changed")
+            config.logger.info("the environment changed")
             supervisor.restart(force=force)
         elif config.on_change == "command":
             command = [SHELL, "-c", config.on_change_value]
@@ -453,7 +455,7 @@ class Runner:
 
         supervisor = self._supervisor
         assert supervisor is not None
-        self.config.journal.info(
+        self.config.logger.info(
             f"waiting for a restart slot at {self.config.restart_lock}"
         )
         self._slot = RestartSlot(
@@ -472,7 +474,7 @@ class Runner:
             # The change was reverted, or a reload has already restarted the child.
             slot.finish(hold=False)
             return
-        self.config.journal.info("the environment changed")
+        self.config.logger.info("the environment changed")
         supervisor.restart()
         if self.config.on_change == "signal":
             self._applied = self._variables
@@ -489,9 +491,7 @@ class Runner:
         """
         if self.config.on_reload == "changed" and self._next() == self._given:
             self._applied = self._variables
-            self.config.journal.info(
-                "the child's command and environment are unchanged"
-            )
+            self.config.logger.info("the child's command and environment are unchanged")
             return
         self._apply(force=True)
 
@@ -499,7 +499,7 @@ class Runner:
         try:
             self.config = self._line.config(self._environ)
         except ToolError as error:
-            self.config.journal.error(f"keeping the previous settings: {error}")
+            self.config.logger.error(f"keeping the previous settings: {error}")
             return False
         return True
 

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
     from .json_flatten import Pairs
 
-    Question: TypeAlias = tuple[str, tuple[tuple[str, str], ...]]
+    SourceQuery: TypeAlias = tuple[str, tuple[tuple[str, str], ...]]
     """A query to the agent: the unencoded path and the parameters."""
-    Answer: TypeAlias = Any
+    QueryResult: TypeAlias = Any
     """A query's result: ``Pairs`` for a KV query, or a list of JSON objects for a
     service.
     """
@@ -35,9 +35,9 @@ _DC = re.compile(r"[A-Za-z0-9._-]+")
 class Source:
     """One source of variables."""
 
-    question: Question
+    query: SourceQuery
 
-    def variables(self, result: Answer) -> Pairs:
+    def variables(self, result: QueryResult) -> Pairs:
         """Convert the query result to variable names (not yet sanitized) and values."""
         raise NotImplementedError
 
@@ -62,9 +62,9 @@ class Prefix(Source):
         self._name_prefix = sanitized(path) + "_" if with_path else ""
         self._format = Format(format) if format else None
         self._tree = tree
-        self.question = (f"/v1/kv/{self._prefix}", (*_dc(dc), ("recurse", "")))
+        self.query = (f"/v1/kv/{self._prefix}", (*_dc(dc), ("recurse", "")))
 
-    def variables(self, result: Answer) -> Pairs:
+    def variables(self, result: QueryResult) -> Pairs:
         """Return a variable for each key under the path, but not for the path
         itself.
         """
@@ -88,9 +88,9 @@ class Key(Source):
             raise FormatError("a key is written NAME=path")
         self._name = name
         self._tree = tree
-        self.question = (f"/v1/kv/{path}", _dc(dc))
+        self.query = (f"/v1/kv/{path}", _dc(dc))
 
-    def variables(self, result: Answer) -> Pairs:
+    def variables(self, result: QueryResult) -> Pairs:
         """Return the key's variable, or one variable per JSON leaf with ``tree``."""
         found: Pairs = []
         for _, value in result:
@@ -116,9 +116,9 @@ class Service(Source):
         extra = [("tag", match["tag"]), ("near", match["near"])]
         params = tuple((name, value) for name, value in extra if value)
         path = f"/v1/catalog/service/{self._name}"
-        self.question = (path, (*_dc(match["dc"] or ""), *params))
+        self.query = (path, (*_dc(match["dc"] or ""), *params))
 
-    def variables(self, result: Answer) -> Pairs:
+    def variables(self, result: QueryResult) -> Pairs:
         """Return each instance's ID, name, address, comma-separated tags and port."""
         found: Pairs = []
         for row in result:

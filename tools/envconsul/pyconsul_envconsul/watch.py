@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from pyconsul_client.view import Views
 
     from .config import Config
-    from .sources import Answer, Question
+    from .sources import QueryResult, SourceQuery
 
-    OnAnswers = Callable[[dict[Question, Answer]], None]
+    OnAnswers = Callable[[dict[SourceQuery, QueryResult]], None]
 
 KV = "/v1/kv/"
 JOIN = 2.0
@@ -50,7 +50,7 @@ class Watch:
         self._on_crash = on_crash
         self._config = config
         self._on_answers = on_answers
-        self._queries: dict[Query, Question] = {}
+        self._queries: dict[Query, SourceQuery] = {}
         self._views: Views | None = None
         self._stop_lock = threading.Lock()
         self._stopped = False
@@ -92,7 +92,7 @@ class Watch:
 
         config = self._config
         self._queries = {
-            query_of(source.question): source.question for source in config.sources
+            query_of(source.query): source.query for source in config.sources
         }
         rules = Rules(
             wait=config.block_wait,
@@ -125,17 +125,17 @@ class Watch:
             return
         self._on_answers(
             {
-                question: answer_of(view.query, view.data)
+                question: result_of(view.query, view.data)
                 for question, view in views.items()
             }
         )
 
     def _failed(self, query: Query, error: ClientError, delay: float) -> None:
         self._on_error()
-        self._config.journal.warn(f"{query.path}: {error} (retry in {delay:.3g}s)")
+        self._config.logger.warn(f"{query.path}: {error} (retry in {delay:.3g}s)")
 
 
-def query_of(question: Question) -> Query:
+def query_of(question: SourceQuery) -> Query:
     """Convert a source's query to the client library's ``Query``."""
     from pyconsul_client.queries import Kind, Query
 
@@ -146,7 +146,7 @@ def query_of(question: Question) -> Query:
     return Query(path, params, kind)
 
 
-def answer_of(query: Query, data: Any) -> Answer:
+def result_of(query: Query, data: Any) -> QueryResult:
     """Convert a view's data to the result format of the ``fetch`` module."""
     if query.path.startswith(KV):
         pairs: list[KVPair] = data or []

@@ -11,7 +11,7 @@ from pyconsul_client.http.asyncio_connection import (
 from pyconsul_client.http.responses import Response, error_of
 from pyconsul_client.options import Options
 
-ANSWER_S = 60.0
+RESPONSE_TIMEOUT_S = 60.0
 MAX_IDLE = 64
 
 
@@ -37,13 +37,13 @@ class Agent:
         url = self._options.url
         return f"{url} ({self.datacenter})" if self.datacenter else url
 
-    async def get(self, target: str, within: float = ANSWER_S) -> Response:
+    async def get(self, target: str, within: float = RESPONSE_TIMEOUT_S) -> Response:
         """Send a GET request and return the response, which has status 200 or 404.
 
         ``target`` is percent-encoded, and ``within`` is the total timeout in seconds.
         Raises TransportError or ApiError.
         """
-        response = await self.ask("GET", target, within=within)
+        response = await self.request("GET", target, within=within)
         if response.status not in (200, 404):
             raise error_of(response)
         return response
@@ -52,17 +52,17 @@ class Agent:
         """Send a PUT request and return a 200 or 409 response; raises like
         :meth:`get`.
         """
-        response = await self.ask("PUT", target, body)
+        response = await self.request("PUT", target, body)
         if response.status not in (200, 409):
             raise error_of(response)
         return response
 
-    async def ask(
+    async def request(
         self,
         method: str,
         target: str,
         body: bytes | None = None,
-        within: float = ANSWER_S,
+        within: float = RESPONSE_TIMEOUT_S,
     ) -> Response:
         """Send a request and return the response, whatever its status; raises
         TransportError.

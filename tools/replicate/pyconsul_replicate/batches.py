@@ -21,7 +21,7 @@ OVERHEAD = 120
 Operation = Write | Delete
 
 
-class Mark(msgspec.Struct, frozen=True):
+class UnconditionalWrite(msgspec.Struct, frozen=True):
     """An unconditional write, used for the status key and for conflict backups."""
 
     key: str
@@ -73,7 +73,7 @@ _ENCODER = msgspec.json.Encoder()
 _DECODER = msgspec.json.Decoder(_Reply)
 
 
-def size_of(operation: Operation | Mark) -> int:
+def size_of(operation: Operation | UnconditionalWrite) -> int:
     """Return an estimated upper bound of an operation's encoded size in bytes."""
     value = "" if isinstance(operation, Delete) else operation.value
     key = operation.key
@@ -105,15 +105,17 @@ def batches(
         yield batch
 
 
-def room(batch: Sequence[Operation], mark: Mark, most: int = MAX_OPERATIONS) -> bool:
+def fits(
+    batch: Sequence[Operation], mark: UnconditionalWrite, most: int = MAX_OPERATIONS
+) -> bool:
     """Return whether the status write also fits into the transaction."""
     size = sum(size_of(operation) for operation in batch) + size_of(mark)
     return len(batch) < most and size <= MAX_BODY
 
 
 def encode(
-    batch: Sequence[Operation | Mark],
-    mark: Mark | None = None,
+    batch: Sequence[Operation | UnconditionalWrite],
+    mark: UnconditionalWrite | None = None,
     fence: Fence | None = None,
 ) -> bytes:
     """Return the body of ``PUT /v1/txn``; the fence is its last operation."""
@@ -138,8 +140,8 @@ def conflicts(body: bytes) -> dict[int, str]:
     return {error.op_index: error.what for error in _decode(body).errors or []}
 
 
-def _kv(operation: Operation | Mark) -> _Kv:
-    if isinstance(operation, Mark):
+def _kv(operation: Operation | UnconditionalWrite) -> _Kv:
+    if isinstance(operation, UnconditionalWrite):
         return _Kv("set", operation.key, operation.value, operation.flags)
     if isinstance(operation, Delete):
         return _Kv("delete-cas", operation.key, index=operation.index)

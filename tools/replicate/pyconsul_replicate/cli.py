@@ -19,7 +19,7 @@ from .runner import serve
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from pyconsul_client.tool.commandline import Call
+    from pyconsul_client.tool.commandline import ToolArguments
 
 NAME = "pyconsul-replicate"
 USAGE = """\
@@ -37,9 +37,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     return run(REPLICATE, NAME, argv)
 
 
-def _run(call: Call) -> int:
+def _run(call: ToolArguments) -> int:
     config = load(call, os.environ)
-    call.journal = common.make_journal(config.values, NAME)
+    call.journal = common.make_logger(config.values, NAME)
     if call.verb:
         return _show_status(config.status_addr, call.text("format"))
     if not config.pairs and not config.once:

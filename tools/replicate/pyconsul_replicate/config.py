@@ -28,12 +28,12 @@ from pyconsul_client.tool.schema import (
 
 from .content import Content
 from .election import Election, default_key
-from .model import LOCK_POLICIES, Pair, Rules, make_pair, overlap, parse_pair
-from .report import Settings
+from .model import LOCK_POLICIES, PrefixMapping, Rules, make_pair, overlap, parse_pair
+from .report import JobSettings
 from .twoway.merge import POLICIES
 
 if TYPE_CHECKING:
-    from pyconsul_client.tool.commandline import Call
+    from pyconsul_client.tool.commandline import ToolArguments
     from pyconsul_client.tool.schema import Values
 
 DEFAULT_STATUS_DIR = "service/consul-replicate/statuses"
@@ -254,11 +254,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The complete validated settings of a run."""
 
     values: Values
-    pairs: list[Pair]
+    pairs: list[PrefixMapping]
     rules: Rules
     source: Side | None
     destinations: list[Side]
-    job: Settings
+    job: JobSettings
     once: bool
     status_addr: str
     max_stale: float
@@ -272,7 +272,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return schema.get(self.values, "consul.retry.attempts") is not None
 
 
-def load(call: Call, environ: Mapping[str, str]) -> Config:
+def load(call: ToolArguments, environ: Mapping[str, str]) -> Config:
     """Return the settings; raises FlagError, SettingsError or OptionsError."""
     values = common.load(call.many("config"), environ, _flag_values(call), KEYS)
     for layer in (values.get("source", {}), *values.get("destination", [])):
@@ -292,11 +292,11 @@ def load(call: Call, environ: Mapping[str, str]) -> Config:
     rules = Rules(
         excludes=tuple(one.source for one in given.exclude if one.source),
         patterns=tuple(one.pattern for one in given.exclude_matches),
-        own=status_dir,
+        status_dir=status_dir,
         max_deletes=given.max_deletes,
         allow_mass_delete=given.allow_mass_delete,
         delete=given.delete,
-        own_key=election.key if election else "",
+        election_key=election.key if election else "",
         locks=given.locks,
         select=given.filter,
         rewrites=tuple((one.match, one.replace) for one in given.rewrite),
@@ -326,11 +326,11 @@ def load(call: Call, environ: Mapping[str, str]) -> Config:
         rules=rules,
         source=source,
         destinations=_destinations(values, push=given.push),
-        job=Settings(
+        job=JobSettings(
             status_dir=status_dir,
             dry_run=dry_run,
             verify=verify,
-            look_only=compare_only,
+            compare_only=compare_only,
             allow_loop=given.allow_loop,
             addressed=addressed,
             reconcile_s=given.reconcile_interval or 1e9,
@@ -345,7 +345,7 @@ def load(call: Call, environ: Mapping[str, str]) -> Config:
     )
 
 
-def _flag_values(call: Call) -> Values:
+def _flag_values(call: ToolArguments) -> Values:
     values = call.settings()
     for name, (path, key) in _LISTS.items():
         if name in call.given:
@@ -355,7 +355,7 @@ def _flag_values(call: Call) -> Values:
     return values
 
 
-def _flag_pair(word: str, addressed: bool) -> Pair:
+def _flag_pair(word: str, addressed: bool) -> PrefixMapping:
     try:
         pair = parse_pair(word)
     except ValueError as error:
@@ -365,7 +365,7 @@ def _flag_pair(word: str, addressed: bool) -> Pair:
     return pair
 
 
-def _file_pair(block: PrefixBlock, addressed: bool) -> Pair:
+def _file_pair(block: PrefixBlock, addressed: bool) -> PrefixMapping:
     datacenter = block.datacenter
     try:
         # ``source`` can use the flag's ``SRC@DC[:DST]`` syntax.
@@ -382,7 +382,7 @@ def _file_pair(block: PrefixBlock, addressed: bool) -> Pair:
     return pair
 
 
-def _check_overlaps(pairs: list[Pair]) -> None:
+def _check_overlaps(pairs: list[PrefixMapping]) -> None:
     """Reject overlapping destinations, which would delete each other's keys."""
     for at, left in enumerate(pairs):
         for right in pairs[:at]:
@@ -397,7 +397,7 @@ def _check_overlaps(pairs: list[Pair]) -> None:
                 )
 
 
-def _check_directions(given: Keys, pairs: list[Pair], rules: Rules) -> None:
+def _check_directions(given: Keys, pairs: list[PrefixMapping], rules: Rules) -> None:
     """Reject settings that are incompatible with ``origin`` or two-way replication."""
     if rules.origin and (given.conflict or rules.locks != "skip"):
         raise SettingsError('origin: not with conflict, and only with locks = "skip"')
@@ -428,7 +428,7 @@ def _check_push(values: Values, addressed: bool) -> None:
         raise SettingsError("push: each destination needs an address or a datacenter")
 
 
-def _election(given: Keys, pairs: list[Pair]) -> Election | None:
+def _election(given: Keys, pairs: list[PrefixMapping]) -> Election | None:
     """Return the leader election settings, or ``None`` if election is disabled."""
     leader, retry = given.leader, given.consul.retry
     if leader is None or leader.enabled is False:

@@ -28,7 +28,7 @@ class Content:
         self._rewrites = compile_rewrites(rules.rewrites)
 
     @property
-    def chooses(self) -> bool:
+    def has_filter(self) -> bool:
         """Whether a filter is configured."""
         return self._select is not None
 

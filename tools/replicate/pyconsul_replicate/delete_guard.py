@@ -11,11 +11,11 @@ import msgspec
 
 from pyconsul_client.errors import ApiError
 
-from .model import Pair, Rules
-from .plan import Delete, refusal
+from .model import PrefixMapping, Rules
+from .plan import Delete, delete_block_reason
 from .store import Status, Store
 
-FEW = 16
+SINGLE_READS_MAX = 16
 """Up to this many deletes are confirmed with one read per key."""
 WINDOW_S = 60.0
 """Deletes within this many seconds count toward one limit, so that the gradual deletion
@@ -24,23 +24,23 @@ of a tree is also caught.
 
 
 class PassContext(msgspec.Struct, frozen=True):
-    """The state of both sides that ``Guard`` needs to check a pass's deletes."""
+    """The state of both sides that ``DeleteGuard`` needs to check a pass's deletes."""
 
-    known: int
+    source_keys: int
     """The number of source keys that are replicated."""
-    held: int
+    destination_keys: int
     """The number of keys in the destination tree."""
     status: Status
     cluster: str
     """The source cluster's trust domain, or ``""`` if it is unknown."""
 
 
-class Guard:
+class DeleteGuard:
     """Decides which deletes of one job are safe; ``clock`` returns seconds."""
 
     def __init__(
         self,
-        pair: Pair,
+        pair: PrefixMapping,
         rules: Rules,
         source: Store,
         takes: Callable[[str], bool],
@@ -88,11 +88,11 @@ class Guard:
             self._missing.setdefault(delete.key, now)
         return [d for d in deletes if now - self._missing[d.key] >= grace]
 
-    def back(self, key: str) -> None:
+    def cancel(self, key: str) -> None:
         """Cancel a key's pending delete, because it reappeared or was deleted."""
         self._missing.pop(key, None)
 
-    def carried_out(self, count: int) -> None:
+    def record_deletes(self, count: int) -> None:
         """Record ``count`` completed deletes toward the limit."""
         if count:
             self._recent.append((self._clock(), count))
@@ -111,7 +111,11 @@ class Guard:
         keys = [pair.to_source(delete.key) for delete in deletes]
         # Read each key or a sample: a listing silently omits keys that the token cannot
         # read, but a single-key read is denied.
-        sample = keys if len(keys) <= FEW else keys[:: len(keys) // FEW]
+        sample = (
+            keys
+            if len(keys) <= SINGLE_READS_MAX
+            else keys[:: len(keys) // SINGLE_READS_MAX]
+        )
         try:
             there = await asyncio.gather(*map(source.exists, sample))
         except ApiError as error:
@@ -119,8 +123,8 @@ class Guard:
                 raise
             return [], f"refusing {len(keys)} deletes: the source may not be read"
         alive = {key for key, found in zip(sample, there, strict=True) if found}
-        left = context.known
-        if len(keys) > FEW:
+        left = context.source_keys
+        if len(keys) > SINGLE_READS_MAX:
             names = await self._names()
             alive |= names
             left = sum(map(self._takes, names))
@@ -129,13 +133,13 @@ class Guard:
             for delete, key in zip(deletes, keys, strict=True)
             if key not in alive
         ]
-        reason = refusal(
+        reason = delete_block_reason(
             pair,
             self._rules,
             deletes=len(confirmed),
             recent=self._recent_deletes(),
             source_keys=left,
-            destination_keys=context.held,
+            destination_keys=context.destination_keys,
             source_index=index,
             last_index=context.status.source_index,
             clusters=(context.cluster, context.status.cluster),

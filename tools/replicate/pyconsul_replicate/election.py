@@ -19,8 +19,8 @@ from pyconsul_client.tool.logger import ToolLogger
 
 from .batches import Fence
 from .job import Job
-from .model import LEADER_DIR, Pair
-from .twoway.sync import TwoWay
+from .model import LEADER_DIR, PrefixMapping
+from .twoway.sync import TwoWayJob
 
 if TYPE_CHECKING:
     from pyconsul_client.locks import Lock
@@ -44,7 +44,7 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
     """
 
 
-def default_key(pairs: Sequence[Pair]) -> str:
+def default_key(pairs: Sequence[PrefixMapping]) -> str:
     """Return the lock key that all instances with the same prefixes share."""
     text = "\n".join(sorted(f"{pair.datacenter} {pair.status_name}" for pair in pairs))
     name = hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()
@@ -55,7 +55,7 @@ async def lead(
     election: Election,
     options: Options,
     datacenter: str,
-    jobs: Sequence[Job | TwoWay],
+    jobs: Sequence[Job | TwoWayJob],
     journal: ToolLogger,
     work: Callable[[], Awaitable[int]],
 ) -> int:

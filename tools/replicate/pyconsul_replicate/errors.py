@@ -9,11 +9,11 @@ class ReplyError(ProtocolError):
     """The agent's response is malformed."""
 
 
-class RefusedError(ClientError):
+class IncompletePassError(ClientError):
     """A pass left blocked deletes or open conflicts; the message gives the reason."""
 
 
-class LeadLostError(ClientError):
+class LeadershipLostError(ClientError):
     """This instance is no longer the leader, so the transaction wrote nothing."""
 
 
@@ -21,7 +21,7 @@ class SetupError(ClientError):
     """The source and destination are the same datacenter or form a replication loop."""
 
 
-class OvertakenError(ClientError):
+class ConcurrentWriterError(ClientError):
     """Another instance of a two-way job wrote first, so the transaction wrote
     nothing.
     """

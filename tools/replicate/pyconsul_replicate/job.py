@@ -17,14 +17,29 @@ from pyconsul_client.errors import ApiError
 from pyconsul_client.limits import Limit
 from pyconsul_client.tool.logger import ToolLogger
 
-from .batches import MAX_OPERATIONS, Mark, Operation, batches, room, too_large
-from .delete_guard import FEW, Guard, PassContext
-from .errors import RefusedError, SetupError
-from .model import Entry, Held, Pair, Rules
+from .batches import (
+    MAX_OPERATIONS,
+    Operation,
+    UnconditionalWrite,
+    batches,
+    fits,
+    too_large,
+)
+from .delete_guard import SINGLE_READS_MAX, DeleteGuard, PassContext
+from .errors import IncompletePassError, SetupError
+from .model import DestinationKey, Entry, PrefixMapping, Rules
 from .origin import Origin
-from .plan import Delete, Filter, Plan, Write, plan, plan_changes, refusal
+from .plan import (
+    Delete,
+    KeyFilter,
+    Plan,
+    Write,
+    delete_block_reason,
+    plan,
+    plan_changes,
+)
 from .preflight import check_loop, check_sides
-from .report import Counters, Settings, Warner, differences, size
+from .report import Counters, JobSettings, Warner, differences, size
 from .store import Listing, Status, Store, status_value
 
 IN_FLIGHT = 3
@@ -39,11 +54,11 @@ class Job:
 
     def __init__(
         self,
-        pair: Pair,
+        pair: PrefixMapping,
         rules: Rules,
         source: Store,
         destination: Store,
-        settings: Settings,
+        settings: JobSettings,
         journal: ToolLogger,
         *,
         progress: Callable[[str, int, int], None] | None = None,
@@ -55,14 +70,14 @@ class Job:
         self.destination = destination
         self.settings = settings
         self.counters = Counters()
-        self.accept = Filter(pair, rules)
-        self.known: dict[str, int] = {}
+        self.key_filter = KeyFilter(pair, rules)
+        self.source_keys: dict[str, int] = {}
         """The replicated source keys, with their modify indexes."""
         self.index = 0
-        self.journal = journal
+        self.logger = journal
         self._progress = progress
         self._show = show
-        self._destination_keys: dict[str, Held] = {}
+        self._destination_keys: dict[str, DestinationKey] = {}
         self._status = Status()
         self._status_key = f"{settings.status_dir.strip('/')}/{pair.status_name}"
         self._datacenters = (pair.datacenter, "")
@@ -70,7 +85,7 @@ class Job:
         self._warn = Warner(journal, rules)
         self._filtered_out: set[str] = set()
         """Source keys that the filter excluded when they were last seen."""
-        self.guard = Guard(pair, rules, source, self.accept.takes)
+        self.guard = DeleteGuard(pair, rules, source, self.key_filter.includes)
         self.counters.behind_since = time.time()
 
     @property
@@ -89,7 +104,7 @@ class Job:
         )
         if self.rules.origin:
             try:
-                self.accept.origin = Origin(*self._datacenters)
+                self.key_filter.origin = Origin(*self._datacenters)
             except ValueError as error:
                 raise SetupError(f"origin: {error}") from error
         await self.check_loop()
@@ -120,16 +135,16 @@ class Job:
             self._show(f"# {self.name}: {found.unchanged} keys equal, {total} bytes")
         return not self._changes(found)
 
-    async def show(self) -> bool:
+    async def dry_run(self) -> bool:
         """Print what a pass would change; return ``True`` if nothing would."""
         _, there, found = await self._compare()
         held = {entry.key: entry for entry in there.entries}
         self._print_plan(found, held)
-        limit = refusal(
+        limit = delete_block_reason(
             self.pair,
             self.rules,
             deletes=len(found.deletes),
-            source_keys=len(self.known),
+            source_keys=len(self.source_keys),
             destination_keys=len(held),
             source_index=1,
             last_index=0,
@@ -138,7 +153,7 @@ class Job:
             self._show(f"# {limit}")
         return not self._changes(found)
 
-    async def once(self) -> None:
+    async def sync(self) -> None:
         """Sync the destination with the source; raise RefusedError for blocked
         deletes.
         """
@@ -158,17 +173,17 @@ class Job:
         )
         self._status = status
         self.index = source_listing.index
-        self._filtered_out = set(found.left)
+        self._filtered_out = set(found.filtered_out)
         self._destination_keys = {
-            entry.key: Held(
-                entry.modify_index, bool(entry.session), self.accept.ours(entry)
+            entry.key: DestinationKey(
+                entry.modify_index, bool(entry.session), self.key_filter.is_copy(entry)
             )
             for entry in there.entries
         }
         self._warn(found)
         counters = self.counters
         counters.passes += 1
-        counters.source_keys = len(self.known)
+        counters.source_keys = len(self.source_keys)
         counters.source_index = index
         counters.skipped_locked = len(found.locked)
         due = self.guard.due(found.deletes, whole=True)
@@ -181,27 +196,32 @@ class Job:
         counters.last_success = time.time()
         counters.caught_up(max(source_listing.index, index))
         if refused:
-            raise RefusedError(f"{self.name}: {refused}")
+            raise IncompletePassError(f"{self.name}: {refused}")
         return True
 
     async def apply(
         self, changed: Sequence[Entry], removed: Sequence[str], index: int
     ) -> bool:
         """Apply incremental changes; return ``False`` if a full pass is needed."""
-        if len(removed) > FEW:
+        if len(removed) > SINGLE_READS_MAX:
             return False  # The delete limit must be checked against the whole tree.
         for entry in changed:
-            if self.accept.takes(entry.key):
-                self.known[entry.key] = entry.modify_index
-                self.guard.back(self.pair.to_destination(entry.key))
+            if self.key_filter.includes(entry.key):
+                self.source_keys[entry.key] = entry.modify_index
+                self.guard.cancel(self.pair.to_destination(entry.key))
         for key in removed:
-            self.known.pop(key, None)
+            self.source_keys.pop(key, None)
         gone = [key for key in removed if key not in self._filtered_out]
         found = plan_changes(
-            self.pair, self.rules, changed, gone, self._destination_keys, self.accept
+            self.pair,
+            self.rules,
+            changed,
+            gone,
+            self._destination_keys,
+            self.key_filter,
         )
         self._filtered_out.difference_update(removed, (entry.key for entry in changed))
-        self._filtered_out.update(found.left)
+        self._filtered_out.update(found.filtered_out)
         self._warn(found)
         due = self.guard.due(found.deletes, whole=False)
         deletes, refused = await self.guard.confirm(due, self._pass_context())
@@ -210,12 +230,12 @@ class Job:
             return False
         counters = self.counters
         counters.changes += len(changed) + len(removed)
-        counters.source_keys = len(self.known)
+        counters.source_keys = len(self.source_keys)
         counters.source_index = top
         counters.last_success = time.time()
         if refused:
             counters.refused_deletes = len(due)
-            self.journal.error(f"{self.name}: {refused}")
+            self.logger.error(f"{self.name}: {refused}")
         counters.waiting_deletes = self.guard.waiting
         # If a deleted key has reappeared, a full pass copies it.
         return refused != "" or len(deletes) == len(due)
@@ -230,19 +250,22 @@ class Job:
             self.destination.tree(pair, source=False, consistent=consistent),
         )
         held = {entry.key: entry for entry in there.entries}
-        takes = self.accept.takes
-        self.known = {
+        takes = self.key_filter.includes
+        self.source_keys = {
             e.key: e.modify_index for e in source_listing.entries if takes(e.key)
         }
         return (
             source_listing,
             there,
-            plan(pair, self.rules, source_listing.entries, held, self.accept),
+            plan(pair, self.rules, source_listing.entries, held, self.key_filter),
         )
 
     def _pass_context(self) -> PassContext:
         return PassContext(
-            len(self.known), len(self._destination_keys), self._status, self._cluster
+            len(self.source_keys),
+            len(self._destination_keys),
+            self._status,
+            self._cluster,
         )
 
     @staticmethod
@@ -273,13 +296,13 @@ class Job:
         mark = self._status_write(last, source_index, force=total > 0)
         if not total and mark is None:
             return True
-        groups = list(batches(operations, self.destination.most))
+        groups = list(batches(operations, self.destination.max_operations))
         final: list[Operation] = []
         if (
             groups
             and mark is not None
             and not large
-            and room(groups[-1], mark, self.destination.most)
+            and fits(groups[-1], mark, self.destination.max_operations)
         ):
             final = groups.pop()
         done = 0
@@ -308,7 +331,9 @@ class Job:
             self._progress(self.name, total, total)
         return clean
 
-    async def _commit(self, group: list[Operation], mark: Mark | None) -> bool:
+    async def _commit(
+        self, group: list[Operation], mark: UnconditionalWrite | None
+    ) -> bool:
         """Commit a transaction, dropping conflicting operations; return whether none
         did.
         """
@@ -319,14 +344,14 @@ class Job:
                 for operation in group:
                     if isinstance(operation, Delete):
                         self._destination_keys.pop(operation.key, None)
-                        self.guard.back(operation.key)
+                        self.guard.cancel(operation.key)
                         deleted += 1
                     else:
-                        self._destination_keys[operation.key] = Held(
+                        self._destination_keys[operation.key] = DestinationKey(
                             new.get(operation.key, 0)
                         )
                         self._wrote(operation)
-                self.guard.carried_out(deleted)
+                self.guard.record_deletes(deleted)
                 self.counters.deleted += deleted
                 return clean
             if min(failed) >= len(group):
@@ -348,7 +373,7 @@ class Job:
             return False
         found = await self.destination.entries(write.key, exact=True)
         for entry in found.entries:
-            self._destination_keys[entry.key] = Held(
+            self._destination_keys[entry.key] = DestinationKey(
                 entry.modify_index, bool(entry.session)
             )
         self._wrote(write)
@@ -360,7 +385,7 @@ class Job:
 
     def _status_write(
         self, last: int, source_index: int, *, force: bool
-    ) -> Mark | None:
+    ) -> UnconditionalWrite | None:
         old = self._status
         if not self.rules.allow_mass_delete:
             source_index = max(source_index, old.source_index)
@@ -380,4 +405,4 @@ class Job:
         if not force and new == msgspec.structs.replace(old, source_index=source_index):
             return None
         self._status = new
-        return Mark(self._status_key, status_value(new))
+        return UnconditionalWrite(self._status_key, status_value(new))

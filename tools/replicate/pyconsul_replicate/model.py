@@ -46,16 +46,16 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", gc=False
         return self.flags == other.flags and (self.value or "") == (other.value or "")
 
 
-class Held(msgspec.Struct, frozen=True, gc=False):
+class DestinationKey(msgspec.Struct, frozen=True, gc=False):
     """The known state of a destination key: its index and whether it is locked."""
 
     index: int
     locked: bool = False
-    ours: bool = True
+    is_copy: bool = True
     """Whether the key is a copy from the source; always true without origin tags."""
 
 
-class Pair(msgspec.Struct, frozen=True, kw_only=True):
+class PrefixMapping(msgspec.Struct, frozen=True, kw_only=True):
     """A mapping from a source tree or key to its destination.
 
     A name that ends in ``/`` selects all keys under that prefix. Any other name selects
@@ -104,9 +104,9 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """String prefixes of source keys to exclude."""
     patterns: tuple[str, ...] = ()
     """Patterns to exclude: globs (``*`` also matches ``/``), or ``re:`` and a regex."""
-    own: str = ""
+    status_dir: str = ""
     """The prefix of the status keys, which are never replicated."""
-    own_key: str = ""
+    election_key: str = ""
     """The leader election key, which is never replicated, like all of
     ``LEADER_DIR``.
     """
@@ -173,7 +173,7 @@ def _without_slash(tree: str) -> str:
     return tree.rstrip("/")
 
 
-def parse_pair(text: str) -> Pair:
+def parse_pair(text: str) -> PrefixMapping:
     """Read ``SRC@DC[:DST]`` or ``key:KEY@DC[:DST]``; the datacenter may be missing.
 
     Raises ValueError.
@@ -193,9 +193,9 @@ def parse_pair(text: str) -> Pair:
 
 def make_pair(
     source: str, destination: str, datacenter: str, *, only_key: bool = False
-) -> Pair:
-    """Build a normalized ``Pair``; raise ValueError if the source is missing or
-    invalid.
+) -> PrefixMapping:
+    """Build a normalized ``PrefixMapping``; raise ValueError if the source is missing
+    or invalid.
     """
     if not source:
         raise ValueError("missing source prefix")
@@ -210,7 +210,7 @@ def make_pair(
         if is_prefix:
             left = left if not left or left.endswith("/") else f"{left}/"
             right = right if not right or right.endswith("/") else f"{right}/"
-    return Pair(
+    return PrefixMapping(
         source=left,
         destination=right,
         datacenter=datacenter,

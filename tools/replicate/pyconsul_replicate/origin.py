@@ -17,7 +17,7 @@ PLAIN = (1 << SHIFT) - 1
 _TAKEN = {0, LOCK_FLAG >> SHIFT, SEMAPHORE_FLAG >> SHIFT}
 
 
-def mark_of(datacenter: str) -> int:
+def origin_tag(datacenter: str) -> int:
     """Return a datacenter's tag: 1 to 65535, avoiding the values that lock flags
     use.
     """
@@ -34,23 +34,23 @@ class Origin:
     """
 
     def __init__(self, source: str, destination: str) -> None:
-        self._mark = mark_of(source)
-        if not source or not destination or self._mark == mark_of(destination):
+        self._mark = origin_tag(source)
+        if not source or not destination or self._mark == origin_tag(destination):
             raise ValueError(
                 f'no different marks for datacenters "{source}" and "{destination}"'
             )
 
     @staticmethod
-    def plain(flags: int) -> int:
+    def untagged(flags: int) -> int:
         """Return the flags without the origin tag."""
         return flags & PLAIN
 
-    def marked(self, flags: int) -> int | None:
+    def tagged(self, flags: int) -> int | None:
         """Return the flags with the source's tag, or ``None`` if they are already
         tagged.
         """
         return None if flags >> SHIFT else flags | self._mark << SHIFT
 
-    def ours(self, flags: int) -> bool:
+    def is_copy(self, flags: int) -> bool:
         """Return whether a destination key's flags have this source's tag."""
         return flags >> SHIFT == self._mark

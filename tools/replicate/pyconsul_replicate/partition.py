@@ -34,7 +34,7 @@ class Piece(msgspec.Struct, frozen=True):
         return key == self.prefix if self.exact else key.startswith(self.prefix)
 
 
-def cut(
+def partition(
     tree: str, keys: Sequence[str], *, target: int = TARGET, most: int = MAX_PIECES
 ) -> list[Piece]:
     """Return pieces that cover ``keys``, which must be sorted and under ``tree``.

@@ -1,8 +1,8 @@
 """Plan writes and deletes by comparing the two sides, without I/O.
 
 The sides are compared by content, so a pass after a crash, a manual change or a restore
-does only the missing work. Deletes are the dangerous part, and :func:`refusal` limits
-them.
+does only the missing work. Deletes are the dangerous part, and
+:func:`delete_block_reason` limits them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,15 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from .content import Content
-from .model import CONFLICT_DIR, LEADER_DIR, Entry, Held, Pair, Rules, overlap
+from .model import (
+    CONFLICT_DIR,
+    LEADER_DIR,
+    DestinationKey,
+    Entry,
+    PrefixMapping,
+    Rules,
+    overlap,
+)
 from .origin import Origin
 
 FREE_DELETES = 100
@@ -46,7 +54,7 @@ class Plan(msgspec.Struct, kw_only=True):
     """Destination keys that are skipped because a session or lock holds them."""
     locks: list[str] = []
     """Source keys that belong to locks or semaphores."""
-    left: list[str] = []
+    filtered_out: list[str] = []
     """Source keys that ``filter`` excludes."""
     foreign: list[str] = []
     """Destination keys that differ but are skipped because they lack the origin tag."""
@@ -55,23 +63,26 @@ class Plan(msgspec.Struct, kw_only=True):
     unchanged: int = 0
 
 
-class Filter:
+class KeyFilter:
     """Decides which keys of a prefix are replicated; built once and used for every key.
 
     ``content`` filters and rewrites entries by their content.
     """
 
-    def __init__(self, pair: Pair, rules: Rules) -> None:
+    def __init__(self, pair: PrefixMapping, rules: Rules) -> None:
         self._pair = pair
         self._excludes = rules.excludes
         self._matches = rules.matcher()
         self.content = Content(rules)
         self.origin: Origin | None = None
         """The origin tags that distinguish copies from local keys, if enabled."""
-        own = (LEADER_DIR, CONFLICT_DIR, rules.own)
+        own = (LEADER_DIR, CONFLICT_DIR, rules.status_dir)
         self._reserved_prefixes = tuple(name.strip("/") + "/" for name in own if name)
-        self._own_key = rules.own_key
-        own = (*self._reserved_prefixes, *([rules.own_key] if rules.own_key else []))
+        self._own_key = rules.election_key
+        own = (
+            *self._reserved_prefixes,
+            *([rules.election_key] if rules.election_key else []),
+        )
         trees = (pair.source, pair.destination)
         self._has_reserved = any(overlap(tree, name) for tree in trees for name in own)
         self._plain = not self._excludes and self._matches is None
@@ -79,7 +90,7 @@ class Filter:
         is_prefix = not pair.only_key and (not source or source.endswith("/"))
         self._all_below = is_prefix and self._plain and not self._has_reserved
 
-    def takes(self, key: str) -> bool:
+    def includes(self, key: str) -> bool:
         """Return whether a source key is replicated."""
         if self._all_below:
             return key.startswith(self._pair.source)
@@ -96,45 +107,45 @@ class Filter:
             return False
         return self._matches is None or not self._matches(key)
 
-    def governs(self, key: str) -> bool:
+    def manages(self, key: str) -> bool:
         """Return whether a destination key's name allows writing or deleting it."""
         pair = self._pair
-        return pair.covers_destination(key) and self.takes(pair.to_source(key))
+        return pair.covers_destination(key) and self.includes(pair.to_source(key))
 
-    def selects_there(self, there: Entry) -> bool:
+    def selects_destination(self, there: Entry) -> bool:
         """Return whether a destination entry that has no source passes the filter."""
         content = self.content
-        if not content.chooses:
+        if not content.has_filter:
             return True
         key = self._pair.to_source(there.key)
-        flags = self.origin.plain(there.flags) if self.origin else there.flags
+        flags = self.origin.untagged(there.flags) if self.origin else there.flags
         return content.selects(msgspec.structs.replace(there, key=key, flags=flags))
 
-    def ours(self, there: Entry) -> bool:
+    def is_copy(self, there: Entry) -> bool:
         """Return whether a destination entry is a copy; always true without origin
         tags.
         """
-        return self.origin is None or self.origin.ours(there.flags)
+        return self.origin is None or self.origin.is_copy(there.flags)
 
     def _is_reserved(self, key: str) -> bool:
         return key.startswith(self._reserved_prefixes) or key == self._own_key
 
 
 def plan(
-    pair: Pair,
+    pair: PrefixMapping,
     rules: Rules,
     source: Iterable[Entry],
     destination: Mapping[str, Entry],
-    accept: Filter | None = None,
+    accept: KeyFilter | None = None,
 ) -> Plan:
     """Return the plan that makes ``destination`` (all keys of the tree) match the
     source.
     """
-    accept = accept or Filter(pair, rules)
+    accept = accept or KeyFilter(pair, rules)
     found = Plan()
     wanted: set[str] = set()
     for given in source:
-        if not accept.takes(given.key):
+        if not accept.includes(given.key):
             continue
         target = pair.to_destination(given.key)
         wanted.add(target)
@@ -146,16 +157,16 @@ def plan(
             found.writes.append(_write(entry, target, 0))
         elif there.same_content(entry):
             found.unchanged += 1
-        elif not accept.ours(there):
+        elif not accept.is_copy(there):
             found.foreign.append(target)
         elif there.session:
             found.locked.append(target)
         else:
             found.writes.append(_write(entry, target, there.modify_index))
     for key, there in destination.items():
-        if key in wanted or not accept.governs(key):
+        if key in wanted or not accept.manages(key):
             continue
-        if not accept.ours(there) or not accept.selects_there(there):
+        if not accept.is_copy(there) or not accept.selects_destination(there):
             continue
         if there.session or (there.is_lock and rules.locks == "skip"):
             found.locked.append(key)
@@ -165,24 +176,24 @@ def plan(
 
 
 def plan_changes(
-    pair: Pair,
+    pair: PrefixMapping,
     rules: Rules,
     changed: Iterable[Entry],
     removed: Iterable[str],
-    destination: Mapping[str, Held],
-    accept: Filter,
+    destination: Mapping[str, DestinationKey],
+    accept: KeyFilter,
 ) -> Plan:
     """Return the plan for incremental changes; ``removed`` holds source keys."""
     found = Plan()
     for given in changed:
-        if not accept.takes(given.key):
+        if not accept.includes(given.key):
             continue
         entry = _prepare_entry(given, rules, accept, found)
         if entry is None:
             continue
         target = pair.to_destination(entry.key)
         there = destination.get(target)
-        if there is not None and not there.ours:
+        if there is not None and not there.is_copy:
             found.foreign.append(target)
         elif there is not None and there.locked:
             found.locked.append(target)
@@ -191,7 +202,7 @@ def plan_changes(
     for key in removed:
         target = pair.to_destination(key)
         there = destination.get(target)
-        if there is None or not there.ours or not accept.takes(key):
+        if there is None or not there.is_copy or not accept.includes(key):
             continue
         if there.locked:
             found.locked.append(target)
@@ -207,8 +218,8 @@ def delete_limit(rules: Rules, there: int) -> int:
     return max(FREE_DELETES, int(there * FREE_SHARE))
 
 
-def refusal(
-    pair: Pair,
+def delete_block_reason(
+    pair: PrefixMapping,
     rules: Rules,
     *,
     deletes: int,
@@ -248,13 +259,13 @@ def refusal(
 
 
 def _prepare_entry(
-    entry: Entry, rules: Rules, accept: Filter, found: Plan
+    entry: Entry, rules: Rules, accept: KeyFilter, found: Plan
 ) -> Entry | None:
     """Return the entry to write, or record in ``found`` why it is skipped and return
     None.
     """
     if not accept.content.selects(entry):
-        found.left.append(entry.key)
+        found.filtered_out.append(entry.key)
         return None
     if entry.session or entry.is_lock:
         if rules.locks != "copy":
@@ -262,7 +273,7 @@ def _prepare_entry(
         if rules.locks == "skip":
             return None
     if accept.origin is not None:
-        marked = accept.origin.marked(entry.flags)
+        marked = accept.origin.tagged(entry.flags)
         if marked is None:
             found.copies.append(entry.key)
             return None

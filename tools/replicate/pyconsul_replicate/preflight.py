@@ -9,14 +9,14 @@ import asyncio
 from pyconsul_client.errors import ApiError
 
 from .errors import SetupError
-from .model import Pair, overlap
+from .model import PrefixMapping, overlap
 from .store import Store, status_of
 
 LOCAL = "local datacenter cannot be the source datacenter"
 
 
 async def check_sides(
-    pair: Pair, source: Store, destination: Store, *, addressed: bool
+    pair: PrefixMapping, source: Store, destination: Store, *, addressed: bool
 ) -> tuple[str, str]:
     """Return both sides' datacenters; raise SetupError if they are the same cluster.
 
@@ -40,7 +40,7 @@ async def check_sides(
 
 
 async def check_loop(
-    pair: Pair,
+    pair: PrefixMapping,
     store: Store,
     datacenters: tuple[str, str],
     status_dir: str,

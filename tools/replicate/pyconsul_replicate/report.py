@@ -12,7 +12,7 @@ from pyconsul_client.tool.logger import ToolLogger
 from .model import Entry, Rules
 from .plan import Plan
 
-NAMED = 5
+LISTED_KEYS_MAX = 5
 """Maximum number of keys that are listed individually in warnings."""
 
 
@@ -63,7 +63,7 @@ class Counters(msgspec.Struct, kw_only=True):
         """The replication lag, in seconds."""
         return max(0.0, time.time() - self.behind_since) if self.behind_since else 0.0
 
-    def heard(self, index: int) -> None:
+    def source_changed(self, index: int) -> None:
         """Record that the source changed at ``index``."""
         self.seen_index = max(self.seen_index, index)
         self.behind_since = self.behind_since or time.time()
@@ -76,14 +76,14 @@ class Counters(msgspec.Struct, kw_only=True):
             self.behind_since = 0.0
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a replication job. Times are in seconds."""
 
     status_dir: str
     dry_run: bool = False
     verify: bool = False
     """Whether to compare both sides with consistent reads."""
-    look_only: bool = False
+    compare_only: bool = False
     """Whether to only compare, without writing."""
     allow_loop: bool = False
     addressed: bool = False
@@ -112,10 +112,12 @@ class Warner:
         ):
             fresh = [key for key in keys if key not in self._warned]
             self._warned.update(fresh)
-            for key in fresh[:NAMED]:
+            for key in fresh[:LISTED_KEYS_MAX]:
                 self._journal.warn(f'"{key}" {text}')
-            if len(fresh) > NAMED:
-                self._journal.warn(f"and {len(fresh) - NAMED} more keys: {text}")
+            if len(fresh) > LISTED_KEYS_MAX:
+                self._journal.warn(
+                    f"and {len(fresh) - LISTED_KEYS_MAX} more keys: {text}"
+                )
 
 
 def size(value: str | None) -> int:

@@ -17,17 +17,17 @@ from pyconsul_client.tool import common, exits
 from pyconsul_client.tool.backoff import Backoff
 from pyconsul_client.tool.logger import ToolLogger
 from pyconsul_client.tool.notify import Notifier
-from pyconsul_client.tool.status_http import Answer, serving
+from pyconsul_client.tool.status_http import StatusResponse, serving
 
 from .agent_client import Agent
 from .config import Config, Side
 from .election import lead
-from .errors import RefusedError, SetupError
+from .errors import IncompletePassError, SetupError
 from .job import MAX_PASSES, Job
 from .partition import MAX_PIECES
-from .status_page import answer
+from .status_page import respond
 from .store import Store
-from .twoway.sync import TwoWay
+from .twoway.sync import TwoWayJob
 from .watch import Follower
 
 CONNECTIONS = 144
@@ -68,13 +68,13 @@ class Runner:
         ]
         self.jobs = [job for _, jobs in self._sides for job in jobs]
 
-    def _job(self, number: int, side: Side, progress: Progress) -> Job | TwoWay:
+    def _job(self, number: int, side: Side, progress: Progress) -> Job | TwoWayJob:
         config, pair = self._config, self._config.pairs[number]
         origin = config.source or Side(side.options)
         source = Agent(origin.options, pair.datacenter)
         destination = Agent(side.options, side.datacenter)
         self._agents += [source, destination]
-        make = partial(TwoWay, policy=config.conflict) if config.conflict else Job
+        make = partial(TwoWayJob, policy=config.conflict) if config.conflict else Job
         job = make(
             pair,
             config.rules,
@@ -88,9 +88,9 @@ class Runner:
         job.counters.leading = config.election is None
         return job
 
-    def page(self, path: str, host: str) -> Answer:
+    def page(self, path: str, host: str) -> StatusResponse:
         """Return the status server's response for ``path``."""
-        return answer(self.jobs, path)
+        return respond(self.jobs, path)
 
     async def run(self) -> int:
         """Run all jobs until they finish or are cancelled; return the exit status."""
@@ -131,7 +131,7 @@ class Runner:
                     return exits.FAILED
                 await asyncio.sleep(pause)
 
-    async def _run_job(self, job: Job | TwoWay, pieces: int) -> int:
+    async def _run_job(self, job: Job | TwoWayJob, pieces: int) -> int:
         """Run one job with retries and return its exit status."""
         once = self._config.once
         retries = self._backoff()
@@ -141,19 +141,19 @@ class Runner:
                 if once:
                     return await self._run_once(job)
                 try:
-                    await job.once()
-                except RefusedError as error:
+                    await job.sync()
+                except IncompletePassError as error:
                     # The writes were applied; the blocked changes need an operator's
                     # decision.
                     job.counters.last_error = str(error)
                     self._journal.error(str(error))
                 retries.reset()
                 await job.check_loop()
-                if isinstance(job, TwoWay):
+                if isinstance(job, TwoWayJob):
                     await job.follow()
                 else:
                     await Follower(job, pieces).run()
-            except (RefusedError, SetupError) as error:
+            except (IncompletePassError, SetupError) as error:
                 self._journal.error(str(error))
                 return exits.FAILED
             except ClientError as error:
@@ -170,20 +170,20 @@ class Runner:
                 self._journal.warn(f"{job.name}: retrying in {pause:.2f} s")
                 await asyncio.sleep(pause)
 
-    async def _run_once(self, job: Job | TwoWay) -> int:
+    async def _run_once(self, job: Job | TwoWayJob) -> int:
         """Run a one-shot job: replicate, verify or dry-run, according to the
         settings.
         """
         settings = job.settings
         if settings.dry_run:
-            return exits.OK if await job.show() else DIFFERENT
+            return exits.OK if await job.dry_run() else DIFFERENT
         for _ in range(MAX_PASSES):
-            if not settings.look_only:
-                await job.once()
+            if not settings.compare_only:
+                await job.sync()
                 await job.check_loop()
             if not settings.verify or await job.verify():
                 return exits.OK
-            if settings.look_only:
+            if settings.compare_only:
                 break
         return DIFFERENT
 
@@ -211,7 +211,7 @@ async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger)
         work = asyncio.create_task(runner.run())
         waits = [asyncio.create_task(event.wait()) for event in (stop, reload)]
         heartbeat = asyncio.create_task(
-            notifier.keep_telling(partial(summary, runner.jobs))
+            notifier.send_heartbeats(partial(summary, runner.jobs))
         )
         try:
             async with serving(config.status_addr, runner.page):
@@ -235,7 +235,7 @@ async def serve(load: Callable[[], Config], config: Config, journal: ToolLogger)
             journal.error(f"reload: {error}; keeping the previous settings")
 
 
-def summary(jobs: Sequence[Job | TwoWay]) -> str:
+def summary(jobs: Sequence[Job | TwoWayJob]) -> str:
     """Return one line about the state of all jobs."""
     counters = [job.counters for job in jobs]
     if not all(one.leading for one in counters):

@@ -8,10 +8,10 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from pyconsul_client.tool.prometheus import CONTENT_TYPE, Metric, exposition
-from pyconsul_client.tool.status_http import JSON, PLAIN, Answer
+from pyconsul_client.tool.status_http import JSON, PLAIN, StatusResponse
 
 from .job import Job
-from .twoway.sync import TwoWay
+from .twoway.sync import TwoWayJob
 
 PREFIX = "pyconsul_replicate_"
 """The prefix of Prometheus metric names."""
@@ -39,7 +39,7 @@ METRICS = (
 )
 
 
-def answer(jobs: Sequence[Job | TwoWay], path: str) -> Answer:
+def respond(jobs: Sequence[Job | TwoWayJob], path: str) -> StatusResponse:
     """Return the status server's response for ``path``."""
     if path == "/metrics":
         return 200, CONTENT_TYPE, exposition(metrics(jobs), PREFIX).encode()
@@ -51,7 +51,7 @@ def answer(jobs: Sequence[Job | TwoWay], path: str) -> Answer:
     return 404, PLAIN, b"not found\n"
 
 
-def _healthy(job: Job | TwoWay) -> bool:
+def _healthy(job: Job | TwoWayJob) -> bool:
     counters = job.counters
     allowed = max(MAX_AGE_S, 2 * job.settings.reconcile_s)
     if not counters.leading:
@@ -60,7 +60,7 @@ def _healthy(job: Job | TwoWay) -> bool:
     return recent and not (counters.refused_deletes or counters.open_conflicts)
 
 
-def _status(jobs: Sequence[Job | TwoWay]) -> bytes:
+def _status(jobs: Sequence[Job | TwoWayJob]) -> bytes:
     rows = [
         {
             "name": job.name,
@@ -73,7 +73,7 @@ def _status(jobs: Sequence[Job | TwoWay]) -> bytes:
     return msgspec.json.format(msgspec.json.encode(rows), indent=2) + b"\n"
 
 
-def metrics(jobs: Sequence[Job | TwoWay]) -> Iterator[Metric]:
+def metrics(jobs: Sequence[Job | TwoWayJob]) -> Iterator[Metric]:
     """Yield each metric in :data:`METRICS` for each job."""
     for name, kind, text in METRICS:
         full = f"{name}_total" if kind == "counter" else name

@@ -12,23 +12,23 @@ import msgspec
 from pyconsul_client.errors import ApiError
 from pyconsul_client.http.responses import Response
 
-from .agent_client import ANSWER_S, Agent
+from .agent_client import RESPONSE_TIMEOUT_S, Agent
 from .batches import (
     MAX_OPERATIONS,
     Fence,
-    Mark,
     Operation,
+    UnconditionalWrite,
     conflicts,
     encode,
     indexes,
 )
-from .errors import LeadLostError, ReplyError
-from .model import Entry, Pair
+from .errors import LeadershipLostError, ReplyError
+from .model import Entry, PrefixMapping
 from .plan import Write
 
 _ENTRIES = msgspec.json.Decoder(list[Entry] | None)
 _NAMES = msgspec.json.Decoder(list[str] | None)
-NEVER = "pyconsul-replicate/no-such-key"
+ABSENT_KEY = "pyconsul-replicate/no-such-key"
 """A key that never exists; reading it returns the index of the whole KV store."""
 
 
@@ -79,12 +79,12 @@ class Store:
         """The leader lock that every transaction checks, if election is enabled."""
 
     @property
-    def most(self) -> int:
+    def max_operations(self) -> int:
         """The maximum number of operations in a transaction, excluding the fence."""
         return MAX_OPERATIONS - (self.fence is not None)
 
     async def tree(
-        self, pair: Pair, *, source: bool, consistent: bool = False
+        self, pair: PrefixMapping, *, source: bool, consistent: bool = False
     ) -> Listing:
         """Return all entries of one side of the pair."""
         root = pair.source if source else pair.destination
@@ -117,14 +117,14 @@ class Store:
         """Run a blocking query and return the raw response; ``wait`` is in seconds."""
         params = [*([] if exact else ["recurse"]), *self._mode()]
         params += [f"index={index}", f"wait={wait}s"]
-        return await self._read(prefix, params, wait * 1.1 + ANSWER_S)
+        return await self._read(prefix, params, wait * 1.1 + RESPONSE_TIMEOUT_S)
 
     async def watch_names(self, tree: str, *, index: int, wait: int) -> Response:
         """Run a blocking query for the key names under a tree; return the raw
         response.
         """
         params = ["keys", *self._mode(), f"index={index}", f"wait={wait}s"]
-        return await self._read(tree, params, wait * 1.1 + ANSWER_S)
+        return await self._read(tree, params, wait * 1.1 + RESPONSE_TIMEOUT_S)
 
     async def names(self, tree: str) -> set[str]:
         """Return the key names with a string prefix, using a consistent read."""
@@ -133,7 +133,7 @@ class Store:
 
     async def kv_index(self) -> int:
         """Return the index of the whole KV store, using a consistent read."""
-        return (await self._read(NEVER, ["keys", "consistent"])).index
+        return (await self._read(ABSENT_KEY, ["keys", "consistent"])).index
 
     async def exists(self, key: str) -> bool:
         """Return whether a key exists, using a consistent read."""
@@ -147,7 +147,9 @@ class Store:
         return status_of(found.entries[0]) if found.entries else Status()
 
     async def commit(
-        self, batch: Sequence[Operation | Mark], mark: Mark | None
+        self,
+        batch: Sequence[Operation | UnconditionalWrite],
+        mark: UnconditionalWrite | None,
     ) -> tuple[dict[str, int], dict[int, str]]:
         """Commit a transaction; return the new indexes by key and errors by operation.
 
@@ -161,7 +163,7 @@ class Store:
                 raise ReplyError("/v1/txn: rejected without a reason")
             end = len(batch) + (mark is not None)
             if fence is not None and end in found:
-                raise LeadLostError(f"no longer the leader: {found[end]}")
+                raise LeadershipLostError(f"no longer the leader: {found[end]}")
             return {}, found
         return indexes(response.body), {}
 
@@ -177,7 +179,7 @@ class Store:
             )
         return response.body.strip() == b"true"
 
-    async def keep(self, mark: Mark) -> None:
+    async def put(self, mark: UnconditionalWrite) -> None:
         """Write a key unconditionally, outside a transaction."""
         target = f"{path_of(mark.key)}?flags={mark.flags}"
         response = await self.agent.put(target, b64decode(mark.value))
@@ -207,7 +209,7 @@ class Store:
         return ["stale"] if self._max_stale else []
 
     async def _read(
-        self, key: str, params: list[str], within: float = ANSWER_S
+        self, key: str, params: list[str], within: float = RESPONSE_TIMEOUT_S
     ) -> Response:
         target = f"{path_of(key)}?{'&'.join(params)}" if params else path_of(key)
         response = await self.agent.get(target, within)

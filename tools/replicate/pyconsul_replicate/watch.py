@@ -10,10 +10,10 @@ import msgspec
 from pyconsul_client.errors import ClientError
 from pyconsul_client.http.responses import Response
 
-from .errors import RefusedError
+from .errors import IncompletePassError
 from .job import Job
 from .model import Entry
-from .partition import TARGET, Piece, cut
+from .partition import TARGET, Piece, partition
 from .store import listing, name_list
 
 NAMES_PAUSE_S = 1.0
@@ -117,7 +117,7 @@ class Follower:
             known = self._known[item.piece]
             now: dict[str, int] = {}
             for entry in found.entries:
-                if not job.accept.takes(entry.key):
+                if not job.key_filter.includes(entry.key):
                     continue
                 before = known.get(entry.key)
                 if before is None or before < entry.modify_index:
@@ -137,7 +137,7 @@ class Follower:
             return False
         if self._updates.empty():
             job.counters.caught_up(job.counters.seen_index)
-        if len(self._pieces) == 1 and len(job.known) > GROWN * TARGET:
+        if len(self._pieces) == 1 and len(job.source_keys) > GROWN * TARGET:
             grown = len(self._plan_pieces()) > 1
         if grown:
             job.index = 0
@@ -147,11 +147,11 @@ class Follower:
     async def _full_pass(self) -> None:
         job = self._job
         try:
-            await job.once()
-        except RefusedError as error:
+            await job.sync()
+        except IncompletePassError as error:
             job.counters.last_error = str(error)
-            job.journal.error(str(error))
-        if any(map(self._is_new, job.known)):
+            job.logger.error(str(error))
+        if any(map(self._is_new, job.source_keys)):
             raise _Repartition
         self._assign_keys()
 
@@ -179,7 +179,7 @@ class Follower:
                     piece.prefix, exact=piece.exact, index=index, wait=wait
                 )
                 if response.index != index:
-                    self._job.counters.heard(response.index)
+                    self._job.counters.source_changed(response.index)
                     self._updates.put_nowait(_Update(piece, response))
                 elif loop.time() - started_at < EARLY_S:
                     # An unhealthy server responds immediately; avoid a busy loop.
@@ -206,14 +206,14 @@ class Follower:
             self._updates.put_nowait(error)
 
     def _plan_pieces(self) -> list[Piece]:
-        pair, keys = self._job.pair, sorted(self._job.known)
+        pair, keys = self._job.pair, sorted(self._job.source_keys)
         if pair.only_key:
             return [Piece(pair.source, True)]
         root = pair.source
         if not root or root.endswith("/"):
-            return cut(root, keys, most=self._max_pieces)
+            return partition(root, keys, most=self._max_pieces)
         below = [key for key in keys if key != root]
-        return [Piece(root, True), *cut(f"{root}/", below, most=self._max_pieces)]
+        return [Piece(root, True), *partition(f"{root}/", below, most=self._max_pieces)]
 
     def _repartition(self) -> None:
         self._pieces = self._plan_pieces()
@@ -222,13 +222,13 @@ class Follower:
 
     def _assign_keys(self) -> None:
         self._known = {piece: {} for piece in self._pieces}
-        for key, index in self._job.known.items():
+        for key, index in self._job.source_keys.items():
             piece = self._piece_of(key)
             if piece is not None:
                 self._known[piece][key] = index
 
     def _is_new(self, key: str) -> bool:
-        return self._job.accept.takes(key) and self._piece_of(key) is None
+        return self._job.key_filter.includes(key) and self._piece_of(key) is None
 
     def _piece_of(self, key: str) -> Piece | None:
         # The greatest prefix not above the key is the only one that can cover it.

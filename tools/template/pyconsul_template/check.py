@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 
 from pyconsul_client.system.terminal import printable
-from pyconsul_client.tool.commandline import Call
+from pyconsul_client.tool.commandline import ToolArguments
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.errors import ConfigError, TemplateError
 from pyconsul_template.languages import open_template
@@ -21,7 +21,7 @@ EXIT_RUN = 14
 EXIT_CONFIG = 15
 
 
-def check(call: Call) -> int:
+def check(call: ToolArguments) -> int:
     """Print all configuration and template errors to stderr; return the exit status."""
     try:
         settings = settings_of(call)

@@ -15,10 +15,10 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from pyconsul_client.commandline import end
+from pyconsul_client.commandline import exit_process
 from pyconsul_client.commandline import run as run_command
 from pyconsul_client.system.terminal import printable
-from pyconsul_client.tool.commandline import Call, Tool
+from pyconsul_client.tool.commandline import Tool, ToolArguments
 from pyconsul_client.tool.exits import ToolError
 from pyconsul_template import logs
 from pyconsul_template.data.source import NoData, Source, ViewsLike
@@ -51,14 +51,14 @@ def main() -> None:
     # Objects created at startup are long-lived, and scanning them for cycles costs a
     # tenth of the startup time.
     gc.set_threshold(GC_OBJECTS, 10, 10)
-    if reaps(sys.argv[1:], is_first=os.getpid() == 1):
-        from pyconsul_template.pid1 import give_way
+    if should_reap(sys.argv[1:], is_first=os.getpid() == 1):
+        from pyconsul_template.pid1 import fork_under_init
 
-        give_way()
-    end(run(sys.argv[1:]))
+        fork_under_init()
+    exit_process(run(sys.argv[1:]))
 
 
-def reaps(argv: Sequence[str], *, is_first: bool) -> bool:
+def should_reap(argv: Sequence[str], *, is_first: bool) -> bool:
     """Return whether to run an init process: ``-reap`` if given, else ``is_first``.
 
     ``is_first`` means that this process is PID 1. The flag is read before normal flag
@@ -76,7 +76,7 @@ def run(argv: Sequence[str]) -> int:
     return run_command(TEMPLATE, "pyconsul-template", argv)
 
 
-def _run(call: Call) -> int:
+def _run(call: ToolArguments) -> int:
     if call.verb == "status":
         return _status(call)
     if call.verb == "check":
@@ -86,7 +86,7 @@ def _run(call: Call) -> int:
     return _render(call)
 
 
-def _render(call: Call) -> int:
+def _render(call: ToolArguments) -> int:
     def load() -> Settings:
         settings = settings_of(call)
         # Report an invalid template before anything is stopped or started.
@@ -105,9 +105,9 @@ def _render(call: Call) -> int:
         log.warning("%s", text)
     given: ViewsLike | None = None
     if settings.data is not None:
-        from pyconsul_template.data.from_file import data_of
+        from pyconsul_template.data.from_file import load_data_file
 
-        given = data_of(settings.data)
+        given = load_data_file(settings.data)
     from pyconsul_template.service import Service
 
     def work() -> int:
@@ -116,7 +116,7 @@ def _render(call: Call) -> int:
     return _with_pid_file(settings, work)
 
 
-def _status(call: Call) -> int:
+def _status(call: ToolArguments) -> int:
     import msgspec
 
     from pyconsul_client.tool.status import as_json, ask
@@ -163,7 +163,7 @@ def _with_pid_file(settings: Settings, work: Callable[[], int]) -> int:
 
 
 class _Template(Tool):
-    def tell(self, call: Call, text: str) -> None:
+    def tell(self, call: ToolArguments, text: str) -> None:
         """Print a fatal error to stderr, because logging might not be set up yet."""
         print(f"pyconsul-template: {printable(text)}", file=sys.stderr)
 

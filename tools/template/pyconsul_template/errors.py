@@ -46,7 +46,7 @@ class OutputError(Exception):
     """A file cannot be written; the message includes the path and the reason."""
 
 
-class RefusedError(OutputError):
+class RejectedOutputError(OutputError):
     """An output check rejected the new content, so the existing file stays."""
 
     def __init__(self, text: str, *, is_blank: bool) -> None:
@@ -54,7 +54,7 @@ class RefusedError(OutputError):
         super().__init__(text)
         self.is_blank = is_blank
 
-    def ends(self, on_empty: str, *, once: bool) -> bool:
+    def is_fatal(self, on_empty: str, *, once: bool) -> bool:
         """Return whether the rejection aborts the run."""
         return on_empty == "fail" if self.is_blank else once
 

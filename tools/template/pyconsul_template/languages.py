@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from pyconsul_client.system.text_file import decoded
-from pyconsul_template.data.result import OneTemplate, TemplateLike
+from pyconsul_template.data.result import SingleTemplate, TemplateLike
 from pyconsul_template.data.source import Source
 from pyconsul_template.errors import TemplateError
 from pyconsul_template.jinja.template import Template
@@ -32,14 +32,14 @@ def is_go(source: TemplateSource) -> bool:
 
 def open_template(source: TemplateSource, data: Source) -> TemplateLike:
     """Compile a template in its language; raises ``TemplateError``."""
-    if source.is_many:
-        from pyconsul_template.jinja.for_each import EachTemplate
+    if source.is_for_each:
+        from pyconsul_template.jinja.for_each import ForEachTemplate
 
-        return EachTemplate(source, data, open_one(source, data))
-    return open_one(source, data)
+        return ForEachTemplate(source, data, open_single(source, data))
+    return open_single(source, data)
 
 
-def open_one(source: TemplateSource, data: Source) -> OneTemplate:
+def open_single(source: TemplateSource, data: Source) -> SingleTemplate:
     """Compile a single-output template; raise ``TemplateError`` with a syntax hint."""
     if is_go(source):
         from pyconsul_template.ctmpl.template import GoTemplate

@@ -16,7 +16,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 """Source: prctl(2)."""
 
 
-def give_way() -> None:
+def fork_under_init() -> None:
     """Fork and return in the child; the parent becomes the init process.
 
     The parent reaps orphans until the child exits. It then exits with the child's

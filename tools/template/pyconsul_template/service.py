@@ -22,14 +22,14 @@ from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_client.tool.exits import ToolError
 from pyconsul_client.tool.notify import for_this_process
 from pyconsul_client.tool.signals import forwarded
-from pyconsul_client.tool.status_http import Answer, serving
+from pyconsul_client.tool.status_http import StatusResponse, serving
 from pyconsul_client.view import Views
 from pyconsul_template.actions.child import Child
 from pyconsul_template.actions.commands import consul_environment
-from pyconsul_template.actions.rolling import Rolling
-from pyconsul_template.data.connection import Brain, same_for
+from pyconsul_template.actions.rolling import RollingReloader
+from pyconsul_template.data.connection import Connection, connection_key
 from pyconsul_template.data.dedup import DedupViews
-from pyconsul_template.data.http_json import Fetches
+from pyconsul_template.data.http_json import UrlViews
 from pyconsul_template.data.source import ViewsLike
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import ConfigError, RunError, TemplateError
@@ -37,7 +37,7 @@ from pyconsul_template.logs import set_up
 from pyconsul_template.output.dry_run import print_to_stdout
 from pyconsul_template.settings.files import config_files
 from pyconsul_template.settings.plans import NONE, Settings
-from pyconsul_template.status.page import Texts, answer
+from pyconsul_template.status.page import RenderedOutput, respond
 from pyconsul_template.status.report import (
     Status,
     WatchStatus,
@@ -46,7 +46,7 @@ from pyconsul_template.status.report import (
     summary,
     watches_of,
 )
-from pyconsul_template.status.statsd import tell
+from pyconsul_template.status.statsd import report_metrics
 
 log = logging.getLogger("pyconsul_template")
 
@@ -76,9 +76,9 @@ class Service:
         self._settings = settings
         self._load = load
         self._children: list[Child] = []
-        self._rolling = Rolling(lambda: self._settings.consul)
+        self._rolling = RollingReloader(lambda: self._settings.consul)
         self._runner: Runner | None = None
-        self._connection: Brain | None = None
+        self._connection: Connection | None = None
         self._shared_views: DedupViews | None = None
         self._is_leader: bool | None = None
         self._terminated: int | None = None
@@ -99,11 +99,11 @@ class Service:
                 self._settings.status_addr, self._page, failure=EXIT_CONFIG
             ):
                 notifying = asyncio.create_task(
-                    self._systemd.keep_telling(lambda: summary(self.status()))
+                    self._systemd.send_heartbeats(lambda: summary(self.status()))
                 )
                 self._watch_config()
                 watching = asyncio.create_task(
-                    self._config_files.tell(
+                    self._config_files.watch(
                         lambda _: self._reload_requested.set(), QUIET_S
                     )
                 )
@@ -152,19 +152,19 @@ class Service:
     def _watch_config(self) -> None:
         settings = self._settings
         paths = settings.config_paths if settings.watch_config else ()
-        self._config_files.keep(Path(path) for path in paths)
+        self._config_files.set_paths(Path(path) for path in paths)
 
-    def _page(self, path: str, host: str) -> Answer:
-        return answer(path, host, self.status, self._texts)
+    def _page(self, path: str, host: str) -> StatusResponse:
+        return respond(path, host, self.status, self._texts)
 
-    def _texts(self) -> Texts:
+    def _texts(self) -> RenderedOutput:
         """Return the rendered output and its visibility setting, for ``/render``."""
         runner = self._runner
         if runner is None:
-            return Texts(self._settings.shows_renders)
-        return Texts(
-            runner.settings.shows_renders,
-            [plan.shape.encoding for plan in runner.settings.templates],
+            return RenderedOutput(self._settings.render_visibility)
+        return RenderedOutput(
+            runner.settings.render_visibility,
+            [plan.output_rules.encoding for plan in runner.settings.templates],
             [state.texts for state in runner.states],
         )
 
@@ -238,7 +238,7 @@ class Service:
                     status = child.done.result()
                     if self._terminated is not None:
                         await self._wait_for_other_children()
-                        if child.ended_by == signal.SIGTERM:
+                        if child.exit_signal == signal.SIGTERM:
                             status = self._terminated
                     return await self._stop_children(status)
             if self._stop.done():
@@ -317,7 +317,7 @@ class Service:
         assert self._runner is not None
         variables, given = self._runner.delivery.variables, action
         for child in self._children:
-            action = child.take(variables.of(child.plan.name), given)
+            action = child.set_variables(variables.for_child(child.plan.name), given)
             if not child.is_started:
                 child.start()
                 self._rolling.started(child)
@@ -344,9 +344,9 @@ class Service:
 
         is_first = True
         runner = Runner(settings, print_to_stdout, fetched, self._after_pass)
-        runner.on_folder = self._reload_requested.set
+        runner.on_directory_change = self._reload_requested.set
         if self._runner is not None:
-            runner.follow(self._runner)
+            runner.take_over(self._runner)
         runner.delivery.writer.shows_diff = sys.stdout.isatty()
         self._runner = runner
         work = asyncio.create_task(self._supervised(runner, conn.client, conn.views))
@@ -362,15 +362,15 @@ class Service:
             work.cancel()
             await asyncio.gather(work, return_exceptions=True)
 
-    async def _connection_for(self, settings: Settings) -> Brain:
+    async def _connection_for(self, settings: Settings) -> Connection:
         """Return the current connection, or a new one if its settings changed."""
         conn = self._connection
-        if conn is not None and conn.same_for != same_for(settings):
+        if conn is not None and conn.key != connection_key(settings):
             await conn.aclose()
             conn = None
         if conn is None:
-            conn = self._connection = Brain(settings, self._changed, self._failed)
-            await conn.opened()
+            conn = self._connection = Connection(settings, self._changed, self._failed)
+            await conn.wait_open()
         return conn
 
     def _failed(self, query: Query, error: Exception) -> None:
@@ -387,7 +387,7 @@ class Service:
         settings = self._settings
         async with (
             self._shared(runner, client, views) as consul,
-            Fetches(consul, runner.changed, runner.failed) as source,
+            UrlViews(consul, runner.changed, runner.failed) as source,
         ):
             runner.prepare(source)
             if settings.explain:
@@ -400,7 +400,9 @@ class Service:
             if not settings.once:
                 side.append(asyncio.create_task(runner.watch_files()))
             if settings.telemetry is not None and settings.telemetry.statsd_address:
-                side.append(asyncio.create_task(tell(settings.telemetry, self.status)))
+                side.append(
+                    asyncio.create_task(report_metrics(settings.telemetry, self.status))
+                )
             try:
                 await runner.run()
             finally:

@@ -27,7 +27,7 @@ from pyconsul_client.watches.payload import shape
 from pyconsul_client.watches.spec import Spec, make_spec
 
 from .flags import FLAGS, PARAMETERS, STATES, TYPES, check, output_of
-from .messages import fail, say
+from .messages import fail, print_stderr
 from .output import render
 
 TYPE_CHECKING = False
@@ -75,7 +75,9 @@ def _run(flags: Flags) -> int:
         return status
     if type == "event" and flags.text("datacenter"):
         # Consul's agents also return only local events, whatever ``dc`` is requested.
-        say("Events come from the agent's datacenter: select an agent with -http-addr")
+        print_stderr(
+            "Events come from the agent's datacenter: select an agent with -http-addr"
+        )
     return _run_single(flags, spec, params)
 
 
@@ -150,12 +152,12 @@ def _plan(flags: Flags, spec: Spec, params: dict[str, Any], token: str) -> Watch
     from pyconsul_client.process import shell_argv
     from pyconsul_client.watches.plans import HttpHandler, WatchPlan
 
-    from .command import falls_apart
+    from .command import joining_splits_arguments
 
     argv, http = tuple(flags.operands), None
     joined = flags.switch("shell")
     if joined and "shell" not in flags.given:
-        joined = not falls_apart(argv)
+        joined = not joining_splits_arguments(argv)
     if argv and joined:
         argv = tuple(shell_argv(" ".join(argv)))
     if url := flags.text("http-handler"):
@@ -222,9 +224,11 @@ def _fetch_once(
             failures += 1
             # Consul's schedule for watches that error.
             delay = min(5.0 * failures**2, 180.0)
-            from .runner import errored
+            from .runner import format_watch_error
 
-            print(errored(f"type={spec.type}", error, delay), file=sys.stderr)
+            print(
+                format_watch_error(f"type={spec.type}", error, delay), file=sys.stderr
+            )
             sleep(delay)
 
 

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Sequence
 
 
-def falls_apart(words: Sequence[str]) -> bool:
+def joining_splits_arguments(words: Sequence[str]) -> bool:
     """Return whether joining the arguments for a shell would change their boundaries.
 
     A quote that a later argument closes shows that the line was written to be joined. A

@@ -36,7 +36,7 @@ from pyconsul_client.options import from_flags
 from pyconsul_client.system.terminal import hint, write
 
 from .exec_job import Agent, Job, Session, make_job
-from .exec_results import Answer, Results
+from .exec_results import NodeResponse, Results
 from .messages import fail
 
 TYPE_CHECKING = False
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from pyconsul_client.formats.goregex import Regex
     from pyconsul_client.options import Options
 
-    _Update = Answer | ClientError | frozenset[str]
+    _Update = NodeResponse | ClientError | frozenset[str]
 
 USAGE = """\
 Usage: pyconsul exec [options] [-|command...]
@@ -230,7 +230,7 @@ class _Execution:
         updates: queue.SimpleQueue[_Update] = queue.SimpleQueue()
         threads = [
             threading.Thread(target=session.follow, args=(updates, self._wait)),
-            threading.Thread(target=session.renew_until_gone, args=(updates,)),
+            threading.Thread(target=session.renew_until_cleanup, args=(updates,)),
         ]
         if not foreign:
             threads.append(
@@ -248,7 +248,7 @@ class _Execution:
                 one = updates.get(timeout=left)
             except queue.Empty:
                 # If the agent itself is unresponsive, the nodes might still be working.
-                silent = time.monotonic() - session.heard_at
+                silent = time.monotonic() - session.last_response_at
                 if 1.5 * wait_s + 0.5 < silent < SILENCE_S:
                     last_response = time.monotonic()
                     continue
@@ -259,7 +259,7 @@ class _Execution:
                 expected = one
                 continue
             last_response = time.monotonic()
-            results.note(one)
+            results.record(one)
             self._show(one)
         done, acked = len(results.exited), len(results.acked)
         _print(f"{done} / {acked} node(s) completed / acknowledged")
@@ -288,7 +288,7 @@ class _Execution:
             "configuration sets disable_remote_exec = false."
         )
 
-    def _show(self, one: Answer) -> None:
+    def _show(self, one: NodeResponse) -> None:
         match one.kind:
             case "ack":
                 self._info(f"==> {one.node}: acknowledged")

@@ -15,7 +15,7 @@ from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.limits import Limit
 from pyconsul_client.oneshot import request
 
-from .exec_results import Answer, by_node
+from .exec_results import NodeResponse, by_node
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Agent:
 
     def whoami(self) -> tuple[str, str]:
         """Return the agent's datacenter and node name."""
-        config = self._object(self.ask("GET", "/v1/agent/self", local=True)).get(
+        config = self._object(self.request("GET", "/v1/agent/self", local=True)).get(
             "Config"
         )
         fields = self._object(config)
@@ -85,7 +85,7 @@ class Agent:
 
         Empty when the cluster has ACLs: the token may hide some of them.
         """
-        members = self._list(self.ask("GET", "/v1/agent/members", local=True))
+        members = self._list(self.request("GET", "/v1/agent/members", local=True))
         objects = [self._object(one) for one in members]
         if any(self._has_acls(one) for one in objects):
             return []
@@ -98,7 +98,7 @@ class Agent:
     def instances(self) -> list[tuple[str, str, list[str]]]:
         """Return node, ID and tags of every service instance in the catalog."""
         found: list[tuple[str, str, list[str]]] = []
-        for one in self._list(self.ask("GET", "/v1/internal/ui/nodes")):
+        for one in self._list(self.request("GET", "/v1/internal/ui/nodes")):
             node = self._object(one)
             for each in self._list(node.get("Services") or []):
                 service = self._object(each)
@@ -111,14 +111,14 @@ class Agent:
         failing = "Failed to find Consul server in remote datacenter"
         path = "/v1/health/service/consul"
         try:
-            servers = self._list(self.ask("GET", path, {"passing": "1"}))
+            servers = self._list(self.request("GET", path, {"passing": "1"}))
         except ClientError as error:
             raise ClientError(f"{failing}: {error}") from error
         if not servers:
             raise ClientError(failing)
         return str(self._object(self._object(servers[0]).get("Node")).get("Node", ""))
 
-    def ask(
+    def request(
         self,
         method: str,
         path: str,
@@ -188,11 +188,11 @@ class Session:
         self._prefix = prefix
         self._cleaned_up = threading.Event()
         self.id = ""
-        self.heard_at = time.monotonic()
+        self.last_response_at = time.monotonic()
         """The monotonic time of the agent's last response to a key listing."""
 
     @property
-    def below(self) -> str:
+    def key_prefix(self) -> str:
         """The KV prefix of all keys of the job."""
         return f"{self._prefix}/{self.id}/".removeprefix("/")
 
@@ -205,14 +205,14 @@ class Session:
             # The remote node's health says nothing about this client.
             definition |= {"Node": node, "NodeChecks": []}
         body = json.dumps(definition).encode()
-        created = self._agent.ask("PUT", "/v1/session/create", None, body)
+        created = self._agent.request("PUT", "/v1/session/create", None, body)
         self.id = str(created["ID"])
 
     def upload(self, job: bytes) -> None:
         """Write the job's key and acquire it with the session."""
-        key = f"{self.below}job"
+        key = f"{self.key_prefix}job"
         path = f"/v1/kv/{key}"
-        if self._agent.ask("PUT", path, {"acquire": self.id}, job) is not True:
+        if self._agent.request("PUT", path, {"acquire": self.id}, job) is not True:
             raise ClientError(f"failed to acquire key {key}")
 
     def fire(self, filters: Mapping[str, str]) -> str:
@@ -220,14 +220,14 @@ class Session:
         ID.
         """
         payload = json.dumps({"Prefix": self._prefix, "Session": self.id}).encode()
-        fired = self._agent.ask("PUT", f"/v1/event/fire/{EVENT}", filters, payload)
+        fired = self._agent.request("PUT", f"/v1/event/fire/{EVENT}", filters, payload)
         return str(fired.get("ID", ""))
 
     def follow(
-        self, updates: queue.SimpleQueue[Answer | ClientError], wait: float
+        self, updates: queue.SimpleQueue[NodeResponse | ClientError], wait: float
     ) -> None:
         """Put each new response key on the queue, until the session is cleaned up."""
-        seen = {f"{self.below}job"}
+        seen = {f"{self.key_prefix}job"}
         index = failures = 0
         while not self._cleaned_up.is_set():
             try:
@@ -249,7 +249,7 @@ class Session:
         index: int,
         seen: set[str],
         wait: float,
-        updates: queue.SimpleQueue[Answer | ClientError],
+        updates: queue.SimpleQueue[NodeResponse | ClientError],
     ) -> int:
         """Queue the keys that are new since ``index``; return the next index to wait
         on.
@@ -257,9 +257,11 @@ class Session:
         params = {"keys": "", "wait": f"{max(wait, 0.1):.3f}s"}
         if index:
             params["index"] = str(index)
-        found = self._agent.raw("GET", f"/v1/kv/{self.below}", params, missing=True)
+        found = self._agent.raw(
+            "GET", f"/v1/kv/{self.key_prefix}", params, missing=True
+        )
         assert found is not None
-        self.heard_at = time.monotonic()
+        self.last_response_at = time.monotonic()
         keys: list[str] = json.loads(found[0]) or []
         for key in by_node([key for key in keys if key not in seen]):
             self._report(key, updates)
@@ -268,20 +270,20 @@ class Session:
         return found[1] if found[1] >= index else 0
 
     def _report(
-        self, key: str, updates: queue.SimpleQueue[Answer | ClientError]
+        self, key: str, updates: queue.SimpleQueue[NodeResponse | ClientError]
     ) -> None:
-        node, _, kind = key.removeprefix(self.below).partition("/")
+        node, _, kind = key.removeprefix(self.key_prefix).partition("/")
         data = b""
         if kind != "ack":
             found = self._agent.raw("GET", f"/v1/kv/{key}", {"raw": ""}, missing=True)
             assert found is not None
             data = found[0]
-        response = Answer.parse(node, kind, data)
+        response = NodeResponse.parse(node, kind, data)
         if response is not None:
             updates.put(response)
 
-    def renew_until_gone(
-        self, updates: queue.SimpleQueue[Answer | ClientError]
+    def renew_until_cleanup(
+        self, updates: queue.SimpleQueue[NodeResponse | ClientError]
     ) -> None:
         """Renew the session until cleanup; queue an error if renewal fails for a full
         TTL.
@@ -289,7 +291,7 @@ class Session:
         failures = 0
         while not self._cleaned_up.wait(RENEW_S):
             try:
-                self._agent.ask("PUT", f"/v1/session/renew/{self.id}")
+                self._agent.request("PUT", f"/v1/session/renew/{self.id}")
                 failures = 0
             except ClientError as error:
                 failures += 1
@@ -306,6 +308,6 @@ class Session:
         if not self.id:
             return
         try:
-            self._agent.ask("PUT", f"/v1/session/destroy/{self.id}")
+            self._agent.request("PUT", f"/v1/session/destroy/{self.id}")
         finally:
-            self._agent.ask("DELETE", f"/v1/kv/{self.below}", {"recurse": ""})
+            self._agent.request("DELETE", f"/v1/kv/{self.key_prefix}", {"recurse": ""})

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 _ORDER = {"ack": 0, "exit": 2}
 
 
-class Answer:
+class NodeResponse:
     """One response key that a node wrote; ``kind`` is ``ack``, ``out`` or ``exit``."""
 
     __slots__ = ("code", "data", "kind", "node")
@@ -22,7 +22,7 @@ class Answer:
         self.code = code
 
     @classmethod
-    def parse(cls, node: str, name: str, data: bytes) -> Answer | None:
+    def parse(cls, node: str, name: str, data: bytes) -> NodeResponse | None:
         """Parse the key ``<node>/<name>``; return ``None`` for an unrelated key."""
         if not node:
             return None
@@ -60,7 +60,7 @@ class Results:
         self.exited: set[str] = set()
         self._bad = False
 
-    def note(self, response: Answer) -> None:
+    def record(self, response: NodeResponse) -> None:
         """Record a node's response."""
         if response.kind == "ack":
             self.acked.add(response.node)

@@ -7,8 +7,8 @@ import sys
 
 import anyio
 
-from pyconsul_client.watches.change_filter import Call
-from pyconsul_client.watches.handlers import Done
+from pyconsul_client.watches.change_filter import Invocation
+from pyconsul_client.watches.handlers import HandlerResult
 from pyconsul_client.watches.payload import dumps
 from pyconsul_client.watches.plans import WatchPlan
 
@@ -16,7 +16,7 @@ CHUNK_BYTES = 512
 """Bytes that a writable pipe accepts without blocking on every system (PIPE_BUF)."""
 
 
-class Lines:
+class LineWriter:
     """Writes whole lines from any number of watches to one file descriptor.
 
     A slow reader blocks the writers but not the event loop, so signals are still
@@ -51,15 +51,15 @@ class Lines:
 class LineHandler:
     """Prints a line of JSON: type, parameters, index and result."""
 
-    def __init__(self, plan: WatchPlan, lines: Lines) -> None:
+    def __init__(self, plan: WatchPlan, lines: LineWriter) -> None:
         self._start = f'{{"type":{dumps(plan.type)},"params":{dumps(plan.given)}'
         self._lines = lines
 
-    async def call(self, call: Call) -> Done:
+    async def call(self, call: Invocation) -> HandlerResult:
         """Print one line; raises OSError when that fails."""
         line = f'{self._start},"index":{call.index},"result":{call.text}}}'
         await self._lines.write(line)
-        return Done()
+        return HandlerResult()
 
     def send_signal(self, number: int) -> None:
         """Do nothing, because this handler has no child process."""
@@ -68,7 +68,7 @@ class LineHandler:
         """Do nothing, because this handler holds no resources."""
 
 
-def standard_output() -> Lines:
+def standard_output() -> LineWriter:
     """Return a line writer for standard output."""
     sys.stdout.flush()
-    return Lines(sys.stdout.fileno())
+    return LineWriter(sys.stdout.fileno())

@@ -73,13 +73,15 @@ class Settings:
 
     def __init__(self, flags: Flags, options: Options) -> None:
         from pyconsul_client.process import shell_argv
-        from pyconsul_client.tool.signals import lasting
+        from pyconsul_client.tool.signals import with_shell_traps
 
         prefix, *words = flags.operands
         self.options = options
         self.prefix = prefix.removeprefix("/").rstrip("/")
         command = " ".join(words)
-        self.argv = lasting(shell_argv(command)) if flags.switch("shell") else words
+        self.argv = (
+            with_shell_traps(shell_argv(command)) if flags.switch("shell") else words
+        )
         self.name = (
             flags.text("name") or f"Consul lock for '{command}' at '{self.prefix}'"
         )

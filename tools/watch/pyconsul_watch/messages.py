@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 
-def say(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Print a message to standard error, after flushing standard output."""
     sys.stdout.flush()
     print(text, file=sys.stderr, flush=True)
@@ -13,5 +13,5 @@ def say(text: str) -> None:
 
 def fail(text: str) -> int:
     """Print an error to standard error and return exit status 1."""
-    say(text)
+    print_stderr(text)
     return 1

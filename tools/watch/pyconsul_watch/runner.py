@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from anyio.abc import TaskGroup
 
     from pyconsul_client.options import Options
-    from pyconsul_client.watches.handlers import Done, Handler
+    from pyconsul_client.watches.handlers import Handler, HandlerResult
     from pyconsul_client.watches.plans import WatchPlan
 
 Say = Callable[[str], None]
@@ -51,7 +51,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """The state file that records handled events."""
 
 
-def errored(name: str, error: ClientError, delay: float) -> str:
+def format_watch_error(name: str, error: ClientError, delay: float) -> str:
     """Return the line that Consul writes when a watch cannot read."""
     now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3]
     return (
@@ -74,13 +74,13 @@ class _StderrReporter:
             self._name = " ".join([self._name, *words])
         self._label = f"{self._name}: " if named else ""
 
-    def handled(self, done: Done) -> None:
+    def handled(self, done: HandlerResult) -> None:
         if done.reason:
             verb = "executing" if done.started else "starting"
             self.wrong(f"Error {verb} handler: {done.reason}")
 
     def failed(self, error: ClientError, delay: float) -> None:
-        self._say(errored(self._name, error, delay))
+        self._say(format_watch_error(self._name, error, delay))
 
     def wrong(self, text: str) -> None:
         self._say(f"{self._label}{text}")

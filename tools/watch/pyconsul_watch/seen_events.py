@@ -42,7 +42,7 @@ class Slot:
         """Record more event IDs; raise OSError if the file cannot be written."""
         known = dict.fromkeys([*(self.ids or ()), *ids])
         self.ids = list(known)[-IDS_MAX:]
-        self._file.keep(self.name, self.ids)
+        self._file.save(self.name, self.ids)
 
     def release(self) -> None:
         """Release the slot so that another watch with the same parameters can use
@@ -87,7 +87,7 @@ class SeenFile:
         if self._claimed.get(slot.name) is slot:
             del self._claimed[slot.name]
 
-    def keep(self, name: str, ids: list[str]) -> None:
+    def save(self, name: str, ids: list[str]) -> None:
         """Store one watch's event IDs and rewrite the file; raises OSError."""
         self._state.events[name] = ids
         descriptor = -1

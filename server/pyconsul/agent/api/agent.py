@@ -23,7 +23,7 @@ from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.agent.local.from_files import (
     naming_check,
     naming_service,
-    refuse_definitions,
+    validate_definitions,
     with_token,
 )
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
@@ -151,7 +151,7 @@ class Agent(Registrations):
         previous configuration stays in effect.
         """
         before = self.config
-        refuse_definitions(config)
+        validate_definitions(config)
         self.sync.pause()
         try:
             self.config = config
@@ -167,7 +167,7 @@ class Agent(Registrations):
                 {**config.node_meta, "consul-network-segment": config.segment}
             )
             self.local.options.discard_check_output = config.discard_check_output
-            self.tokens.take(config.acl_tokens)
+            self.tokens.apply_config(config.acl_tokens)
         finally:
             self.sync.resume()
 

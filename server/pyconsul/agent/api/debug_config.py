@@ -12,7 +12,7 @@ from typing import Any, cast
 import msgspec
 
 from pyconsul import CONSUL_VERSION
-from pyconsul.agent.secrets import HIDDEN, hidden, hide_words
+from pyconsul.agent.secrets import HIDDEN, hidden, redact_join_entry
 from pyconsul.config.model import AgentConfig, Gossip
 from pyconsul.types.durations import format_duration
 from pyconsul_client.formats.host_port import join_host_port
@@ -146,10 +146,10 @@ def _cluster(config: AgentConfig) -> dict[str, Any]:
         "RejoinAfterLeave": config.rejoin_after_leave,
         "RetryJoinIntervalLAN": _time(config.retry_interval),
         "RetryJoinIntervalWAN": _time(config.retry_interval_wan),
-        "RetryJoinLAN": [hide_words(text) for text in config.retry_join],
+        "RetryJoinLAN": [redact_join_entry(text) for text in config.retry_join],
         "RetryJoinMaxAttemptsLAN": config.retry_max,
         "RetryJoinMaxAttemptsWAN": config.retry_max_wan,
-        "RetryJoinWAN": [hide_words(text) for text in config.retry_join_wan],
+        "RetryJoinWAN": [redact_join_entry(text) for text in config.retry_join_wan],
         "SessionTTLMin": _time(config.session_ttl_min),
         "SkipLeaveOnInt": config.skip_leave_on_interrupt,
         "StartJoinAddrsLAN": list(config.start_join),

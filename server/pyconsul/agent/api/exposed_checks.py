@@ -50,7 +50,7 @@ class ExposedChecks:
         synchronise: Callable[[], None],
     ) -> None:
         """Allocate ports from ``first`` to ``last``, inclusive."""
-        self.places: dict[str, tuple[str, int]] = {}
+        self.addresses: dict[str, tuple[str, int]] = {}
         """The proxy host and port of each exposed check, by check ID."""
         self._local = local
         self._definitions = definitions
@@ -82,7 +82,7 @@ class ExposedChecks:
                     continue
                 used.add(port)
                 now[path] = port
-                self.places[check.check_id] = host or own_host, port
+                self.addresses[check.check_id] = host or own_host, port
                 self._set_exposed_port(check.check_id, port)
         self._ports[service_id] = now
         return tuple(Exposed(port, *path) for path, port in now.items())
@@ -95,7 +95,7 @@ class ExposedChecks:
 
     def forget(self, check_id: str) -> None:
         """Stop routing a check through the proxy, because it was changed or removed."""
-        if self.places.pop(check_id, None) is not None:
+        if self.addresses.pop(check_id, None) is not None:
             self._set_exposed_port(check_id, 0)
 
     def _set_exposed_port(self, check_id: str, port: int) -> None:

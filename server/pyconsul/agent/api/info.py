@@ -42,7 +42,7 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 class Process:
     """The process-level components and operations that the agent API needs."""
 
-    side: AgentDelegate
+    delegate: AgentDelegate
     reload: Callable[[], None]
     leave: Callable[[], Coroutine[Any, Any, object]]
     pools: Pools
@@ -57,12 +57,12 @@ class FullAgent(Agent):
         self._process = process
         self.more_stats: dict[str, Callable[[], dict[str, str]]] = {}
         """Providers of additional ``info`` sections; empty sections are omitted."""
-        self.for_envoys: dict[str, Any] = {}
+        self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
         self.leaves = LeafCertCache(caller)
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
         self.authorization = Authorization(config, caller)
-        process.side.use_known(self.tokens.known)
+        process.delegate.set_local_tokens(self.tokens.known)
         self.tokens.on_change.append(self._set_replication_token)
         self._set_replication_token()
         self.telemetry = Telemetry(
@@ -75,15 +75,15 @@ class FullAgent(Agent):
             self.telemetry.collectors.append(host)
 
     def _set_replication_token(self) -> None:
-        self._process.side.copy_with(self.tokens.replication)
+        self._process.delegate.set_replication_token(self.tokens.replication)
 
     # -- status
 
-    def rights(self, token: str) -> Authorizer | asyncio.Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | asyncio.Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         if not self.config.acl_enabled:
             return ALLOW_ALL
-        return self._process.side.rights(token)
+        return self._process.delegate.get_authorizer(token)
 
     def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
         """Return the LAN or WAN members; on a client agent, the WAN list is empty."""
@@ -119,7 +119,7 @@ class FullAgent(Agent):
             "Member": _member_view(lan.local_member()),
             "Stats": self.stats(),
             "Meta": dict(self.local.options.meta),
-            **self.for_envoys,
+            **self.xds_info,
         }
 
     def stats(self) -> dict[str, dict[str, str]]:
@@ -137,7 +137,7 @@ class FullAgent(Agent):
                 "server": _text(config.server),
             },
         }
-        for name, values in self._process.side.stats().items():
+        for name, values in self._process.delegate.stats().items():
             groups.setdefault(name, {}).update(values)
         groups["runtime"] = {
             "arch": _ARCHITECTURES.get(machine := platform.machine(), machine),
@@ -171,7 +171,7 @@ class FullAgent(Agent):
         """Return a local service with its central configuration merged in."""
         if not self.config.central_service_config:
             return service
-        return self.proxy_settings.configured(service, self.reads_as(service))
+        return self.proxy_settings.configured(service, self.service_read_token(service))
 
     def configured_now(self, service: NodeService) -> NodeService:
         """Return a local service merged with the central configuration cached so
@@ -179,9 +179,9 @@ class FullAgent(Agent):
         """
         if not self.config.central_service_config:
             return service
-        return self.proxy_settings.now(service, self.reads_as(service))
+        return self.proxy_settings.now(service, self.service_read_token(service))
 
-    def reads_as(self, service: NodeService) -> str:
+    def service_read_token(self, service: NodeService) -> str:
         """Return the ACL token that is used to read a service's central
         configuration.
         """
@@ -276,7 +276,7 @@ class FullAgent(Agent):
 
     def force_leave(self, node: str, prune: bool, wan: bool, token: str) -> Done:
         """Force a failed member into the left state."""
-        own, others = self._process.pools, self._process.side.area_pools()
+        own, others = self._process.pools, self._process.delegate.area_pools()
         here = own.all() if not wan else [own.wan] if own.wan else []
         pools = [*here, *others]
         found = [pool for pool in pools if pool.member(node) is not None]

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from pyconsul.agent.api.exposed_checks import ExposedChecks
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
-from pyconsul.agent.checks.runner import Gate, Runner
+from pyconsul.agent.checks.runner import ProbeLimiter, Runner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
 from pyconsul.agent.local.persist import Persistence, StoredState
@@ -37,11 +37,11 @@ from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.config.definitions import (
     CheckDefinition,
     ServiceDefinition,
-    dns_problem,
+    dns_name_error,
 )
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.futures import fail, succeed
-from pyconsul.net.tls import MadeCertificate
+from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
     ConsulError,
@@ -111,7 +111,7 @@ class Registrations:
             ports.expose_max_port,
             self.sync.trigger,
         )
-        self.check_gate = Gate()
+        self.check_gate = ProbeLimiter()
         self._factory = RunnerFactory(
             self.local,
             caller,
@@ -119,19 +119,19 @@ class Registrations:
             self.check_gate,
             config.check_output_max_size,
             check_tls(config),
-            self.exposed_checks.places,
+            self.exposed_checks.addresses,
         )
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def renew_tls(self, made: MadeCertificate | None) -> None:
+    def renew_tls(self, made: IssuedCertificate | None) -> None:
         """Make checks use the agent's current TLS certificate and CA files."""
-        self._factory.tls.take(check_tls(self.config, made))
+        self._factory.tls.update(check_tls(self.config, made))
 
     def _apply_tokens(self) -> None:
         options = self.local.options
         options.default_token = self.tokens.default
         options.agent_token = self.tokens.agent
-        self.sync.leads()
+        self.sync.request_full_sync()
 
     # -- lifecycle
 
@@ -263,7 +263,7 @@ class Registrations:
             _warn_of_dns(service)
         planned = service_checks(definition, service, self.config.node_name)
         if not self.local.add_service(service, token) and stored:
-            self.sync.doubt()
+            self.sync.schedule_full_sync()
         if stored:
             self._store.save_service(service, token)
         named = {plan.check.check_id for plan in planned}
@@ -501,11 +501,11 @@ def subscribe(
 
 
 def _warn_of_dns(service: NodeService) -> None:
-    if problem := dns_problem(service.service):
+    if problem := dns_name_error(service.service):
         text = "Service name will not be discoverable via DNS %s: service=%s"
         log.warning(text, problem, service.service)
     for tag in service.tags or ():
-        if problem := dns_problem(tag):
+        if problem := dns_name_error(tag):
             text = "Service tag will not be discoverable via DNS %s: tag=%s"
             log.debug(text, problem, tag)
 

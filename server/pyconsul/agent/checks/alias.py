@@ -22,7 +22,7 @@ FREE_RETRIES = 3
 """The number of failures before a remote alias starts exponential backoff."""
 
 
-def judge(
+def alias_status(
     checks: Iterable[HealthCheck], service_id: str, own_id: str
 ) -> tuple[str, str]:
     """Return an alias's status and output, given the checks on the target node.
@@ -94,7 +94,7 @@ class LocalAlias:
             text = f"Service {target} could not be found on node {node}"
             self._notify("critical", text)
             return
-        self._notify(*judge(self._local.checks().values(), target, self._own_id))
+        self._notify(*alias_status(self._local.checks().values(), target, self._own_id))
 
 
 class RemoteAlias:
@@ -157,7 +157,7 @@ class RemoteAlias:
             if missing:
                 self._notify("critical", missing)
             else:
-                self._notify(*judge(records, self._service_id, self._own_id))
+                self._notify(*alias_status(records, self._service_id, self._own_id))
 
     async def _missing(self, checks: list[HealthCheck]) -> str:
         """Return an error message if the node or service does not exist, else

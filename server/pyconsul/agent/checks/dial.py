@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from pyconsul.net.tls import MadeCertificate, tls_error
+from pyconsul.net.tls import IssuedCertificate, tls_error
 from pyconsul_client.formats.host_port import join_host_port, split_host_port
-from pyconsul_client.options import authorities
+from pyconsul_client.options import read_ca_directory
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
@@ -76,13 +76,13 @@ class ClientTls:
     key_file: str = ""
     server_name: str = ""
     """The server name to verify if a check does not set one."""
-    made: MadeCertificate | None = None
+    made: IssuedCertificate | None = None
     """The auto-encrypt certificate, which is presented if ``cert_file`` is empty."""
     _contexts: dict[tuple[bool, bool], ssl.SSLContext] = field(
         default_factory=dict[tuple[bool, bool], ssl.SSLContext]
     )
 
-    def take(self, other: ClientTls) -> None:
+    def update(self, other: ClientTls) -> None:
         """Copy the settings of ``other``; they apply to new connections."""
         self.ca_file, self.ca_path = other.ca_file, other.ca_path
         self.cert_file, self.key_file = other.cert_file, other.key_file
@@ -99,7 +99,7 @@ class ClientTls:
         if made is None:
             made = ssl.create_default_context(
                 cafile=self.ca_file or None,
-                cadata=authorities(self.ca_path) if self.ca_path else None,
+                cadata=read_ca_directory(self.ca_path) if self.ca_path else None,
             )
             if skip_verify:
                 made.check_hostname = False

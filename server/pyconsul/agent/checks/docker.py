@@ -17,16 +17,20 @@ from typing import Any, cast
 from urllib.parse import quote
 
 from pyconsul.agent.checks.dial import dial_error, split_address
-from pyconsul.agent.checks.http_client import answer_reader, ask_once, request_bytes
-from pyconsul.agent.checks.runner import OverdueError, Probe
-from pyconsul.agent.checks.script import exit_status, overdue_text
+from pyconsul.agent.checks.http_client import (
+    request_bytes,
+    request_once,
+    response_parser,
+)
+from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
+from pyconsul.agent.checks.script import exit_status, timeout_message
 from pyconsul.agent.checks.status import captured
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
-ANSWER_BYTES = 1 << 16
+RESPONSE_BYTES = 1 << 16
 """The maximum number of bytes to keep from a JSON response."""
-AGAIN_S = 0.05
+POLL_S = 0.05
 """Seconds between polls for the exit code."""
 
 
@@ -91,7 +95,7 @@ class DockerProbe(Probe):
                 output = await self._start(exec_id)
                 code = await self._exit_code(exec_id)
         except TimeoutError:
-            raise OverdueError(overdue_text(self._limit)) from None
+            raise CommandTimeoutError(timeout_message(self._limit)) from None
         return exit_status(code), output
 
     async def _create(self) -> str:
@@ -150,7 +154,7 @@ class DockerProbe(Probe):
             if code is not None:
                 return code
             # The output can end before the daemon records the exit code.
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(POLL_S)
 
     async def _known_exit_code(self, exec_id: str) -> int | None:
         response = await self._request(
@@ -165,7 +169,7 @@ class DockerProbe(Probe):
         return code if isinstance(code, int) else None
 
     async def _request(
-        self, method: str, target: str, body: Any, keep: int = ANSWER_BYTES
+        self, method: str, target: str, body: Any, keep: int = RESPONSE_BYTES
     ) -> ResponseParser:
         data = b"" if body is None else json.dumps(body).encode()
         headers = [("Host", "docker"), ("Connection", "close")]
@@ -173,8 +177,8 @@ class DockerProbe(Probe):
             headers.append(("Content-Type", "application/json"))
             headers.append(("Content-Length", str(len(data))))
         request = request_bytes(method, target, headers, data)
-        response = answer_reader(keep)
-        await ask_once(await self._dial(), request, response)
+        response = response_parser(keep)
+        await request_once(await self._dial(), request, response)
         return response
 
     async def _dial(self) -> Exchange:

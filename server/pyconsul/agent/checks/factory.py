@@ -14,7 +14,7 @@ from pyconsul.agent.checks.dial import ClientTls, Context
 from pyconsul.agent.checks.docker import DockerProbe
 from pyconsul.agent.checks.http import HttpProbe
 from pyconsul.agent.checks.os_service import OsServiceProbe
-from pyconsul.agent.checks.runner import Gate, Probe, Runner, TimedRunner
+from pyconsul.agent.checks.runner import Probe, ProbeLimiter, Runner, TimedRunner
 from pyconsul.agent.checks.script import ScriptProbe
 from pyconsul.agent.checks.status import Notify, Thresholds
 from pyconsul.agent.checks.tcp import TcpProbe, UdpProbe
@@ -23,7 +23,7 @@ from pyconsul.agent.local.state import LocalState
 from pyconsul.agent.tls_files import tls_files
 from pyconsul.config.definitions import MIN_INTERVAL, CheckDefinition
 from pyconsul.config.model import AgentConfig
-from pyconsul.net.tls import MadeCertificate
+from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND, format_duration
 from pyconsul.types.messages import Caller
 
@@ -40,7 +40,7 @@ class RunnerFactory:
     local: LocalState
     caller: Caller
     random: Random
-    gate: Gate
+    gate: ProbeLimiter
     output_max: int
     tls: ClientTls = field(default_factory=ClientTls)
     exposed: Mapping[str, tuple[str, int]] = field(default_factory=dict[str, Any])
@@ -140,7 +140,7 @@ class RunnerFactory:
         return partial(self.tls.context, definition.tls_skip_verify, http2=http2)
 
 
-def check_tls(config: AgentConfig, made: MadeCertificate | None = None) -> ClientTls:
+def check_tls(config: AgentConfig, made: IssuedCertificate | None = None) -> ClientTls:
     """Return the TLS settings for checks, per ``enable_agent_tls_for_checks``."""
     if not config.raw.get("enable_agent_tls_for_checks"):
         return ClientTls()

@@ -12,7 +12,11 @@ from http import HTTPStatus
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
 from pyconsul.agent.checks.dial import ClientTls, dial
-from pyconsul.agent.checks.http_client import answer_reader, ask_once, request_bytes
+from pyconsul.agent.checks.http_client import (
+    request_bytes,
+    request_once,
+    response_parser,
+)
 from pyconsul.agent.checks.runner import Probe
 from pyconsul.agent.secrets import hide_password
 from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
@@ -133,9 +137,9 @@ class HttpProbe(Probe):
             _, exchange = await dial(
                 Exchange, hop.host, hop.port, context, self._server_name
             )
-            response = answer_reader(self._output_max, takes_body=method != "HEAD")
+            response = response_parser(self._output_max, takes_body=method != "HEAD")
             self._response = response
-            await ask_once(exchange, hop.request, response)
+            await request_once(exchange, hop.request, response)
         except (OSError, ValueError) as error:
             raise ValueError(f"{_error_prefix(method, url)}: {error}") from None
         return response

@@ -31,7 +31,7 @@ from pyconsul.lib.grpc import HEALTH_CHECK, Status, framed, only_message
 from pyconsul_client.formats.host_port import join_host_port
 
 PING_BYTES = b"pyconsul"
-ANSWER_BYTES_MAX = 1 << 20
+RESPONSE_BYTES_MAX = 1 << 20
 """The check fails if a server sends more bytes than this."""
 MAX_TEXT = 1024
 """The maximum number of characters to show from a server's error message."""
@@ -81,7 +81,7 @@ class _Exchange(asyncio.Protocol):
         if not self._received and data.startswith(b"HTTP/1"):
             raise ValueError("the server responded with HTTP/1")
         self._received += len(data)
-        if self._received > ANSWER_BYTES_MAX:
+        if self._received > RESPONSE_BYTES_MAX:
             raise ValueError("the response is too long")
         for event in self.http.receive_data(data):
             self.handle_event(event)

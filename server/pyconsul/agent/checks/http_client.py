@@ -11,14 +11,14 @@ MAX_BODY = 16 << 20
 """Reading stops after this many body bytes, but the status code still applies."""
 
 
-def answer_reader(keep: int, *, takes_body: bool = True) -> ResponseParser:
+def response_parser(keep: int, *, takes_body: bool = True) -> ResponseParser:
     """Return a response parser that keeps the last ``keep`` bytes of the body."""
     return ResponseParser(
         tail=keep, max_body=MAX_BODY, max_head=MAX_HEAD, takes_body=takes_body
     )
 
 
-async def ask_once(
+async def request_once(
     exchange: Exchange, request: bytes, response: ResponseParser
 ) -> None:
     """Send a request, parse the response into ``response`` and close the connection.

@@ -7,8 +7,8 @@ output says why.
 
 from __future__ import annotations
 
-from pyconsul.agent.checks.runner import OverdueError, Probe
-from pyconsul.agent.checks.script import overdue_text
+from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
+from pyconsul.agent.checks.script import timeout_message
 from pyconsul_client.process import Tail, run
 
 SHOWN_MAX = 4096
@@ -35,7 +35,7 @@ class OsServiceProbe(Probe):
         kept = Tail(SHOWN_MAX)
         outcome = await run(argv, within=self._limit, output=kept)
         if outcome.timed_out:
-            raise OverdueError(overdue_text(self._limit))
+            raise CommandTimeoutError(timeout_message(self._limit))
         if outcome.code is None:
             text = f"os_service checks need systemd on this system: {outcome.reason}"
             return "critical", text
@@ -45,10 +45,10 @@ class OsServiceProbe(Probe):
                 "critical",
                 f'Cannot query systemd for service "{self._service}": {text.strip()}',
             )
-        return judge(self._service, text)
+        return unit_status(self._service, text)
 
 
-def judge(service: str, shown: str) -> tuple[str, str]:
+def unit_status(service: str, shown: str) -> tuple[str, str]:
     """Return the check status and output for the output of ``systemctl show``."""
     found: dict[str, str] = {}
     for line in shown.splitlines():

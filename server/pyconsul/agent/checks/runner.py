@@ -1,7 +1,7 @@
 """Scheduling of interval checks: a random initial delay, then a probe per interval.
 
 Between probes, a check costs one loop timer and no task, so thousands of idle checks
-are cheap. ``Gate`` limits the number of concurrent probes.
+are cheap. ``ProbeLimiter`` limits the number of concurrent probes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Runner(Protocol):
         ...
 
 
-class OverdueError(Exception):
+class CommandTimeoutError(Exception):
     """A check command timed out, which is critical regardless of the thresholds."""
 
 
@@ -54,7 +54,7 @@ class Probe(ABC):
         """Run the probe once and return the check status and output.
 
         Raises ``OSError`` or ``ValueError`` with the failure message, or
-        ``OverdueError``.
+        ``CommandTimeoutError``.
         """
 
     def timeout_text(self) -> tuple[str, str]:
@@ -62,7 +62,7 @@ class Probe(ABC):
         return "critical", f"Timed out after {self.timeout:g}s"
 
 
-class Gate:
+class ProbeLimiter:
     """Limits the number of concurrent network probes and check commands."""
 
     def __init__(
@@ -88,7 +88,7 @@ class TimedRunner:
         interval: float,
         thresholds: Thresholds,
         notify: Notify,
-        gate: Gate,
+        gate: ProbeLimiter,
         random: Random,
     ) -> None:
         self._check_id = check_id
@@ -159,7 +159,7 @@ class TimedRunner:
                 return (*await self._probe.run(), False)
         except TimeoutError:
             return (*self._probe.timeout_text(), False)
-        except OverdueError as error:
+        except CommandTimeoutError as error:
             return "critical", str(error), True
         except (OSError, ValueError) as error:
             return "critical", str(error) or type(error).__name__, False
@@ -170,7 +170,7 @@ class TimedRunner:
 
     def report(self, status: str, output: str, *, at_once: bool = False) -> None:
         """Report a result if it reaches its threshold, or if ``at_once`` is true."""
-        reported = self._thresholds.take(status)
+        reported = self._thresholds.record(status)
         if at_once:
             reported = status
         if reported is None:

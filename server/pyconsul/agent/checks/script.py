@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul.agent.checks.runner import OverdueError, Probe
+from pyconsul.agent.checks.runner import CommandTimeoutError, Probe
 from pyconsul.types.durations import format_duration
 from pyconsul_client.process import Tail, run
 
@@ -28,9 +28,9 @@ class ScriptProbe(Probe):
         kept = Tail(self._output_max)
         outcome = await run(self._args, within=self._limit, output=kept)
         if outcome.timed_out:
-            text = overdue_text(self._limit)
+            text = timeout_message(self._limit)
             output = kept.text()
-            raise OverdueError(f"{text}\n\n{output}" if output else text)
+            raise CommandTimeoutError(f"{text}\n\n{output}" if output else text)
         if outcome.code is None:
             raise OSError(outcome.reason)
         if outcome.code < 0 and not kept.total:
@@ -43,6 +43,6 @@ def exit_status(code: int) -> str:
     return {0: "passing", 1: "warning"}.get(code, "critical")
 
 
-def overdue_text(limit: float) -> str:
+def timeout_message(limit: float) -> str:
     """Return the check output for a command that exceeded ``limit`` seconds."""
     return f"Timed out ({format_duration(int(limit * 1e9))}) running check"

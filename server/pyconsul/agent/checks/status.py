@@ -28,7 +28,7 @@ class Thresholds:
         self._successes = self._passing
         self._failures = self.critical
 
-    def take(self, status: str) -> str | None:
+    def record(self, status: str) -> str | None:
         """Record a result; return the status to report, or ``None`` if below
         threshold.
         """

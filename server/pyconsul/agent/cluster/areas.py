@@ -21,7 +21,12 @@ from pyconsul.endpoints.federation.areas import PREFIX, read_areas
 from pyconsul.net.gossip.addresses import AddressError, resolve
 from pyconsul.net.gossip.options import PoolEvent
 from pyconsul.net.gossip.pool import GossipPool
-from pyconsul.net.gossip.rpc_port import NO_AREAS, RpcPort, read_hello, refuse
+from pyconsul.net.gossip.rpc_port import (
+    NO_AREAS,
+    RpcPortTransport,
+    read_hello,
+    reject_hello,
+)
 from pyconsul.net.tls import OutgoingTls, check_names
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
@@ -30,7 +35,7 @@ from pyconsul.types.errors import ConsulError, StartError
 from pyconsul_client.formats.host_port import join_host_port
 
 log = logging.getLogger("agent")
-COMPARE_S = 30.0
+RECONCILE_S = 30.0
 """Seconds between periodic reconciliations of areas and local servers."""
 OPEN_S = 5.0
 """Seconds to wait for an area's record to be replicated to this server."""
@@ -139,7 +144,7 @@ class Areas:
                     cell.subscribe(self)
                 await self._reconcile(read_areas(read.value))
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(COMPARE_S):
+                    async with asyncio.timeout(RECONCILE_S):
                         await self._changed.wait()
         finally:
             await asyncio.gather(*(area.stop() for area in self._open.values()))
@@ -204,17 +209,17 @@ class Areas:
         """Serve an inbound area gossip connection on the RPC port."""
         hello, own = await read_hello(reader), self._config.datacenter
         if own not in (hello.from_, hello.to):
-            refuse(writer, f'This is datacenter "{own}", not "{hello.to}"')
+            reject_hello(writer, f'This is datacenter "{own}", not "{hello.to}"')
             return
         peer = hello.to if hello.from_ == own else hello.from_
         found = [one for one in self._stored() if one.peer_datacenter == peer]
         if not found:
-            refuse(writer, f'No area with datacenter "{peer}"')
+            reject_hello(writer, f'No area with datacenter "{peer}"')
             return
         try:
             area = await self._opened(found[0].id)
         except ConsulError as error:
-            refuse(writer, str(error))
+            reject_hello(writer, str(error))
             return
         secured = writer.get_extra_info("ssl_object")
         if not area.record.use_tls:
@@ -224,7 +229,7 @@ class Areas:
         else:
             reason = check_names(secured, area.names)
         if reason:
-            refuse(writer, reason)
+            reject_hello(writer, reason)
         else:
             await area.port.accept(hello, reader, writer)
 
@@ -259,7 +264,7 @@ class _OpenArea:
         ]
         """The certificate names of the servers in both datacenters."""
         tls = OutgoingTls(own, lambda host, port: self.names)
-        self.port = RpcPort(
+        self.port = RpcPortTransport(
             config.datacenter,
             self.peer,
             config.ports.server,
@@ -368,7 +373,7 @@ class _OpenArea:
                         reason,
                     )
             before = missing
-            pause = pause_s(failures, COMPARE_S) if failures else COMPARE_S
+            pause = pause_s(failures, RECONCILE_S) if failures else RECONCILE_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self.again.wait()

@@ -26,7 +26,7 @@ from pyconsul.net.rpc.insecure_client import call_without_certificate
 from pyconsul.serf.member import Status
 from pyconsul.types.auto_config import AutoConfigRequest, AutoConfigResponse
 from pyconsul.types.durations import SECOND, format_duration
-from pyconsul.types.errors import ConsulError, StartError, os_reason
+from pyconsul.types.errors import ConsulError, StartError, format_os_error
 from pyconsul_client.formats.host_port import join_host_port, split_host_port
 from pyconsul_client.system.atomic_files import replace_file
 
@@ -163,7 +163,7 @@ async def fetch_auto_config(config: AgentConfig) -> dict[str, Any]:
         try:
             replace_file(path, msgspec.json.encode(values))
         except OSError as error:
-            raise StartError(f"{path}: {os_reason(error)}") from None
+            raise StartError(f"{path}: {format_os_error(error)}") from None
     return as_settings(values)
 
 

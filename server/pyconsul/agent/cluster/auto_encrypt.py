@@ -15,13 +15,13 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from pyconsul.agent.cluster.pools import discovered, pause_s
-from pyconsul.agent.mesh.ca_roots import RootsFollower
-from pyconsul.agent.tls_files import AgentTls, Given
+from pyconsul.agent.mesh.ca_roots import RootsWatcher
+from pyconsul.agent.tls_files import AgentTls, ReceivedTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.config.tls import alternative_names
 from pyconsul.mesh.names import AgentName
 from pyconsul.net.rpc.insecure_client import call_without_certificate
-from pyconsul.net.tls import MadeCertificate
+from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import HOUR, SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CARoots, CASignRequest, SignedResponse
@@ -42,21 +42,21 @@ _RETRY_S_MAX = 300.0
 
 
 @dataclass(frozen=True, slots=True)
-class OwnRequest:
+class KeyAndCsr:
     """An agent's private key and the certificate signing request for it."""
 
     private_key: str
     csr: str
 
 
-async def make_request(config: AgentConfig) -> OwnRequest:
+async def make_request(config: AgentConfig) -> KeyAndCsr:
     """Generate a private key and a CSR for this agent; raises ``ConsulError``."""
     names, addresses = alternative_names(config.raw)
     agent = AgentName(
         trust_domain=DOMAIN, datacenter=config.datacenter, node=config.node_name
     )
 
-    def make() -> OwnRequest:  # runs in a thread because the first import is slow
+    def make() -> KeyAndCsr:  # runs in a thread because the first import is slow
         from pyconsul.mesh import certificates
         from pyconsul.mesh.settings import Settings
 
@@ -64,7 +64,7 @@ async def make_request(config: AgentConfig) -> OwnRequest:
         csr = certificates.make_request(
             key, agent.uri, ("localhost", *names), (*LOCAL, *addresses)
         )
-        return OwnRequest(key, csr)
+        return KeyAndCsr(key, csr)
 
     try:
         return await asyncio.to_thread(make)
@@ -77,10 +77,10 @@ def pem_of(roots: CARoots) -> str:
     return "".join(f"{root.root_cert.strip()}\n" for root in roots.roots or ())
 
 
-def given_by(response: SignedResponse, private_key: str) -> Given:
+def tls_from_response(response: SignedResponse, private_key: str) -> ReceivedTls:
     """Extract the agent's certificate and CAs from an ``AutoEncrypt.Sign`` response."""
-    return Given(
-        MadeCertificate(response.issued_cert.cert_pem, private_key),
+    return ReceivedTls(
+        IssuedCertificate(response.issued_cert.cert_pem, private_key),
         servers="".join(f"{one.strip()}\n" for one in response.manual_ca_roots or ()),
         agents=pem_of(response.connect_ca_roots),
         verify_server_hostname=response.verify_server_hostname,
@@ -105,7 +105,7 @@ class AutoEncryptClient:
         self._random = Random()
         self._root = ""
         self._due = 0
-        self.ends = 0
+        self.expires_at = 0
         """The certificate's expiry in nanoseconds since the epoch; 0 if there is
         none.
         """
@@ -127,7 +127,7 @@ class AutoEncryptClient:
 
     async def run(self, caller: Caller) -> None:
         """Renew the certificate before it expires and after each CA rotation."""
-        roots = RootsFollower(caller, self._config.datacenter, self._random)
+        roots = RootsWatcher(caller, self._config.datacenter, self._random)
         attempt = 0
         try:
             while True:
@@ -144,7 +144,7 @@ class AutoEncryptClient:
                         'failed to renew the agent certificate: error="%s" '
                         "hours_left=%d retry_interval=%gs",
                         error,
-                        (self.ends - time.time_ns()) // HOUR,
+                        (self.expires_at - time.time_ns()) // HOUR,
                         pause,
                     )
                     await asyncio.sleep(pause)
@@ -154,9 +154,9 @@ class AutoEncryptClient:
         finally:
             roots.stop()
 
-    async def _until_due(self, roots: RootsFollower) -> None:
+    async def _until_due(self, roots: RootsWatcher) -> None:
         while (left_s := (self._due - time.time_ns()) / SECOND) > 0:
-            if await roots.other_than(self._root, min(left_s, _CLOCK_CHECK_S)):
+            if await roots.wait_for_rotation(self._root, min(left_s, _CLOCK_CHECK_S)):
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 return
 
@@ -188,7 +188,9 @@ class AutoEncryptClient:
                     address, self._tls.outgoing(), "AutoEncrypt.Sign", args
                 )
                 response: SignedResponse = reply.value
-                self._tls.take_given(given_by(response, request.private_key))
+                self._tls.apply_received(
+                    tls_from_response(response, request.private_key)
+                )
             except ConsulError as error:
                 log.error(
                     'AutoEncrypt.Sign RPC failed: addr=%s error="%s"', address, error
@@ -198,7 +200,7 @@ class AutoEncryptClient:
             life = issued.valid_before - issued.valid_after
             part = self._random.uniform(*_RENEW_FRACTION)
             self._due = issued.valid_after + int(life * part)
-            self.ends = issued.valid_before
+            self.expires_at = issued.valid_before
             self._root = response.connect_ca_roots.active_root_id
             return
         raise ConsulError(
@@ -208,15 +210,15 @@ class AutoEncryptClient:
 
 async def trust_agents(caller: Caller, datacenter: str, tls: AgentTls) -> None:
     """Keep a server trusting agent certificates from the current mesh CA roots."""
-    roots = RootsFollower(caller, datacenter, Random())
+    roots = RootsWatcher(caller, datacenter, Random())
     root = ""
     try:
         while True:
-            if not await roots.other_than(root, _CLOCK_CHECK_S):
+            if not await roots.wait_for_rotation(root, _CLOCK_CHECK_S):
                 continue
             try:
-                found = await roots.ask()
-                tls.take_given(replace(tls.given, agents=pem_of(found)))
+                found = await roots.get()
+                tls.apply_received(replace(tls.given, agents=pem_of(found)))
                 root = found.active_root_id
             except ConsulError as error:
                 log.warning(

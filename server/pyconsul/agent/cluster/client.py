@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pyconsul.agent.cluster.pools import Pools
 
 
-def call_times(config: AgentConfig) -> RpcTimeouts:
+def rpc_timeouts(config: AgentConfig) -> RpcTimeouts:
     """Return the RPC timeouts from the agent configuration."""
     return RpcTimeouts(
         config.default_query_time / SECOND,
@@ -43,7 +43,7 @@ def _rate(config: AgentConfig) -> float:
     return rate if rate >= 0 else math.inf
 
 
-def asked_settings(config: AgentConfig) -> AclCacheSettings:
+def acl_cache_settings(config: AgentConfig) -> AclCacheSettings:
     """Return the settings for caching ACL tokens that other servers resolve."""
     return AclCacheSettings(
         default_allow=config.acl_default_policy == "allow",
@@ -59,51 +59,51 @@ class ClientDelegate:
         self._datacenter = config.datacenter
         tls = own.outgoing()
         self.rpc_pool = RpcPool(datacenter=config.datacenter, tls=tls)
-        own.on_change.append(self.rpc_pool.renew)
+        own.on_change.append(self.rpc_pool.retire_connections)
         self.caller = ClientCaller(
             self.rpc_pool,
             hold_s=config.performance.rpc_hold_timeout / SECOND,
             rate=_rate(config),
             burst=config.limits.rpc_max_burst,
             nodes=pools.alive,
-            times=call_times(config),
+            times=rpc_timeouts(config),
             datacenter=config.datacenter,
         )
         self.snapshots = ClientSnapshots(
             self.caller.servers, SnapshotClient(datacenter=config.datacenter, tls=tls)
         )
-        settings = asked_settings(config)
+        settings = acl_cache_settings(config)
         self._resolver = CachingAclResolver(self.caller, config.datacenter, settings)
         self.on_server = self.caller.on_server
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.signs_agents = False
 
-    def rights(self, token: str) -> Authorizer | Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
-        return self._resolver.rights(token)
+        return self._resolver.get_authorizer(token)
 
-    def copy_with(self, secret: str) -> None:
+    def set_replication_token(self, secret: str) -> None:
         """Do nothing, because only servers use the replication token."""
 
-    def use_known(self, known: Mapping[str, Authorizer]) -> None:
+    def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
         """Set the tokens that are resolved locally, without a server."""
-        self._resolver.known = known
+        self._resolver.local_tokens = known
 
     def server_addresses(self) -> Sequence[str]:
         """Return the RPC addresses of the known servers."""
         return self.caller.servers.addresses
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return ``False``, because a client agent is never the leader."""
         return False
 
-    def may_keep(self) -> bool:
+    def can_serve_cached(self) -> bool:
         """Return ``False``, because only servers know when a cached response is
         valid.
         """
         return False
 
-    def kept_contact_ms(self) -> int:
+    def cached_contact_ms(self) -> int:
         """Return -1, because a client agent does not reuse cached stale responses."""
         return -1
 
@@ -111,7 +111,7 @@ class ClientDelegate:
         """Return the client's additions to the ``pyconsul info`` sections."""
         return {"consul": {"known_servers": str(len(self.caller.servers))}}
 
-    def measured(self, collectors: Collectors) -> Caller:
+    def register_metrics(self, collectors: Collectors) -> Caller:
         """Register the client metrics and return a caller that counts RPC calls."""
 
         def collect(metrics: Metrics) -> None:
@@ -124,7 +124,7 @@ class ClientDelegate:
         """Apply reloaded RPC rate limits and timeouts."""
         limits = config.limits
         self.caller.reconfigure(rate=_rate(config), burst=limits.rpc_max_burst)
-        self.caller.times.answer_s = limits.rpc_client_timeout / SECOND
+        self.caller.times.reply_s = limits.rpc_client_timeout / SECOND
 
     async def hand_over(self) -> None:
         """Do nothing, because a client agent has no leadership to transfer."""

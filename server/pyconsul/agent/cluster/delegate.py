@@ -16,7 +16,7 @@ from pyconsul.config.model import AgentConfig
 from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import MemberEvent
 from pyconsul.types.messages import Caller
-from pyconsul.types.snapshots import SnapshotPort
+from pyconsul.types.snapshots import SnapshotService
 
 
 class AgentDelegate(Protocol):
@@ -37,19 +37,19 @@ class AgentDelegate(Protocol):
         ...
 
     @property
-    def snapshots(self) -> SnapshotPort:
+    def snapshots(self) -> SnapshotService:
         """The component that saves and restores snapshots."""
         ...
 
-    def rights(self, token: str) -> Authorizer | Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         ...
 
-    def copy_with(self, secret: str) -> None:
+    def set_replication_token(self, secret: str) -> None:
         """Set the ACL token for replication from the primary datacenter."""
         ...
 
-    def use_known(self, known: Mapping[str, Authorizer]) -> None:
+    def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
         """Set the tokens that are resolved locally, such as the agent recovery
         token.
         """
@@ -81,15 +81,15 @@ class AgentDelegate(Protocol):
         """Return the ``IP:PORT`` of each server that a client agent knows."""
         ...
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether this agent is the leader of its datacenter."""
         ...
 
-    def may_keep(self) -> bool:
+    def can_serve_cached(self) -> bool:
         """Return whether cached responses may be served without a new read."""
         ...
 
-    def kept_contact_ms(self) -> int:
+    def cached_contact_ms(self) -> int:
         """Return the last contact time for cached stale responses, or -1 to disable
         them.
         """
@@ -99,7 +99,7 @@ class AgentDelegate(Protocol):
         """Return this role's additions to the ``pyconsul info`` sections."""
         ...
 
-    def measured(self, collectors: Collectors) -> Caller:
+    def register_metrics(self, collectors: Collectors) -> Caller:
         """Register this role's metrics and return the metered caller for HTTP and
         DNS.
         """

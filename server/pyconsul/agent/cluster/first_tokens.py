@@ -8,11 +8,11 @@ from pyconsul.acl.rules import parse
 from pyconsul.config.model import AgentConfig
 from pyconsul.endpoints.acl.common import check_name, is_uuid
 from pyconsul.endpoints.acl.policies import POLICY_NAME_MAX
-from pyconsul.endpoints.context import FirstToken
+from pyconsul.endpoints.context import InitialToken
 from pyconsul.types.errors import ConsulError, StartError
 
 
-def first_tokens(config: AgentConfig) -> Iterator[FirstToken]:
+def first_tokens(config: AgentConfig) -> Iterator[InitialToken]:
     """Yield the configured first tokens; raises ``StartError`` for an invalid token."""
     acl: Mapping[str, Sequence[Mapping[str, str]]] = config.raw.get("acl", {})
     for at, one in enumerate(acl.get("first_tokens", ())):
@@ -24,4 +24,4 @@ def first_tokens(config: AgentConfig) -> Iterator[FirstToken]:
             parse(rules)
         except ConsulError as error:
             raise StartError(f"acl.first_tokens[{at}]: {error}") from None
-        yield FirstToken(name, secret, rules)
+        yield InitialToken(name, secret, rules)

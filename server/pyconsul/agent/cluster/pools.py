@@ -25,7 +25,7 @@ from pyconsul.agent.cluster.server_lookup import (
     join_neighbours,
 )
 from pyconsul.agent.join_providers import discover, is_provider
-from pyconsul.agent.secrets import hide_words
+from pyconsul.agent.secrets import redact_join_entry
 from pyconsul.config.model import AgentConfig
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions
 from pyconsul.net.gossip.pool import GossipPool
@@ -95,7 +95,7 @@ class Pools:
                 # User events go to every segment, so handle only the main pool's copy.
                 if pool is self.lan:
                     self._on_lan(event)
-            elif news := self.segments.news(pool, event):
+            elif news := self.segments.filter_event(pool, event):
                 self._on_lan(news)
 
         pool = GossipPool(options, on_event)
@@ -298,7 +298,7 @@ async def discovered(addresses: Sequence[str], where: str) -> list[str]:
         if not is_provider(text):
             found.append(text)
             continue
-        shown = hide_words(text)
+        shown = redact_join_entry(text)
         try:
             servers = await discover(text)
         except ConsulError as error:

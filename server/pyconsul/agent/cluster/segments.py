@@ -53,7 +53,7 @@ class Segments:
             )
         raise ConsulError(f'Segment "{segment}" does not exist')
 
-    def news(self, pool: GossipPool, event: MemberEvent) -> MemberEvent | None:
+    def filter_event(self, pool: GossipPool, event: MemberEvent) -> MemberEvent | None:
         """Filter an event to the members whose authoritative pool is ``pool``."""
         if not self._others:
             return event

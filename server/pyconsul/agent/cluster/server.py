@@ -24,7 +24,7 @@ from pyconsul import CONSUL_VERSION
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
-from pyconsul.agent.cluster.client import asked_settings, call_times
+from pyconsul.agent.cluster.client import acl_cache_settings, rpc_timeouts
 from pyconsul.agent.cluster.first_tokens import first_tokens
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.gauges import RaftGauges
@@ -35,7 +35,7 @@ from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.rate_limit import RequestLimits
 from pyconsul.config.addresses import ANY
 from pyconsul.config.model import AgentConfig, Limits
-from pyconsul.config.tls import signs_agents
+from pyconsul.config.tls import issues_agent_certificates
 from pyconsul.endpoints.acl.resolver import TokenResolver
 from pyconsul.endpoints.acl.secondary import SecondaryAclResolver
 from pyconsul.endpoints.context import AclOptions, ConnectOptions, ServerOptions
@@ -88,12 +88,12 @@ def acl_options(config: AgentConfig) -> AclOptions:
     """Return the server's ACL options from the ``acl`` configuration."""
     return AclOptions(
         enabled=config.acl_enabled,
-        asked=asked_settings(config),
+        cache=acl_cache_settings(config),
         default_allow=config.acl_default_policy == "allow",
-        copies_tokens=config.acl_copies_tokens,
-        key_lists=config.acl_key_lists,
+        replicates_tokens=config.acl_copies_tokens,
+        key_list_policy=config.acl_key_lists,
         initial_management=config.acl_tokens.get("initial_management", ""),
-        first_tokens=tuple(first_tokens(config)),
+        initial_tokens=tuple(first_tokens(config)),
         reset_file=str(Path(config.data_dir) / RESET_FILE) if config.data_dir else "",
     )
 
@@ -106,7 +106,7 @@ def connect_options(config: AgentConfig) -> ConnectOptions:
         enabled=config.connect_enabled,
         provider=connect.get("ca_provider") or ConnectOptions().provider,
         ca_config=connect.get("ca_config") or {},
-        signs_agents=signs_agents(config.raw),
+        auto_encrypt_tls=issues_agent_certificates(config.raw),
         ca_file=files.ca_file,
         ca_path=files.ca_path,
         verify_server_hostname=bool(config.raw.get("verify_server_hostname")),
@@ -119,7 +119,7 @@ class ServerDelegate:
     def __init__(self, config: AgentConfig, pools: Pools, own: AgentTls) -> None:
         self._config = config
         self._tls = own
-        self.signs_agents = signs_agents(config.raw)
+        self.signs_agents = issues_agent_certificates(config.raw)
         self._pools = pools
         self._requests = request_limits(config.limits)
         scale = config.performance.raft_multiplier
@@ -155,7 +155,7 @@ class ServerDelegate:
             snapshot_interval=config.raft_snapshot_interval / SECOND,
             trailing_logs=config.raft_trailing_logs,
         )
-        times = self._times = call_times(config)
+        times = self._times = rpc_timeouts(config)
         self.rpc_pool = RpcPool(
             RpcPoolLimits(idle_streams=64), datacenter=config.datacenter, tls=tls
         )
@@ -207,7 +207,7 @@ class ServerDelegate:
             folder=folder,
             hold_s=hold_s,
         )
-        self.snapshots.elsewhere = self.wan.address_in
+        self.snapshots.remote_server = self.wan.address_in
         self.rpc_server = RpcServer(
             self.server,
             raft=self.transport,
@@ -237,8 +237,8 @@ class ServerDelegate:
     def _renew_tls(self) -> None:
         """Use the new certificates for new connections; calls in progress continue."""
         self.rpc_server.raft_names = self._raft_names()
-        self.rpc_pool.renew()
-        self._wan_pool.renew()
+        self.rpc_pool.retire_connections()
+        self._wan_pool.retire_connections()
 
     def _names_at(self, host: str, port: int) -> Sequence[str] | None:
         """Return the names expected in the certificate of the server at an address."""
@@ -283,17 +283,17 @@ class ServerDelegate:
 
         closing.push_async_callback(stop)
 
-    def rights(self, token: str) -> Authorizer | Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         resolver = self.server.resolver
         return resolver.prepare(token) or resolver.resolve(token)
 
-    def copy_with(self, secret: str) -> None:
+    def set_replication_token(self, secret: str) -> None:
         """Set the ACL token for replication from the primary datacenter."""
         self.server.replication.use_token(secret)
         self.server.gateways.token = secret
 
-    def use_known(self, known: Mapping[str, Authorizer]) -> None:
+    def set_local_tokens(self, known: Mapping[str, Authorizer]) -> None:
         """Set the tokens that are resolved locally, such as the agent recovery
         token.
         """
@@ -301,13 +301,13 @@ class ServerDelegate:
         if isinstance(
             resolver, TokenResolver | CachingAclResolver | SecondaryAclResolver
         ):
-            resolver.known = known
+            resolver.local_tokens = known
 
     def server_addresses(self) -> Sequence[str]:
         """Return no addresses, because a server finds its peers by Raft and gossip."""
         return ()
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether this server is the leader of its datacenter."""
         return self.driver.is_leader
 
@@ -323,7 +323,7 @@ class ServerDelegate:
             "raft": self.driver.stats(),
         }
 
-    def measured(self, collectors: Collectors) -> Caller:
+    def register_metrics(self, collectors: Collectors) -> Caller:
         """Register the server metrics and return a caller that counts local calls."""
         driver, server = self.driver, self.server
         collectors.collectors.append(
@@ -348,7 +348,7 @@ class ServerDelegate:
             gauge("rpc.connections", self.rpc_server.connections)
             gauge("area.connections.outgoing", self.areas.connections)
             most = self.rpc_server.limits.max_conns_per_client
-            used = self.rpc_server.most_connections
+            used = self.rpc_server.max_client_connections
             limit(metrics, "rpc_conns_per_client", used, most)
             if driver.is_leader:
                 health = server.cluster.autopilot.health()
@@ -361,7 +361,7 @@ class ServerDelegate:
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded RPC limits and Raft snapshot settings."""
         limits = config.limits
-        self._times.answer_s = limits.rpc_client_timeout / SECOND
+        self._times.reply_s = limits.rpc_client_timeout / SECOND
         requests = request_limits(limits)
         if requests != self._requests:
             self._requests = requests
@@ -376,7 +376,7 @@ class ServerDelegate:
             trailing_logs=config.raft_trailing_logs,
         )
 
-    def may_keep(self) -> bool:
+    def can_serve_cached(self) -> bool:
         """Return whether cached responses may be served without a new read.
 
         This requires the leader lease. A read rate limit disables the cache, because
@@ -384,7 +384,7 @@ class ServerDelegate:
         """
         return not self.server.limiter.limits_reads and self.driver.has_lease()
 
-    def kept_contact_ms(self) -> int:
+    def cached_contact_ms(self) -> int:
         """Return the last contact time for cached stale responses, or -1 to disable
         them.
         """
@@ -418,7 +418,7 @@ class ServerDelegate:
         """
         own = self._config.datacenter
         if event.kind == "join" and path != WAN:
-            self._wan_pool.renew()  # the area might require TLS
+            self._wan_pool.retire_connections()  # the area might require TLS
         for member in event.members:
             server = server_info(member)
             if server is None or server.datacenter == own:
@@ -427,7 +427,7 @@ class ServerDelegate:
             if event.kind in ("leave", "reap"):
                 self.wan.remove_server(*where)
             elif event.kind == "failed":
-                self.wan.doubt_server(*where)
+                self.wan.deprioritize_server(*where)
             elif server.status is Status.ALIVE:
                 self.wan.add_server(*where, join_host_port(server.host, server.port))
                 if server.datacenter == self._config.primary_datacenter:
@@ -436,8 +436,8 @@ class ServerDelegate:
     def _on_primary(self) -> None:
         """Retry replication and token resolution now that the primary is reachable."""
         if isinstance(self.server.resolver, CachingAclResolver | SecondaryAclResolver):
-            self.server.resolver.ask_anew()
-        self.server.replication.try_again()
+            self.server.resolver.expire_all()
+        self.server.replication.retry_now()
         for callback in self.on_server:
             callback()
 

@@ -23,7 +23,7 @@ PROVIDERS: Mapping[str, str] = {
     "file": "file",
     "srv": "srv",
 }
-ELSEWHERE = frozenset(
+UNSUPPORTED_PROVIDERS = frozenset(
     (
         "aliyun",
         "azure",
@@ -63,7 +63,7 @@ async def discover(text: str) -> list[str]:
     module = PROVIDERS.get(name)
     if module is None:
         known = ", ".join(sorted(PROVIDERS))
-        if name in ELSEWHERE:
+        if name in UNSUPPORTED_PROVIDERS:
             raise DiscoverError(
                 f"discover: provider {name} is not supported (available: {known})"
             )
@@ -122,7 +122,7 @@ def _value(text: str, at: int) -> tuple[str, int]:
     return "".join(parts), at
 
 
-def only(provider: str, settings: Settings, *known: str) -> None:
+def reject_unknown_settings(provider: str, settings: Settings, *known: str) -> None:
     """Raise ``DiscoverError`` if ``settings`` has a key that is not in ``known``."""
     unknown = sorted(settings.keys() - set(known))
     if unknown:

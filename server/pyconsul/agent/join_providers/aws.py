@@ -13,7 +13,11 @@ import importlib
 import os
 from typing import Any
 
-from pyconsul.agent.join_providers import DiscoverError, Settings, only
+from pyconsul.agent.join_providers import (
+    DiscoverError,
+    Settings,
+    reject_unknown_settings,
+)
 from pyconsul_client.errors import ClientError
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
@@ -30,7 +34,7 @@ ADDRESS_TYPES = ("private_v4", "public_v4", "public_v6")
 
 async def find(settings: Settings) -> list[str]:
     """Return the addresses of the instances; raises ``DiscoverError``."""
-    only(
+    reject_unknown_settings(
         "aws",
         settings,
         "region",

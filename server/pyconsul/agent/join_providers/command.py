@@ -8,18 +8,23 @@ from __future__ import annotations
 
 import shlex
 
-from pyconsul.agent.join_providers import DiscoverError, Settings, only, seconds
+from pyconsul.agent.join_providers import (
+    DiscoverError,
+    Settings,
+    reject_unknown_settings,
+    seconds,
+)
 from pyconsul.agent.join_providers.file import addresses
 from pyconsul_client.process import Tail, run
 
 MAX_BYTES = 64 << 10
-SAID_MAX = 200
+STDERR_MAX = 200
 TIMEOUT_S = 10.0
 
 
 async def find(settings: Settings) -> list[str]:
     """Run the command and return the addresses it prints; raises ``DiscoverError``."""
-    only("exec", settings, "command", "timeout")
+    reject_unknown_settings("exec", settings, "command", "timeout")
     try:
         argv = shlex.split(settings.get("command", ""))
     except ValueError as error:
@@ -27,7 +32,7 @@ async def find(settings: Settings) -> list[str]:
     if not argv:
         raise DiscoverError("discover-exec: command is missing")
     limit = seconds("exec", settings, TIMEOUT_S)
-    out, stderr = Tail(MAX_BYTES), Tail(SAID_MAX)
+    out, stderr = Tail(MAX_BYTES), Tail(STDERR_MAX)
     outcome = await run(argv, within=limit, output=out, errors=stderr)
     if outcome.timed_out:
         raise DiscoverError(f"discover-exec: {argv[0]}: timed out after {limit:g}s")

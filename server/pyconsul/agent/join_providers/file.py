@@ -7,7 +7,11 @@ from __future__ import annotations
 
 import asyncio
 
-from pyconsul.agent.join_providers import DiscoverError, Settings, only
+from pyconsul.agent.join_providers import (
+    DiscoverError,
+    Settings,
+    reject_unknown_settings,
+)
 from pyconsul_client.system.text_file import decoded
 
 MAX_BYTES = 1 << 20
@@ -15,7 +19,7 @@ MAX_BYTES = 1 << 20
 
 async def find(settings: Settings) -> list[str]:
     """Return the addresses in the file; raises ``DiscoverError``."""
-    only("file", settings, "path")
+    reject_unknown_settings("file", settings, "path")
     path = settings.get("path", "")
     if not path:
         raise DiscoverError("discover-file: path is missing")

@@ -11,7 +11,12 @@ import asyncio
 from importlib import import_module
 from typing import Any
 
-from pyconsul.agent.join_providers import DiscoverError, Settings, only, seconds
+from pyconsul.agent.join_providers import (
+    DiscoverError,
+    Settings,
+    reject_unknown_settings,
+    seconds,
+)
 from pyconsul.dns.exchange import exchange
 from pyconsul_client.formats.host_port import join_host_port, split_host_port
 
@@ -21,7 +26,7 @@ TIMEOUT_S = 5.0
 
 async def find(settings: Settings) -> list[str]:
     """Return ``host:port`` of every record; raises ``DiscoverError``."""
-    only("srv", settings, "name", "nameserver", "timeout")
+    reject_unknown_settings("srv", settings, "name", "nameserver", "timeout")
     name = settings.get("name", "")
     if not name:
         raise DiscoverError("discover-srv: name is missing")

@@ -18,7 +18,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from pyconsul.acl.denial_log import why
+from pyconsul.acl.denial_log import explain_hint
 from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
 from pyconsul.agent.local.state import LocalState
 from pyconsul.lib.futures import succeed
@@ -36,7 +36,7 @@ FULL_SYNC_S = 60.0
 RETRY_S = 1.0
 RETRY_MAX_S = 15.0
 SERVER_UP_S = 3.0
-DOUBT_S = 3.0
+RESYNC_MIN_S = 3.0
 """The minimum interval between full syncs that re-registrations trigger."""
 SCALE_FROM = 128
 """The cluster size above which the jitter grows."""
@@ -89,7 +89,7 @@ class AntiEntropy:
         """Schedule a push of the local changes."""
         self._wakeup.set()
 
-    def leads(self) -> None:
+    def request_full_sync(self) -> None:
         """Request an immediate full sync, as needed when this server becomes leader."""
         self._full_wanted = True
         self._wakeup.set()
@@ -102,12 +102,12 @@ class AntiEntropy:
             self._early_sync_at = self._clock() + self._random.random() * spread
             self._wakeup.set()
 
-    def doubt(self) -> None:
+    def schedule_full_sync(self) -> None:
         """Schedule a full sync because a re-registered entry might not be in the
         catalog.
         """
         if self._early_sync_at is None:
-            self._early_sync_at = max(self._clock(), self._compared_at + DOUBT_S)
+            self._early_sync_at = max(self._clock(), self._compared_at + RESYNC_MIN_S)
             self._wakeup.set()
 
     def pause(self) -> None:
@@ -188,7 +188,7 @@ class AntiEntropy:
         found: NodeServices | None = _record(services.value)
         listed: list[NodeService] = found.services if found else []
         records: list[HealthCheck] = [_record(row) for row in checks.value]
-        await self._pusher.alone(
+        await self._pusher.run_exclusive(
             self._local.comparing(found.node if found else None, listed, records)
         )
 
@@ -222,7 +222,7 @@ class Pusher:
         """The pushes that wait for each entry, keyed by the entry's ``id()``."""
         self._exclusive_queue: list[Future[None]] = []
         self._holder: Future[None] | None = None
-        """Identifies the ``alone`` call that currently has exclusive access."""
+        """Identifies the ``run_exclusive`` call that currently has exclusive access."""
 
     async def push(self) -> bool:
         """Push the entries that are out of sync now; return whether all succeeded."""
@@ -237,7 +237,7 @@ class Pusher:
         await push.done
         return push.ok
 
-    async def alone(self, work: SlicedWork[None]) -> None:
+    async def run_exclusive(self, work: SlicedWork[None]) -> None:
         """Run time-sliced ``work`` exclusively, with no sync calls in flight."""
         ready: Future[None] = asyncio.get_running_loop().create_future()
         self._exclusive_queue.append(ready)
@@ -347,8 +347,8 @@ class Pusher:
         word = "Der" if step.method == "Catalog.Deregister" else "R"
         reason = "its token is not known: it was deleted or has expired"
         if "ACL not found" not in str(error):
-            right = step.right(self._local.options.node)
-            reason = f"missing={right}; {why(right)}"
+            right = step.permission(self._local.options.node)
+            reason = f"missing={right}; {explain_hint(right)}"
         log.warning("%segistration blocked by ACLs: %s %s", word, step.what, reason)
 
     def _give_up(self) -> None:
@@ -362,7 +362,7 @@ class Pusher:
     def _settle(self, step: Step, *, ok: bool) -> None:
         """Notify the pushes that wait for the entries of a finished step."""
         for entry in step.entries():
-            if ok and self._local.waits(entry):
+            if ok and self._local.needs_sync(entry):
                 # The entry changed during the call and needs another step.
                 self._steps = self._local.steps()
                 continue
@@ -372,7 +372,7 @@ class Pusher:
         """Notify the pushes that wait for entries that no longer need syncing."""
         for push in {push for pushes in self._waiting.values() for push in pushes}:
             for key, entry in list(push.left.items()):
-                if not self._local.waits(entry):
+                if not self._local.needs_sync(entry):
                     self._release(key, ok=True)
 
     def _release(self, key: int, *, ok: bool) -> None:

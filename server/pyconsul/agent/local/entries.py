@@ -83,7 +83,7 @@ class Step:
         found.extend(check for check, _ in self.checks)
         return found
 
-    def right(self, node: str) -> str:
+    def permission(self, node: str) -> str:
         """Return the ACL permission that the call needs, in ``acl explain`` syntax."""
         name = self.service.service.service if self.service else ""
         for _, check in self.checks:

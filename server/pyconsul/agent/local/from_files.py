@@ -27,7 +27,7 @@ _SCRIPTS_DISABLED = (
 )
 
 
-def refuse_definitions(config: AgentConfig) -> None:
+def validate_definitions(config: AgentConfig) -> None:
     """Raise ``StartError`` for the first invalid service or check in a
     configuration.
     """

@@ -22,9 +22,9 @@ import msgspec
 
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
-from pyconsul.types.errors import StartError, os_reason
+from pyconsul.types.errors import StartError, format_os_error
 from pyconsul.types.records import HealthCheck, NodeService, Record
-from pyconsul_client.system.atomic_files import ASIDE, replace_file
+from pyconsul_client.system.atomic_files import TEMP_SUFFIX, replace_file
 
 log = logging.getLogger("agent")
 T = TypeVar("T")
@@ -210,11 +210,11 @@ class Persistence:
             return
         except OSError as error:
             # Continuing would silently lose registered services.
-            text = f'failed reading {kind} dir "{directory}": {os_reason(error)}'
+            text = f'failed reading {kind} dir "{directory}": {format_os_error(error)}'
             raise StartError(text) from None
         for name in names:
             path = os.path.join(directory, name)
-            if name.endswith(ASIDE):  # left over from an interrupted write
+            if name.endswith(TEMP_SUFFIX):  # left over from an interrupted write
                 with contextlib.suppress(OSError):
                     os.unlink(path)
                 continue

@@ -342,7 +342,7 @@ class LocalState:
             if not check.in_sync and self._checks.get(key) is check:
                 yield self._push_check(key, check)
 
-    def waits(self, entry: ServiceEntry | CheckEntry | None) -> bool:
+    def needs_sync(self, entry: ServiceEntry | CheckEntry | None) -> bool:
         """Return whether an entry (``None`` for the node) still needs to be synced."""
         if entry is None:
             return not self.node_in_sync

@@ -16,7 +16,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.identities import recovery_rules
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.checksummed_json import add_checksum, verify_checksum
-from pyconsul.types.errors import NotFoundError, StartError, os_reason
+from pyconsul.types.errors import NotFoundError, StartError, format_os_error
 from pyconsul_client.system.atomic_files import replace_file
 
 log = logging.getLogger("agent")
@@ -51,7 +51,7 @@ class AgentTokens:
         self._secrets: dict[str, str] = {}
         if self._file is not None:
             self._set = _read(self._file)
-        self.take(config.acl_tokens)
+        self.apply_config(config.acl_tokens)
 
     @property
     def default(self) -> str:
@@ -73,7 +73,7 @@ class AgentTokens:
         """The token for replication from the primary datacenter."""
         return self._secrets.get("replication", "")
 
-    def take(self, given: Mapping[str, str]) -> None:
+    def apply_config(self, given: Mapping[str, str]) -> None:
         """Apply the configured tokens at start or reload; persisted tokens override
         them.
         """
@@ -117,7 +117,7 @@ def _read(path: Path) -> dict[str, str]:
     except FileNotFoundError:
         return {}
     except OSError as error:
-        raise StartError(f"cannot read {path}: {os_reason(error)}") from None
+        raise StartError(f"cannot read {path}: {format_os_error(error)}") from None
     except ValueError as error:
         raise StartError(f"cannot read {path}: {error}") from None
     if not isinstance(found, dict):

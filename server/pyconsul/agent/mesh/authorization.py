@@ -11,7 +11,7 @@ import asyncio
 
 from pyconsul.calls.query_cache import QueryCache
 from pyconsul.config.model import AgentConfig
-from pyconsul.mesh.intentions import Decision, Default, authorize
+from pyconsul.mesh.intentions import Decision, DefaultPolicy, authorize
 from pyconsul.types.intentions import (
     NAMESPACE,
     Intention,
@@ -44,7 +44,7 @@ class Authorization:
         )
         reply = await self._cache.get("Intention.Match", args, 0)
         matches: list[list[Intention]] = reply.value
-        default = Default(
+        default = DefaultPolicy(
             allows=config.acl_default_policy == "allow", has_acls=config.acl_enabled
         )
         return authorize(matches[0], uri, default)

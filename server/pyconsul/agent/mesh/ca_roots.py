@@ -17,8 +17,9 @@ _CA_INIT_WAIT = 5 * SECOND
 """How long to wait for a new cluster to create its first CA root."""
 
 
-class RootsFollower:
-    """Watches the CA roots, from the first ``other_than`` call until ``stop``."""
+class RootsWatcher:
+    """Watches the CA roots, from the first ``wait_for_rotation`` call until
+    ``stop``."""
 
     def __init__(self, caller: Caller, datacenter: str, random: Random) -> None:
         self._caller = caller
@@ -28,7 +29,7 @@ class RootsFollower:
         self._waiting: set[Future[None]] = set()
         self._task: Task[None] | None = None
 
-    async def ask(self) -> CARoots:
+    async def get(self) -> CARoots:
         """Return the current CA roots; raise ``ConsulError`` if there are none.
 
         In a new cluster, this waits briefly for the leader to initialize the CA.
@@ -41,7 +42,7 @@ class RootsFollower:
             reply = await self._query(reply.index, _CA_INIT_WAIT)
         return reply.value
 
-    async def other_than(self, root: str, wait_s: float) -> bool:
+    async def wait_for_rotation(self, root: str, wait_s: float) -> bool:
         """Wait until a root other than ``root`` is active; return ``False`` on
         timeout.
         """

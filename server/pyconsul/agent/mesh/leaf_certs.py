@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pyconsul.agent.mesh.ca_roots import RootsFollower
+from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.lib.futures import fail, succeed
-from pyconsul.mesh.names import ServiceName, SpiffeError, read_name
+from pyconsul.mesh.names import ServiceName, SpiffeError, parse_spiffe_uri
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import ConsulError, TooManyRequestsError
 from pyconsul.types.mesh import CASignRequest, IssuedCert
@@ -29,7 +29,7 @@ from pyconsul.types.messages import Caller
 from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("agent.leaf-certs")
-KEPT_MAX = Limit(8192, "leaf_certificates")
+CERTIFICATES_MAX = Limit(8192, "leaf_certificates")
 """Leaf certificates that an agent caches. Requests for additional ones get a 429."""
 WAIT = 10 * MINUTE
 """The timeout of a blocking query that does not set `wait`."""
@@ -72,7 +72,7 @@ class LeafCertCache:
         self._caller = caller
         self._random = random or Random()
         self._entries: dict[LeafKey, _CacheEntry] = {}
-        self._roots: dict[str, RootsFollower] = {}
+        self._roots: dict[str, RootsWatcher] = {}
 
     async def get(self, key: LeafKey, min_index: int = 0, wait: int = 0) -> IssuedCert:
         """Return a service's leaf certificate, waiting for an index above
@@ -84,7 +84,7 @@ class LeafCertCache:
         loop = asyncio.get_running_loop()
         entry = self._entries.get(key)
         if entry is None:
-            if KEPT_MAX.is_full(len(self._entries)):
+            if CERTIFICATES_MAX.is_full(len(self._entries)):
                 raise TooManyRequestsError(
                     "this agent has too many certificates in its cache"
                 )
@@ -158,14 +158,14 @@ class LeafCertCache:
         """Issue a certificate; return it with its private key, and the active root's
         ID.
         """
-        roots = await self._roots_of(key.datacenter).ask()
+        roots = await self._roots_of(key.datacenter).get()
         name = ServiceName(
             trust_domain=roots.trust_domain,
             datacenter=key.datacenter,
             service=key.service,
         )
         try:
-            read_name(name.uri)
+            parse_spiffe_uri(name.uri)
         except SpiffeError as error:
             raise ConsulError(str(error)) from None
         private_key, csr = await asyncio.to_thread(
@@ -182,14 +182,14 @@ class LeafCertCache:
         due = issued.valid_after + int(life * self._random.uniform(*_RENEW_FRACTION))
         roots = self._roots_of(datacenter)
         while (left_s := (due - time.time_ns()) / SECOND) > 0:
-            if await roots.other_than(root, min(left_s, _CLOCK_CHECK_S)):
+            if await roots.wait_for_rotation(root, min(left_s, _CLOCK_CHECK_S)):
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 return
 
-    def _roots_of(self, datacenter: str) -> RootsFollower:
+    def _roots_of(self, datacenter: str) -> RootsWatcher:
         found = self._roots.get(datacenter)
         if found is None:
-            found = RootsFollower(self._caller, datacenter, self._random)
+            found = RootsWatcher(self._caller, datacenter, self._random)
             self._roots[datacenter] = found
         return found
 

@@ -16,7 +16,7 @@ from random import Random
 from msgspec.structs import replace
 
 from pyconsul.lib.futures import succeed, then_shielded
-from pyconsul.mesh.proxy_settings import configured, question
+from pyconsul.mesh.proxy_settings import configured, service_config_request
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import ServiceConfig, ServiceConfigRequest
@@ -72,7 +72,7 @@ class ProxySettings:
             return service
         return configured(service, found.config)
 
-    def said(self, service_id: str) -> ServiceConfig | None:
+    def central_config(self, service_id: str) -> ServiceConfig | None:
         """Return a proxy's cached central configuration, the same object until it
         changes.
         """
@@ -85,7 +85,7 @@ class ProxySettings:
             self._end(service_id)
 
     def _ensure_watch(self, service: NodeService, token: str) -> _Watch | None:
-        request = question(service)
+        request = service_config_request(service)
         if request is None:
             return None
         request = replace(request, datacenter=self._datacenter, token=token)

@@ -1,7 +1,7 @@
 """Metrics collectors for the gossip pools and the HTTP and DNS servers.
 
 ``Collectors`` registers them with a ``Telemetry``, which polls them once per interval.
-Role-specific collectors come from ``AgentDelegate.measured``.
+Role-specific collectors come from ``AgentDelegate.register_metrics``.
 """
 
 from __future__ import annotations
@@ -73,17 +73,17 @@ class Collectors:
         cache.
         """
         http.measure = RequestTimes(self.metrics)
-        hot = http.app.hot
-        self.subscribers = lambda: http.flights.subscribers
+        hot = http.app.response_cache
+        self.subscribers = lambda: http.coalescer.subscribers
 
         def collect(metrics: Metrics) -> None:
-            hot.tell()
+            hot.report_hits()
             metrics.gauge("http.connections", http.connections)
-            metrics.gauge("http.kept_answers", len(hot.answers))
+            metrics.gauge("http.kept_answers", len(hot.entries))
             most = http.app.options.max_conns_per_client
             limit(metrics, "http_conns_per_client", http.most_connections, most)
-            limit(metrics, "http_kept_answer_bytes", hot.kept_bytes, hot.max_bytes)
-            limit(metrics, "http_unread_bytes", http.unread.size, UNREAD)
+            limit(metrics, "http_kept_answer_bytes", hot.size_bytes, hot.max_bytes)
+            limit(metrics, "http_unread_bytes", http.write_backlog.size, UNREAD)
 
         self.collectors.append(collect)
 
@@ -101,7 +101,7 @@ class Collectors:
         dns.measure = measure
 
         def collect(metrics: Metrics) -> None:
-            metrics.gauge("dns.kept_answers", len(dns.hot))
+            metrics.gauge("dns.kept_answers", len(dns.cache))
             limit(metrics, "dns_pending", dns.pending, PENDING_MAX)
             limit(metrics, "dns_tcp", dns.tcp_connections, TCP_CONNECTIONS_MAX)
 

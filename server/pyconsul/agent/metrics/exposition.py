@@ -8,13 +8,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from pyconsul.agent.metrics.process import process_metrics
-from pyconsul.agent.metrics.registry import (
-    INTERVAL_S,
-    Frozen,
-    Interval,
-    Key,
-)
-from pyconsul_client.tool.prometheus import Metric, exposition, flat
+from pyconsul.agent.metrics.registry import INTERVAL_S, Interval, Key, SeriesSnapshot
+from pyconsul_client.tool.prometheus import Metric, exposition, sanitize_name
 
 QUANTILES = (0.5, 0.9, 0.99)
 
@@ -34,7 +29,7 @@ def json_view(interval: Interval) -> dict[str, Any]:
     }
 
 
-def _aggregate(one: Frozen) -> dict[str, Any]:
+def _aggregate(one: SeriesSnapshot) -> dict[str, Any]:
     spread = 0.0
     if one.count > 1:
         top = one.count * one.squares - one.total * one.total
@@ -56,7 +51,7 @@ def prometheus_text(
     gauges: Iterable[tuple[Key, float]],
     counters: Iterable[tuple[Key, float]],
     samples: Iterable[tuple[Key, int, float]],
-    recent: Iterable[Frozen],
+    recent: Iterable[SeriesSnapshot],
 ) -> str:
     """Render metrics in the Prometheus text format.
 
@@ -64,7 +59,7 @@ def prometheus_text(
     ``NaN`` without samples, as in Prometheus summaries.
     """
     found = [
-        Metric(name, kind, flat(name), value, labels)
+        Metric(name, kind, sanitize_name(name), value, labels)
         for kind, rows in (("gauge", gauges), ("counter", counters))
         for (name, labels), value in rows
     ]
@@ -73,7 +68,7 @@ def prometheus_text(
         kept.setdefault(one.key, []).extend(one.kept)
     for key, count, total in samples:
         name, labels = key
-        head, values = (name, "summary", flat(name)), sorted(kept.get(key, ()))
+        head, values = (name, "summary", sanitize_name(name)), sorted(kept.get(key, ()))
         for share in QUANTILES:
             quantiles = (*labels, ("quantile", str(share)))
             found.append(Metric(*head, quantile(values, share), quantiles))

@@ -81,7 +81,7 @@ class Series:
 
 
 @dataclass(frozen=True, slots=True)
-class Frozen:
+class SeriesSnapshot:
     """An immutable snapshot of a series for one interval."""
 
     key: Key
@@ -101,8 +101,8 @@ class Interval:
 
     number: int
     gauges: list[tuple[Key, float]]
-    counters: list[Frozen]
-    samples: list[Frozen]
+    counters: list[SeriesSnapshot]
+    samples: list[SeriesSnapshot]
 
 
 class Filter:
@@ -196,7 +196,7 @@ class Metrics:
     def _has_capacity(self) -> bool:
         return not NAMES_MAX.is_full(len(self))
 
-    def look(self, number: int) -> Interval:
+    def snapshot(self, number: int) -> Interval:
         """Return a snapshot of the current, unfinished interval."""
         return Interval(
             number,
@@ -207,7 +207,7 @@ class Metrics:
 
     def rotate(self, number: int) -> Interval:
         """End the interval and return it."""
-        ended = self.look(number)
+        ended = self.snapshot(number)
         self._gauges.clear()
         for table in (self._counters, self._samples):
             for series in table.values():
@@ -243,9 +243,9 @@ class Metrics:
         return counters, samples
 
 
-def _frozen(table: dict[Key, Series]) -> list[Frozen]:
+def _frozen(table: dict[Key, Series]) -> list[SeriesSnapshot]:
     return [
-        Frozen(
+        SeriesSnapshot(
             one.key, one.count, one.total, one.squares, one.low, one.high, (*one.kept,)
         )
         for _, one in sorted(table.items())

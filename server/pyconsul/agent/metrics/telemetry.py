@@ -24,7 +24,7 @@ from pyconsul.agent.metrics.registry import (
 )
 from pyconsul.agent.metrics.settings import TelemetrySettings
 from pyconsul.agent.metrics.sinks import Sink, TcpSink, UdpSink, dogstatsd_line
-from pyconsul.types.errors import os_reason
+from pyconsul.types.errors import format_os_error
 from pyconsul_client.limits import Limit
 
 STREAMS_MAX = Limit(64, "metrics_streams")
@@ -112,7 +112,7 @@ class Telemetry:
                 await sink.send(interval)
             except (OSError, TimeoutError) as error:
                 # Log each error once, because a sink can be down for days.
-                text = os_reason(error) or type(error).__name__
+                text = format_os_error(error) or type(error).__name__
                 failure = (sink.address, text)
                 if failure not in self._logged and len(self._logged) < INTERVAL_S:
                     self._logged.add(failure)
@@ -148,7 +148,7 @@ class Telemetry:
         shown = self._last
         if shown is None:
             self._collect()
-            shown = self.metrics.look(self._number)
+            shown = self.metrics.snapshot(self._number)
         return json_view(shown)
 
     def prometheus(self) -> str | None:
@@ -157,7 +157,7 @@ class Telemetry:
         if retention <= 0:
             return None
         self._collect()
-        now = self.metrics.look(self._number)
+        now = self.metrics.snapshot(self._number)
         counters, samples = self.metrics.totals(self._number - retention)
         recent = list(now.samples)
         if self._last is not None:

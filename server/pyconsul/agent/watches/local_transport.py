@@ -11,7 +11,7 @@ from pyconsul.http.routing import Response
 from pyconsul_client.http import responses
 
 
-class InnerHttp:
+class LocalTransport:
     """A client transport that calls the HTTP app directly, without a socket.
 
     Connection limits do not apply, and requests do not wait for each other, so it also
@@ -37,7 +37,7 @@ class InnerHttp:
         token = self._token()
         named = {b"x-consul-token": token.encode()} if token else {}
         request = self._app.open(method, target.encode(), named)
-        answer = self._app.answer(request)
+        answer = self._app.handle(request)
         if isinstance(answer, Response):
             response = answer
         else:
@@ -57,7 +57,7 @@ class InnerHttp:
 
     get = fetch
 
-    def lane(self) -> InnerHttp:
+    def lane(self) -> LocalTransport:
         """Return this transport, which needs no separate connection for blocking
         queries.
         """

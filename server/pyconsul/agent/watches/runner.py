@@ -11,12 +11,16 @@ from collections.abc import Callable, Sequence
 
 import anyio
 
-from pyconsul.agent.watches.local_transport import InnerHttp
+from pyconsul.agent.watches.local_transport import LocalTransport
 from pyconsul.http.app import HttpApp
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.options import Options
-from pyconsul_client.watches.handlers import CommandHandler, Done, RequestHandler
+from pyconsul_client.watches.handlers import (
+    CommandHandler,
+    HandlerResult,
+    RequestHandler,
+)
 from pyconsul_client.watches.plans import WatchPlan
 from pyconsul_client.watches.runner import Watches
 from pyconsul_client.watches.watcher import Watcher, WatchOptions
@@ -24,14 +28,14 @@ from pyconsul_client.watches.watcher import Watcher, WatchOptions
 log = logging.getLogger("agent")
 
 
-class Logged:
+class WatchLogger:
     """Writes the handler results and errors of a watch to the agent's log."""
 
     def __init__(self, plan: WatchPlan) -> None:
         self._type = plan.type
         self._handler = "http" if plan.http is not None else " ".join(plan.argv)
 
-    def handled(self, done: Done) -> None:
+    def handled(self, done: HandlerResult) -> None:
         """Log the error and the output of a finished handler."""
         if done.reason:
             text = "Failed to run watch handler: watch_handler=%s error=%s"
@@ -81,7 +85,7 @@ class ConfiguredWatches:
             await anyio.sleep_forever()
 
     async def _watch(self, plan: WatchPlan, watcher: Watcher) -> None:
-        http = InnerHttp(self._app, lambda: plan.token or self._default_token())
+        http = LocalTransport(self._app, lambda: plan.token or self._default_token())
         try:
             await watcher.watch(Client(options=Options(), transport=http))
         except Exception:  # One failing watch must not stop the others.
@@ -94,4 +98,4 @@ def _watcher(plan: WatchPlan) -> Watcher:
         if plan.http is None
         else RequestHandler(plan.http)
     )
-    return Watcher(plan, handler, WatchOptions(), Logged(plan))
+    return Watcher(plan, handler, WatchOptions(), WatchLogger(plan))

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafKey
 from pyconsul.agent.mesh.service_config import ProxySettings
-from pyconsul.agent.xds.queries import InputQuery, question
+from pyconsul.agent.xds.queries import InputQuery, input_query
 from pyconsul.mesh.envoy.inputs import Exposed, InputKey, Proxy
-from pyconsul.mesh.envoy.settings import inner, text
+from pyconsul.mesh.envoy.settings import nested, text
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ServiceConfig
@@ -72,7 +72,7 @@ class ProxyAgent(Protocol):
         """Return a local service with its central configuration merged in."""
         ...
 
-    def reads_as(self, service: NodeService) -> str:
+    def service_read_token(self, service: NodeService) -> str:
         """Return the ACL token that is used to read a service's central
         configuration.
         """
@@ -89,7 +89,7 @@ class ProxyAgent(Protocol):
         """
         ...
 
-    def rights(self, token: str) -> Authorizer | Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Resolve a token to its authorizer; raises ``PermissionDeniedError``."""
         ...
 
@@ -258,7 +258,7 @@ class DataSources:
             case "may":
                 return _PermissionWatch(self._agent, input_key, self._found)
             case _:
-                query = question(input_key, self._datacenter)
+                query = input_query(input_key, self._datacenter)
                 return _Query(input_key, query, self._caller, self._random, self._found)
 
     def _found(self, input_key: InputKey, data: Any) -> None:
@@ -308,7 +308,7 @@ class DataSources:
         if service is None or (
             service is before
             and service_id not in self._exposing  # its checks might have changed
-            and agent.proxy_settings.said(service_id) is said
+            and agent.proxy_settings.central_config(service_id) is said
             and now < until
         ):
             return
@@ -317,11 +317,13 @@ class DataSources:
         if isinstance(configured, Future):
             configured.add_done_callback(lambda _: self._schedule_refresh())
             return
-        said = agent.proxy_settings.said(service_id)
+        said = agent.proxy_settings.central_config(service_id)
         # Refresh periodically, because an unused central config watch stops.
         until = now + self._random.uniform(_REFRESH_S / 2, _REFRESH_S)
         self._proxies[service_id] = (service, said, until)
-        data = Proxy(configured, agent.reads_as(service), self._checked(configured))
+        data = Proxy(
+            configured, agent.service_read_token(service), self._checked(configured)
+        )
         self._found(InputKey("proxy", service_id), data)
 
     def _checked(self, proxy: NodeService) -> tuple[Exposed, ...]:
@@ -330,11 +332,11 @@ class DataSources:
         """
         settings = proxy.proxy or {}
         owner = text(settings, "DestinationServiceID")
-        if not (owner and inner(settings, "Expose").get("Checks")):
+        if not (owner and nested(settings, "Expose").get("Checks")):
             self._hide_checks(proxy.id)
             return ()
         self._exposing[proxy.id] = owner
-        bound = text(inner(settings, "Config"), "bind_address")
+        bound = text(nested(settings, "Config"), "bind_address")
         host = proxy.address if bound in _ANY else bound
         return self._agent.exposed_checks.expose(owner, host)
 
@@ -410,7 +412,7 @@ class _PermissionWatch:
             _PERMISSION_POLL_S, self._refresh
         )
         try:
-            authorizer = self._agent.rights(self._key.token)
+            authorizer = self._agent.get_authorizer(self._key.token)
         except ConsulError as error:
             self._deny(error)
             return

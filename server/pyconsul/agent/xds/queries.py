@@ -41,7 +41,7 @@ class InputQuery(NamedTuple):
     """Converts an error message to a fallback value, for inputs that are optional."""
 
 
-def question(key: InputKey, datacenter: str) -> InputQuery:
+def input_query(key: InputKey, datacenter: str) -> InputQuery:
     """Return the RPC query that fetches an input."""
     return _QUERIES[key.what](key, key.datacenter or datacenter)
 

@@ -51,7 +51,7 @@ def is_installed() -> bool:
         return False
 
 
-def envoys_view(config: AgentConfig) -> dict[str, Any]:
+def xds_info(config: AgentConfig) -> dict[str, Any]:
     """Return the ``xDS`` section of ``/v1/agent/self``, or ``{}`` if xDS is
     disabled.
     """
@@ -90,9 +90,9 @@ class XdsServer:
         config, ports = self._config, self._config.ports
         # If a dedicated TLS port is configured, the main gRPC port stays plaintext.
         secured = ports.https > 0 and ports.grpc_tls <= 0
-        tls_mode = TlsMode(self._tls, plain_here=True) if secured else None
+        tls_mode = TlsMode(self._tls, allow_local_plaintext=True) if secured else None
         self._start(ports.grpc, config.grpc_addrs, tls_mode)
-        tls_mode = TlsMode(self._tls, plain_here=False)
+        tls_mode = TlsMode(self._tls, allow_local_plaintext=False)
         self._start(ports.grpc_tls, config.grpc_tls_addrs, tls_mode)
 
     def _start(

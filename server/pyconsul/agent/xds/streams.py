@@ -114,20 +114,20 @@ class Proxies:
             proxy: Proxy = found[0]
             allowed: list[Stream] = []
             for stream in list(one.streams):
-                key = stream.may(proxy)
+                key = stream.permission_key(proxy)
                 asks.add(key)
                 verdict = self._known.get(key)
                 if verdict is not None and verdict[0] != ALLOWED:
-                    stream.refuse(verdict[0])
+                    stream.deny(verdict[0])
                 elif verdict is not None:
                     allowed.append(stream)
             if allowed:
                 before = one.configuration
                 now = one.configuration = self._builder.configure(proxy, before)
-                asks |= now.asks
+                asks |= now.input_keys
                 self._log_problems(one.id, before, now)
                 for stream in allowed:
-                    stream.tell(now)
+                    stream.send_updates(now)
         self._set_inputs(one, asks)
 
     def _log_problems(
@@ -183,7 +183,7 @@ class Stream:
                 received.request.kind.rpartition(".")[2],
                 received.refusal,
             )
-        self._send(self._delta.take(received.request))
+        self._send(self._delta.handle_request(received.request))
 
     def _begin(self, node: protobuf.Node | None) -> None:
         if STREAMS_MAX.is_below(self._proxies.streams):
@@ -199,7 +199,7 @@ class Stream:
         self._proxy_id = node.id
         self._proxies.add(self, node.id)
 
-    def may(self, proxy: Proxy) -> InputKey:
+    def permission_key(self, proxy: Proxy) -> InputKey:
         """Return the input key that says whether this stream's token may use a
         proxy.
         """
@@ -207,17 +207,17 @@ class Stream:
         service = settings.get("DestinationServiceName") or proxy.service.service
         return InputKey("may", service, token=self._token)
 
-    def refuse(self, reason: str) -> None:
+    def deny(self, reason: str) -> None:
         """End the stream because its ACL token is unknown or lacks permission."""
         if reason == NOT_FOUND:
             self._call.end(Status.UNAUTHENTICATED, f"unauthenticated: {reason}")
         else:
             self._call.end(Status.PERMISSION_DENIED, reason)
 
-    def tell(self, configuration: Configuration) -> None:
+    def send_updates(self, configuration: Configuration) -> None:
         """Send Envoy the resources that have changed."""
-        whole = configuration.is_whole
-        self._send(self._delta.tell(configuration.resources, is_whole=whole))
+        whole = configuration.is_complete
+        self._send(self._delta.update(configuration.resources, is_whole=whole))
 
     def close(self) -> None:
         """Unsubscribe the stream after its call has ended."""

@@ -31,7 +31,7 @@ class GrpcTls(Protocol):
         ...
 
     @property
-    def grpc_asks(self) -> bool:
+    def grpc_verifies_clients(self) -> bool:
         """Whether gRPC clients must present a certificate."""
         ...
 
@@ -41,14 +41,14 @@ class TlsMode:
     """The TLS policy of a gRPC port."""
 
     tls: GrpcTls
-    plain_here: bool
+    allow_local_plaintext: bool
     """Whether loopback clients may use plaintext, since their traffic stays local."""
 
-    def takes_plain(self, address: str) -> bool:
+    def allows_plaintext(self, address: str) -> bool:
         """Return whether a client at ``address`` may connect without TLS."""
         return (
-            self.plain_here
-            and not self.tls.grpc_asks
+            self.allow_local_plaintext
+            and not self.tls.grpc_verifies_clients
             and (address.startswith("127.") or address == "::1")
         )
 
@@ -82,7 +82,7 @@ class TlsDetector(asyncio.Protocol):
         if data[0] == _HANDSHAKE:
             inside = secured = TlsConnection(self._mode.tls.grpc_context(), self._make)
             secured.ready.add_done_callback(self._on_handshake)
-        elif self._mode.takes_plain(self._remote):
+        elif self._mode.allows_plaintext(self._remote):
             self._stop_waiting()
             inside = self._make()
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly, wants_json
+from pyconsul.cli.base import Command, require_arguments, wants_json
 from pyconsul.cli.output import line, pairs, print_json, table
 from pyconsul_client.commandline import BOOL, NODE, PAIR, SERVICE, Flag
 
@@ -19,13 +19,13 @@ _TAG_GAP = 6
 
 
 def _datacenters(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     response = AgentClient(flags).get(
         "/v1/catalog/datacenters", failing="Error listing datacenters"
     )
     if wants_json(flags):
-        return print_json(response.texts())
-    for name in response.texts():
+        return print_json(response.strings())
+    for name in response.strings():
         line(name)
     return 0
 
@@ -44,7 +44,7 @@ _NODES_FLAGS = (
 
 
 def _nodes(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     service, near = flags.text("service"), flags.text("near")
     query: dict[str, str | list[str]] = {}
     if near:
@@ -103,7 +103,7 @@ _SERVICES_FLAGS = (
 
 
 def _services(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     query: dict[str, str | list[str]] = {}
     if flags.mapping("node-meta"):
         query["node-meta"] = [f"{k}:{v}" for k, v in flags.mapping("node-meta").items()]

@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly, wants_json
+from pyconsul.cli.base import Command, require_arguments, wants_json
 from pyconsul.cli.output import print_json, table
 
 TYPE_CHECKING = False
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def _changes(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     response = AgentClient(flags).get(
         "/v1/internal/ui/changes", failing="Error reading the changes"
     )

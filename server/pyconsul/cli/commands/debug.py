@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly
+from pyconsul.cli.base import Command, require_arguments
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, DURATION, Flag
@@ -61,7 +61,7 @@ _FLAGS = (
 
 
 def _debug(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     capture = _Capture(AgentClient(flags), flags)
     capture.check()
     line("==> Starting debugger and capturing static information...")

@@ -102,7 +102,7 @@ def _tagged_address(name: str, text: str) -> Record:
 
 
 def _from_files(files: list[str]) -> list[ServiceDefinition]:
-    from pyconsul.config.definitions import refuse_problems, service_from_config
+    from pyconsul.config.definitions import raise_config_errors, service_from_config
     from pyconsul.config.sources import read_sources
     from pyconsul.types.errors import ConsulError
 
@@ -117,7 +117,7 @@ def _from_files(files: list[str]) -> list[ServiceDefinition]:
                 for raw in (single, *cast("list[Record]", listed))
                 if raw is not None
             ]
-        refuse_problems(problems)
+        raise_config_errors(problems)
     except ConsulError as error:
         absent = "Open failed" in str(error)
         raise CommandError(f"Error: {error}", _NO_FILE * absent) from None

@@ -7,10 +7,10 @@ import os
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly, wants_json
+from pyconsul.cli.base import Command, require_arguments, wants_json
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
-from pyconsul.types.errors import os_reason
+from pyconsul.types.errors import format_os_error
 from pyconsul_client.commandline import BOOL, FILE, INT, KEY, Flag
 from pyconsul_client.errors import TransportError
 from pyconsul_client.system.atomic_files import replacing
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from pyconsul.cli.agent_client import Record
     from pyconsul.state.snapshot_archive import SnapshotMeta
-    from pyconsul.state.snapshot_inspect import Share, Summary
+    from pyconsul.state.snapshot_inspect import RecordStats, Summary
     from pyconsul_client.commandline import Flags
 
 _PATH = "/v1/snapshot"
@@ -48,7 +48,7 @@ _SAVE_FLAGS = (
 
 
 def _save(flags: Flags) -> int:
-    (path,) = exactly(flags, 1, "Missing FILE argument")
+    (path,) = require_arguments(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
     path = _target(_with_suffixes(client, path, flags.text("append-filename")))
     failing = "Error saving snapshot"
@@ -68,7 +68,9 @@ def _save(flags: Flags) -> int:
     except TransportError as error:
         raise CommandError(f"{failing}: {error}") from None
     except OSError as error:
-        raise CommandError(f"Error writing snapshot file: {os_reason(error)}") from None
+        raise CommandError(
+            f"Error writing snapshot file: {format_os_error(error)}"
+        ) from None
     finally:
         chunks.close()
     line(f"Saved and verified snapshot to index {index}")
@@ -121,7 +123,7 @@ def _verified(file: BinaryIO) -> SnapshotMeta:
 
 
 def _restore(flags: Flags) -> int:
-    (path,) = exactly(flags, 1, "Missing FILE argument")
+    (path,) = require_arguments(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
     with _opened(path) as file:
         client.upload(_PATH, file, failing="Error restoring snapshot")
@@ -151,7 +153,7 @@ _INSPECT_FLAGS = (
 
 
 def _inspect(flags: Flags) -> int:
-    (path,) = exactly(flags, 1, "Missing FILE argument")
+    (path,) = require_arguments(flags, 1, "Missing FILE argument")
     from pyconsul.state.snapshot_inspect import Summary
 
     summary = Summary(
@@ -221,7 +223,7 @@ def _add(summary: Summary, state: BinaryIO) -> None:
 
 
 def _decode(flags: Flags) -> int:
-    (path,) = exactly(flags, 1, "Missing FILE argument")
+    (path,) = require_arguments(flags, 1, "Missing FILE argument")
     import tempfile
 
     from pyconsul.state.snapshot_archive import ArchiveError, read_archive_file
@@ -279,7 +281,7 @@ def _print_pretty(meta: SnapshotMeta, summary: Summary) -> None:
         _print_sizes("Key Name", summary.keys, summary.total_keys)
 
 
-def _print_sizes(what: str, shares: dict[str, Share], total: int) -> None:
+def _print_sizes(what: str, shares: dict[str, RecordStats], total: int) -> None:
     from pyconsul.state.snapshot_inspect import by_size
 
     rows = [(what, "Count", "Size"), ("----", "----", "----")]
@@ -310,7 +312,7 @@ def size_text(size: int) -> str:
 def _print_json(meta: SnapshotMeta, summary: Summary) -> int:
     from pyconsul.state.snapshot_inspect import by_size
 
-    def listed(shares: dict[str, Share]) -> list[Record] | None:
+    def listed(shares: dict[str, RecordStats]) -> list[Record] | None:
         return [
             {"Name": share.name, "Sum": share.sum, "Count": share.count}
             for share in by_size(shares)

@@ -50,11 +50,11 @@ def _topology(flags: Flags) -> int:
 
 
 def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
-    from pyconsul.ui.models.health import calls, services
-    from pyconsul.ui.models.map_export import Spot, services_svg, services_text
+    from pyconsul.ui.models.health import services, upstreams_by_service
+    from pyconsul.ui.models.map_export import ServiceStatus, services_svg, services_text
 
     found = services(_rows(nodes))
-    called = calls(found)
+    called = upstreams_by_service(found)
     if flags.operands:
         name = flags.operands[0]
         if name not in found:
@@ -64,15 +64,15 @@ def _services(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int
             for one, upstreams in called.items()
             if name in (one, *upstreams)
         }
-    spots: dict[str, Spot] = {}
+    spots: dict[str, ServiceStatus] = {}
     for name in {*called, *(to for upstreams in called.values() for to in upstreams)}:
-        spots[name] = Spot("critical", "no instances")
+        spots[name] = ServiceStatus("critical", "no instances")
     for name, one in found.items():
         if name in spots or not flags.operands or name == flags.operands[0]:
             count = one.states.count(one.state)
             of = "" if one.state == "passing" else f" of {len(one.states)}"
             state = one.state if one.state != "unknown" else "without checks"
-            spots[name] = Spot(one.state, f"{count}{of} {state}")
+            spots[name] = ServiceStatus(one.state, f"{count}{of} {state}")
     denied = _denied(client, called)
     if flags.switch("svg"):
         line(services_svg(spots, called, denied))
@@ -158,11 +158,11 @@ def _denied(client: AgentClient, called: Calls) -> frozenset[tuple[str, str]]:
 
 
 def _nodes(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
-    from pyconsul.types.coordinates import Coord, round_trip
+    from pyconsul.types.coordinates import Coord, estimate_rtt
     from pyconsul.ui.filters import ms
     from pyconsul.ui.models.health import state_of
     from pyconsul.ui.models.map_export import nodes_svg
-    from pyconsul.ui.models.network_map import atlas
+    from pyconsul.ui.models.network_map import build_network_map
 
     listed = client.get("/v1/coordinate/nodes", failing=_FAILING).records()
     at: dict[str, Coord] = {}
@@ -187,13 +187,13 @@ def _nodes(client: AgentClient, flags: Flags, nodes: Sequence[Record]) -> int:
             str(node["Node"]): cast("dict[str, str] | None", node["Meta"])
             for node in nodes
         }
-        found = atlas(at, states, metas, start)
+        found = build_network_map(at, states, metas, start)
         if found is None:
             raise CommandError("A map requires the coordinates of at least two nodes")
         line(nodes_svg(found))
         return 0
     rtts = {
-        name: round_trip(at[start], at[name]) if start in at and name in at else None
+        name: estimate_rtt(at[start], at[name]) if start in at and name in at else None
         for name in states
     }
     names = sorted(states, key=lambda name: (rtts[name] is None, rtts[name] or 0, name))

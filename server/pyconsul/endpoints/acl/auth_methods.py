@@ -8,7 +8,7 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.bindings import KINDS, bound_name, selector
+from pyconsul.acl.bindings import BIND_TYPES, bound_name, compile_selector
 from pyconsul.endpoints.acl.common import (
     check_given_id,
     check_id,
@@ -19,7 +19,11 @@ from pyconsul.endpoints.acl.common import (
     propose_deletion,
 )
 from pyconsul.endpoints.acl.tokens import TTL_MAX, TTL_MIN
-from pyconsul.endpoints.authmethod.validators import TYPES, example_of, reach
+from pyconsul.endpoints.authmethod.validators import (
+    TYPES,
+    check_issuer,
+    sample_identity,
+)
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state.apply_acl_mesh import KEEP_GLOBAL_TOKENS
@@ -64,14 +68,16 @@ def read_method(
     """
     check_read(server, authz)
     found = find_method(server, args.auth_method_name)
-    return server.state.table(AUTH_METHODS).answer(found)
+    return server.state.table(AUTH_METHODS).as_read(found)
 
 
 def list_methods(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.AuthMethodList``: return stubs of all auth methods, sorted by name."""
     check_read(server, authz)
     table = server.state.table(AUTH_METHODS)
-    return table.answer([from_plain(one, ACLAuthMethodListStub) for one in table.all()])
+    return table.as_read(
+        [from_plain(one, ACLAuthMethodListStub) for one in table.all()]
+    )
 
 
 def write_method(
@@ -107,7 +113,7 @@ def write_method(
     if ttl > TTL_MAX:
         raise ConsulError(f"MaxTokenTTL {shown} cannot be more than 24h0m0s")
     try:
-        example_of(given)
+        sample_identity(given)
     except ConsulError as error:
         raise ConsulError(f"Invalid Auth Method: {error}") from None
 
@@ -119,7 +125,7 @@ def write_method(
             propose(server, AUTH_METHODS, "AuthMethods", [given]), stored
         )
 
-    return then(reach(given, server.key_sets), written)
+    return then(check_issuer(given, server.jwks_cache), written)
 
 
 def delete_method(
@@ -147,7 +153,7 @@ def read_rule(
     check_id(args.binding_rule_id, "binding rule")
     table = server.state.table(BINDING_RULES)
     record = table.find(args.binding_rule_id)
-    return table.answer(None if record is None else from_plain(record, ACLBindingRule))
+    return table.as_read(None if record is None else from_plain(record, ACLBindingRule))
 
 
 def list_rules(
@@ -157,7 +163,7 @@ def list_rules(
     check_read(server, authz)
     table, method = server.state.table(BINDING_RULES), args.auth_method
     records = table.where("AuthMethod", method) if method else table.all()
-    return table.answer([from_plain(one, ACLBindingRule) for one in records])
+    return table.as_read([from_plain(one, ACLBindingRule) for one in records])
 
 
 def write_rule(
@@ -192,7 +198,7 @@ def _check_rule(server: Context, rule: ACLBindingRule) -> None:
     if method is None:
         raise ConsulError(f'cannot find auth method with name "{rule.auth_method}"')
     try:
-        selector(rule.selector, method.type)
+        compile_selector(rule.selector, method.type)
     except ConsulError as error:
         raise ConsulError(
             f"invalid Binding Rule: Selector is invalid: {error}"
@@ -201,10 +207,12 @@ def _check_rule(server: Context, rule: ACLBindingRule) -> None:
         raise ConsulError("Invalid Binding Rule: no BindType is set")
     if not rule.bind_name:
         raise ConsulError("Invalid Binding Rule: no BindName is set")
-    if rule.bind_type not in KINDS:
+    if rule.bind_type not in BIND_TYPES:
         raise ConsulError(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
     try:
-        _, is_valid = bound_name(rule.bind_type, rule.bind_name, example_of(method))
+        _, is_valid = bound_name(
+            rule.bind_type, rule.bind_name, sample_identity(method)
+        )
     except ConsulError as error:
         raise ConsulError(f"Invalid Binding Rule: invalid BindName: {error}") from None
     if not is_valid:

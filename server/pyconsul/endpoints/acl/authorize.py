@@ -7,11 +7,16 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer, Decision
-from pyconsul.acl.explanations import deciders, parts, remedy, written
-from pyconsul.acl.rules import INTENTION, NAMED, SINGLE, Level
-from pyconsul.endpoints.acl.common import check_enabled, named_policies
-from pyconsul.endpoints.acl.resolver import holder_of
-from pyconsul.endpoints.acl.tokens import find_secret
+from pyconsul.acl.explanations import (
+    deciding_sources,
+    format_rule,
+    permission_sources,
+    suggest_rule,
+)
+from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES, Level
+from pyconsul.endpoints.acl.common import check_enabled, with_policy_names
+from pyconsul.endpoints.acl.resolver import token_rules_of
+from pyconsul.endpoints.acl.tokens import find_token_by_secret
 from pyconsul.endpoints.context import Context
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import ROLES, TOKENS
@@ -57,7 +62,7 @@ def authorize(
 
 def allows(authz: Authorizer, one: ACLAuthorizationRequest) -> bool:
     """Return whether a permission is granted; raises ``BadRequestError`` if invalid."""
-    if one.resource not in (*NAMED, *SINGLE, INTENTION):
+    if one.resource not in (*NAMED_RESOURCES, *UNNAMED_RESOURCES, INTENTION):
         raise BadRequestError(
             f'Bad request: Invalid ACL resource requested: "{one.resource}"'
         )
@@ -88,11 +93,11 @@ def explain(server: Context, args: ACLExplainRequest, authz: Authorizer) -> Read
     needs, replaces = "", False
     if not allow:
         level = _LEVELS[request.access.lower()]
-        needs, replaces = remedy(authz, request.resource, request.segment, level)
-    return server.state.table(TOKENS).answer(
+        needs, replaces = suggest_rule(authz, request.resource, request.segment, level)
+    return server.state.table(TOKENS).as_read(
         ACLExplanation(
             allow=allow,
-            rule=written(decision.rule) if decision.rule else "",
+            rule=format_rule(decision.rule) if decision.rule else "",
             decided_by=_deciders(server, args, decision),
             needs=needs,
             replaces=replaces,
@@ -103,21 +108,23 @@ def explain(server: Context, args: ACLExplainRequest, authz: Authorizer) -> Read
 def _deciders(
     server: Context, args: ACLExplainRequest, decision: Decision
 ) -> list[str]:
-    token = find_secret(server, args.token)
+    token = find_token_by_secret(server, args.token)
     if token is None:
         return ["agent-local token"] if args.token else []
     table = server.state.table(ROLES)
     records = [table.find(link.id) for link in token.roles or ()]
     roles = [from_plain(one, ACLRole) for one in records if one]
     roles = [
-        replace(one, policies=named_policies(server, one.policies)) for one in roles
+        replace(one, policies=with_policy_names(server, one.policies)) for one in roles
     ]
-    token = replace(token, policies=named_policies(server, token.policies))
+    token = replace(token, policies=with_policy_names(server, token.policies))
     sources = [
-        (what, holder_of(server.state, one, server.options.datacenter))
-        for what, one in parts(token, roles)
+        (what, token_rules_of(server.state, one, server.options.datacenter))
+        for what, one in permission_sources(token, roles)
     ]
-    return deciders(decision, sources, args.question.resource, args.question.segment)
+    return deciding_sources(
+        decision, sources, args.question.resource, args.question.segment
+    )
 
 
 READS = {"ACL.Explain": explain}

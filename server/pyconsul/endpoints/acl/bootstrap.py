@@ -16,12 +16,12 @@ from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.endpoints.acl.common import (
     check_enabled,
     hash_of,
-    named_policies,
     propose,
+    with_policy_names,
 )
-from pyconsul.endpoints.acl.legacy import give_accessors
+from pyconsul.endpoints.acl.legacy import assign_accessors
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID
-from pyconsul.endpoints.context import Context, FirstToken
+from pyconsul.endpoints.context import Context, InitialToken
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
 from pyconsul.state.apply_acl_mesh import BOOTSTRAP
@@ -87,7 +87,7 @@ class AclInitializer:
         if server.state.table_index(BOOTSTRAP) <= 1:
             # Create these before the token that completes the bootstrap, so that an
             # interrupted start skips none of them.
-            for first in options.acl.first_tokens:
+            for first in options.acl.initial_tokens:
                 self._create_configured_token(first)
         secret = options.acl.initial_management
         if secret and not tokens.where("SecretID", secret):
@@ -95,9 +95,9 @@ class AclInitializer:
         if tokens.find(ANONYMOUS_ID) is None:
             token = _token(ANONYMOUS_ID, ANONYMOUS, "Anonymous Token", "")
             _log_failure(propose(server, TOKENS, "Tokens", [token]))
-        give_accessors(server)
+        assign_accessors(server)
 
-    def _create_configured_token(self, first: FirstToken) -> None:
+    def _create_configured_token(self, first: InitialToken) -> None:
         server = self._server
         if server.state.table(TOKENS).where("SecretID", first.secret):
             return
@@ -178,7 +178,7 @@ def bootstrap(
             Path(server.options.acl.reset_file).unlink(missing_ok=True)
         record = server.state.table(TOKENS).find(token.accessor_id) or {}
         found = from_plain(record, ACLToken)
-        return Reply(replace(found, policies=named_policies(server, found.policies)))
+        return Reply(replace(found, policies=with_policy_names(server, found.policies)))
 
     return then_shielded(_bootstrap(server, token, reset), on_applied)
 

@@ -30,9 +30,9 @@ from pyconsul.types.errors import (
 from pyconsul.types.gomsgpack import Plain, to_plain
 
 R = TypeVar("R", bound=msgspec.Struct)
-RESERVED = "00000000-0000-0000-0000-0000000000"
+RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 """The ID prefix of built-in ACL records."""
-HIDDEN = "<hidden>"
+REDACTED_SECRET = "<hidden>"
 """The placeholder that replaces a secret for callers with only ``acl:read``."""
 NAME_RULE = "Only alphanumeric characters, '-' and '_' are allowed"
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
@@ -144,7 +144,7 @@ def _linked(
     return list(ids)
 
 
-def named_policies(
+def with_policy_names(
     server: Context, links: Iterable[ACLTokenPolicyLink] | None
 ) -> list[ACLTokenPolicyLink] | None:
     """Return policy links with their current names, omitting deleted policies."""
@@ -152,7 +152,7 @@ def named_policies(
     return [ACLTokenPolicyLink(id=one, name=name) for one, name in found] or None
 
 
-def named_roles(
+def with_role_names(
     server: Context, links: Iterable[ACLTokenRoleLink] | None
 ) -> list[ACLTokenRoleLink] | None:
     """Return role links with their current names, omitting deleted roles."""
@@ -173,7 +173,7 @@ def _named(
 # -- identities
 
 
-def checked_services(
+def validate_service_identities(
     given: Iterable[ACLServiceIdentity] | None, what: str, *, local: bool = False
 ) -> list[ACLServiceIdentity] | None:
     """Validate service identities, merge duplicates and sort them by name.
@@ -206,7 +206,7 @@ def checked_services(
     return [found[name] for name in sorted(found)] or None
 
 
-def checked_nodes(
+def validate_node_identities(
     given: Iterable[ACLNodeIdentity] | None, what: str
 ) -> list[ACLNodeIdentity] | None:
     """Validate node identities and remove duplicates.

@@ -15,14 +15,14 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.acl.resolver import TokenResolver
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import TOKENS
-from pyconsul.types.acl import ACLTokenGetRequest, TokenAnswer
+from pyconsul.types.acl import ACLTokenGetRequest, TokenResponse
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul_client.limits import Limit
 
-PATIENCE_S: Final = 1.0
+LOOKUP_TIMEOUT_S: Final = 1.0
 """Seconds to wait for the leader's reply and for the token to replicate."""
-ASKED_MAX = Limit(64, "acl_unknown_tokens")
+LOOKUPS_MAX = Limit(64, "acl_unknown_tokens")
 """Concurrent lookups of unknown tokens that a follower sends to its leader; additional
 tokens are rejected immediately
 """
@@ -50,7 +50,7 @@ class LeaderTokenLookup:
         """
         task = self._lookups.get(token)
         if task is None:
-            if ASKED_MAX.is_full(len(self._lookups)):
+            if LOOKUPS_MAX.is_full(len(self._lookups)):
                 return None
             args = ACLTokenGetRequest(
                 token_id=token, token_id_type="secret", token=token, allow_stale=True
@@ -65,8 +65,8 @@ class LeaderTokenLookup:
 
     async def _wait(self, token: str, pending: Future[Reply]) -> Authorizer:
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                response: TokenAnswer = (await pending).value
+            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
+                response: TokenResponse = (await pending).value
                 while response.token and not self._resolver.has(token):
                     await self._next_change()
         except (ConsulError, TimeoutError):
@@ -75,7 +75,7 @@ class LeaderTokenLookup:
 
     async def _next_change(self) -> None:
         change = _ChangeWaiter()
-        cells = self._state.table(TOKENS).answer(None).cells
+        cells = self._state.table(TOKENS).as_read(None).cells
         for cell in cells:
             cell.subscribe(change)
         try:

@@ -16,7 +16,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.rules import parse_old
+from pyconsul.acl.rules import parse_legacy
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.endpoints.acl.common import (
     check_enabled,
@@ -25,7 +25,7 @@ from pyconsul.endpoints.acl.common import (
     hash_of,
 )
 from pyconsul.endpoints.acl.resolver import ANONYMOUS
-from pyconsul.endpoints.acl.tokens import find_secret, is_over
+from pyconsul.endpoints.acl.tokens import find_token_by_secret, is_expired
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
@@ -73,8 +73,8 @@ def _legacy_form(token: ACLToken | None) -> list[ACL]:
 def read(server: Context, args: ACLSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.Get``: return at most one legacy token; knowing the secret is enough."""
     check_enabled(server)
-    found = _legacy_form(find_secret(server, args.acl) if args.acl else None)
-    return server.state.table(TOKENS).answer(found)
+    found = _legacy_form(find_token_by_secret(server, args.acl) if args.acl else None)
+    return server.state.table(TOKENS).as_read(found)
 
 
 def list_tokens(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
@@ -83,8 +83,8 @@ def list_tokens(server: Context, args: DCSpecificRequest, authz: Authorizer) -> 
     check_write(server, authz)  # The result contains secrets.
     table = server.state.table(TOKENS)
     tokens = [from_plain(record, ACLToken) for record in table.all()]
-    found = [acl for one in tokens if not is_over(one) for acl in _legacy_form(one)]
-    return table.answer(sorted(found, key=lambda acl: acl.id))
+    found = [acl for one in tokens if not is_expired(one) for acl in _legacy_form(one)]
+    return table.as_read(sorted(found, key=lambda acl: acl.id))
 
 
 def write(server: Context, args: ACLRequest, authz: Authorizer) -> Future[Reply]:
@@ -100,12 +100,12 @@ def write(server: Context, args: ACLRequest, authz: Authorizer) -> Future[Reply]
         raise PermissionDeniedError("Permission denied: Cannot delete anonymous token")
     body = {"ACL": to_plain(given), "Op": args.op}
     done = server.log.propose(commands.encode_plain(_COMMAND, body))
-    give = partial(give_accessors, server, [given.id])
+    give = partial(assign_accessors, server, [given.id])
     asyncio.get_running_loop().call_later(ACCESSOR_AFTER_S, give)
     return then_shielded(done, lambda _: Reply(given.id))
 
 
-def give_accessors(server: Context, secrets: Iterable[str] | None = None) -> None:
+def assign_accessors(server: Context, secrets: Iterable[str] | None = None) -> None:
     """Assign accessor IDs to the legacy tokens that lack one, on the leader only.
 
     ``secrets`` limits this to the given tokens.
@@ -143,7 +143,7 @@ def _check(server: Context, given: ACL) -> None:
     if not stored and server.state.table(TOKENS).find(given.id) is not None:
         raise ConsulError("Invalid ACL ID: it is the AccessorID of another token")
     try:
-        parse_old(given.rules)
+        parse_legacy(given.rules)
     except ConsulError as error:
         raise ConsulError(f"ACL rule compilation failed: {error}") from None
 

@@ -10,11 +10,17 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.bindings import NODE, SERVICE, Facts, bound_name, selector
+from pyconsul.acl.bindings import (
+    NODE,
+    SERVICE,
+    IdentityAttributes,
+    bound_name,
+    compile_selector,
+)
 from pyconsul.endpoints.acl.auth_methods import find_method
 from pyconsul.endpoints.acl.common import check_enabled, propose_deletion
-from pyconsul.endpoints.acl.tokens import find_secret, store
-from pyconsul.endpoints.authmethod.validators import example_of, identify
+from pyconsul.endpoints.acl.tokens import find_token_by_secret, store
+from pyconsul.endpoints.authmethod.validators import identify, sample_identity
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state.tables.declared import BINDING_RULES, ROLES, TOKENS
@@ -51,7 +57,7 @@ def login(
             f'ACL not found: auth method "{auth.auth_method}" not found'
         )
 
-    def on_identified(facts: Facts) -> Future[Reply]:
+    def on_identified(facts: IdentityAttributes) -> Future[Reply]:
         if find_method(server, method.name) != method:
             # The auth method changed during the external validation request.
             raise AclNotFoundError
@@ -59,14 +65,14 @@ def login(
 
     # Bearer tokens read from files often end with a newline.
     bearer = auth.bearer_token.strip()
-    return then(identify(method, bearer, server.key_sets), on_identified)
+    return then(identify(method, bearer, server.jwks_cache), on_identified)
 
 
 def _issue_token(
     server: Context,
     method: ACLAuthMethod,
     auth: ACLLoginParams,
-    facts: Facts,
+    facts: IdentityAttributes,
     authz: Authorizer,
 ) -> Future[Reply]:
     """Create and store the token for an authenticated identity."""
@@ -94,20 +100,20 @@ def _issue_token(
 
 
 def _apply_binding_rules(
-    server: Context, method: ACLAuthMethod, facts: Facts
+    server: Context, method: ACLAuthMethod, facts: IdentityAttributes
 ) -> ACLToken:
     """Return a token with the roles and identities of the matching binding rules."""
     roles: list[ACLTokenRoleLink] = []
     services: list[ACLServiceIdentity] = []
     nodes: list[ACLNodeIdentity] = []
     # An absent claim is an empty string in bind names, but is undefined in selectors.
-    variables: Facts = {
+    variables: IdentityAttributes = {
         group: {**dict.fromkeys(names, ""), **facts.get(group, {})}
-        for group, names in example_of(method).items()
+        for group, names in sample_identity(method).items()
     }
     for record in server.state.table(BINDING_RULES).where("AuthMethod", method.name):
         rule = from_plain(record, ACLBindingRule)
-        if not selector(rule.selector, method.type)(facts):
+        if not compile_selector(rule.selector, method.type)(facts):
             continue
         name, is_valid = bound_name(rule.bind_type, rule.bind_name, variables)
         if not is_valid:
@@ -138,7 +144,7 @@ def _description(auth: ACLLoginParams) -> str:
 def logout(server: Context, args: ACLLogoutRequest, authz: Authorizer) -> Future[Reply]:
     """``ACL.Logout``: delete the request's own token, which must come from a login."""
     check_enabled(server)
-    token = find_secret(server, args.token) if args.token else None
+    token = find_token_by_secret(server, args.token) if args.token else None
     if token is None:
         raise AclNotFoundError
     if not token.auth_method:

@@ -18,15 +18,15 @@ from pyconsul.endpoints.acl.common import (
     check_name,
     check_read,
     check_write,
-    checked_nodes,
-    checked_services,
     hash_of,
     link_policies,
-    named_policies,
     propose,
     propose_deletion,
+    validate_node_identities,
+    validate_service_identities,
+    with_policy_names,
 )
-from pyconsul.endpoints.acl.tokens import find_secret
+from pyconsul.endpoints.acl.tokens import find_token_by_secret
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state.memdb.watch import Read
@@ -67,7 +67,7 @@ def read_policy(server: Context, args: ACLPolicyGetRequest, authz: Authorizer) -
         record = table.find(args.policy_id)
     else:
         record = next(iter(table.where("Name", args.policy_name.lower())), None)
-    return table.answer(None if record is None else from_plain(record, ACLPolicy))
+    return table.as_read(None if record is None else from_plain(record, ACLPolicy))
 
 
 def read_policies(
@@ -86,7 +86,7 @@ def resolve_policies(
     Agents use this to resolve a token without needing ``acl:read``.
     """
     check_enabled(server)
-    token = find_secret(server, args.token)
+    token = find_token_by_secret(server, args.token)
     if token is None:
         raise AclNotFoundError
     own = {link.id for link in token.policies or ()}
@@ -99,14 +99,14 @@ def resolve_policies(
 def _policies(server: Context, ids: Iterable[str]) -> Read:
     table = server.state.table(POLICIES)
     found = [table.find(one) for one in ids]
-    return table.answer([from_plain(one, ACLPolicy) for one in found if one])
+    return table.as_read([from_plain(one, ACLPolicy) for one in found if one])
 
 
 def list_policies(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ACL.PolicyList``: return stubs of all policies, sorted by ID."""
     check_read(server, authz)
     table = server.state.table(POLICIES)
-    return table.answer([from_plain(one, ACLPolicyListStub) for one in table.all()])
+    return table.as_read([from_plain(one, ACLPolicyListStub) for one in table.all()])
 
 
 def write_policy(
@@ -180,7 +180,7 @@ def delete_policy(
 
 def _role(server: Context, record: Plain) -> ACLRole:
     role = from_plain(record, ACLRole)
-    return replace(role, policies=named_policies(server, role.policies))
+    return replace(role, policies=with_policy_names(server, role.policies))
 
 
 def read_role(server: Context, args: ACLRoleGetRequest, authz: Authorizer) -> Read:
@@ -192,7 +192,7 @@ def read_role(server: Context, args: ACLRoleGetRequest, authz: Authorizer) -> Re
         record = table.find(args.role_id)
     else:
         record = next(iter(table.where("Name", args.role_name.lower())), None)
-    return table.answer(None if record is None else _role(server, record))
+    return table.as_read(None if record is None else _role(server, record))
 
 
 def read_roles(
@@ -211,7 +211,7 @@ def resolve_roles(
     Agents use this to resolve a token without needing ``acl:read``.
     """
     check_enabled(server)
-    token = find_secret(server, args.token)
+    token = find_token_by_secret(server, args.token)
     if token is None:
         raise AclNotFoundError
     own = {link.id for link in token.roles or ()}
@@ -221,7 +221,7 @@ def resolve_roles(
 def _roles(server: Context, ids: Iterable[str]) -> Read:
     table = server.state.table(ROLES)
     found = [table.find(one) for one in ids]
-    return table.answer([_role(server, one) for one in found if one])
+    return table.as_read([_role(server, one) for one in found if one])
 
 
 def list_roles(server: Context, args: ACLRoleListRequest, authz: Authorizer) -> Read:
@@ -237,7 +237,7 @@ def list_roles(server: Context, args: ACLRoleListRequest, authz: Authorizer) -> 
             for role in roles
             if any(link.id == args.policy for link in role.policies or ())
         ]
-    return table.answer(roles)
+    return table.as_read(roles)
 
 
 def write_role(
@@ -260,8 +260,10 @@ def write_role(
         given,
         id=given.id or str(uuid.uuid4()),
         policies=link_policies(server, given.policies),
-        service_identities=checked_services(given.service_identities, "role"),
-        node_identities=checked_nodes(given.node_identities, "role"),
+        service_identities=validate_service_identities(
+            given.service_identities, "role"
+        ),
+        node_identities=validate_node_identities(given.node_identities, "role"),
     )
     hashed = hash_of(
         role,

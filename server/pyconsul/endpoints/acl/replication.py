@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from pyconsul.endpoints.acl.resolver import ANONYMOUS_ID
-from pyconsul.endpoints.federation.replication import Ask
+from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.state import commands
 from pyconsul.state.memdb.schema import Schema
 from pyconsul.state.store import StateStore
@@ -31,8 +31,8 @@ from pyconsul.types.acl import (
     ACLTokenGetRequest,
     ACLTokenListRequest,
     ACLTokenListStub,
-    TokenAnswer,
-    TokenBatchAnswer,
+    TokenBatchResponse,
+    TokenResponse,
 )
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import Plain, raw_bytes, to_plain
@@ -108,11 +108,11 @@ class PolicyReplicator:
     """The ``Replicator`` for ACL policies."""
 
     name = "ACL policies"
-    question = "ACL.PolicyList", DCSpecificRequest()
+    list_call = "ACL.PolicyList", DCSpecificRequest()
     _writer = _CommandBuilder(POLICIES, "Policies", "PolicyIDs")
 
     async def changes(
-        self, state: StateStore, remote: list[ACLPolicyListStub], ask: Ask
+        self, state: StateStore, remote: list[ACLPolicyListStub], ask: PrimaryCall
     ) -> Sequence[bytes]:
         """Return the commands that make the local policies match the primary's."""
         listed: dict[str, _ListEntry] = {one.id: one for one in remote}
@@ -127,11 +127,11 @@ class RoleReplicator:
     """The ``Replicator`` for ACL roles, whose listing has the complete records."""
 
     name = "ACL roles"
-    question = "ACL.RoleList", ACLRoleListRequest()
+    list_call = "ACL.RoleList", ACLRoleListRequest()
     _writer = _CommandBuilder(ROLES, "Roles", "RoleIDs", ("AllowMissingLinks",))
 
     async def changes(
-        self, state: StateStore, remote: list[ACLRole], ask: Ask
+        self, state: StateStore, remote: list[ACLRole], ask: PrimaryCall
     ) -> Sequence[bytes]:
         """Return the commands that make the local roles match the primary's."""
         listed: dict[str, _ListEntry] = {one.id: one for one in remote}
@@ -147,17 +147,17 @@ class TokenReplicator:
     """The ``Replicator`` for global ACL tokens.
 
     The anonymous token is written last, so its presence shows that the initial
-    replication is complete (see ``all_are_here``).
+    replication is complete (see ``tokens_are_replicated``).
     """
 
     name = "ACL tokens"
-    question = "ACL.TokenList", ACLTokenListRequest(include_global=True)
+    list_call = "ACL.TokenList", ACLTokenListRequest(include_global=True)
     _writer = _CommandBuilder(
         TOKENS, "Tokens", "TokenIDs", ("AllowMissingLinks", "FromReplication")
     )
 
     async def changes(
-        self, state: StateStore, remote: list[ACLTokenListStub], ask: Ask
+        self, state: StateStore, remote: list[ACLTokenListStub], ask: PrimaryCall
     ) -> Sequence[bytes]:
         """Return the commands that make the local global tokens match the primary's."""
         # Legacy (pre-1.4) tokens have no accessor ID and are keyed by their secret.
@@ -173,7 +173,7 @@ class TokenReplicator:
         keys.sort(key=lambda key: key == ANONYMOUS_ID)
         for ids in _batches(keys):
             args = ACLTokenBatchGetRequest(accessor_ids=ids)
-            response: TokenBatchAnswer = await ask("ACL.TokenBatchRead", args)
+            response: TokenBatchResponse = await ask("ACL.TokenBatchRead", args)
             _check_secrets(redacted=response.redacted)
             tokens = sorted(
                 response.tokens or (),
@@ -184,9 +184,9 @@ class TokenReplicator:
         return changes
 
 
-async def _fetch_legacy_token(secret: str, ask: Ask) -> list[ACLToken]:
+async def _fetch_legacy_token(secret: str, ask: PrimaryCall) -> list[ACLToken]:
     args = ACLTokenGetRequest(token_id=secret, token_id_type="secret")
-    response: TokenAnswer = await ask("ACL.TokenRead", args)
+    response: TokenResponse = await ask("ACL.TokenRead", args)
     _check_secrets(redacted=response.redacted)
     return [] if response.token is None else [response.token]
 
@@ -208,6 +208,6 @@ def _without_link_names(record: R) -> R:
     return replace(record, **changes)
 
 
-def all_are_here(state: StateStore) -> bool:
+def tokens_are_replicated(state: StateStore) -> bool:
     """Return whether the initial replication of global tokens is complete."""
     return state.table(TOKENS).find(ANONYMOUS_ID) is not None

@@ -17,7 +17,7 @@ from pyconsul.state.memdb.watch import Read
 from pyconsul.types.acl import ACLReplicationStatus
 from pyconsul.types.gotime import Time
 from pyconsul.types.messages import DCSpecificRequest
-from pyconsul.types.operator import ReplicatedCopy
+from pyconsul.types.operator import ReplicatorStatus
 
 
 class ReplicatingContext(Context, Protocol):
@@ -39,7 +39,7 @@ def status(
         return Read(ACLReplicationStatus(), 1, ())
     found = server.replication.progress
     kinds = (PolicyReplicator, RoleReplicator, TokenReplicator)
-    statuses = [found.get(kind.name, ReplicatedCopy()) for kind in kinds]
+    statuses = [found.get(kind.name, ReplicatorStatus()) for kind in kinds]
     policies, roles, tokens = statuses
     last = max(statuses, key=lambda copy: copy.last_error)
     return Read(
@@ -47,7 +47,7 @@ def status(
             enabled=True,
             running=bool(found),
             source_datacenter=options.primary_datacenter,
-            replication_type="tokens" if options.acl.copies_tokens else "policies",
+            replication_type="tokens" if options.acl.replicates_tokens else "policies",
             replicated_index=policies.index,
             replicated_role_index=roles.index,
             replicated_token_index=tokens.index,

@@ -30,10 +30,10 @@ _CACHE_MAX: Final = 10_000
 """Maximum number of cached tokens. A full cache is cleared."""
 
 
-def rights_cells(state: StateStore) -> tuple[Cell, ...]:
+def acl_cells(state: StateStore) -> tuple[Cell, ...]:
     """Return the watch cells that fire when any token's permissions may change."""
     kinds = (TOKENS, POLICIES, ROLES)
-    return tuple(c for kind in kinds for c in state.table(kind).answer(None).cells)
+    return tuple(c for kind in kinds for c in state.table(kind).as_read(None).cells)
 
 
 def accessor_of(state: StateStore, secret: str) -> str:
@@ -46,12 +46,12 @@ def accessor_of(state: StateStore, secret: str) -> str:
 class _CacheEntry:
     """A token's authorizer, cached until any token, policy or role changes."""
 
-    rights: Authorizer
+    authorizer: Authorizer
     expires_at: float
     """The token's expiration as a Unix time in seconds."""
 
 
-def holder_of(state: StateStore, token: ACLToken, datacenter: str) -> TokenRules:
+def token_rules_of(state: StateStore, token: ACLToken, datacenter: str) -> TokenRules:
     """Collect a token's policies, roles and identities from the state store."""
 
     def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
@@ -83,13 +83,15 @@ class TokenResolver:
         now: Callable[[], float] = time.time,
     ) -> None:
         """``default_allow`` is true if the default ACL policy is ``allow``."""
-        self.known: Mapping[str, Authorizer] = {}
+        self.local_tokens: Mapping[str, Authorizer] = {}
         """Authorizers of tokens that are configured only on this server.
 
         If the same secret is also a stored token, as the bootstrap token often is, the
         stored token's permissions apply.
         """
-        self.ask: Callable[[str], Future[Authorizer] | None] = lambda token: None
+        self.lookup_remote: Callable[[str], Future[Authorizer] | None] = lambda token: (
+            None
+        )
         """Looks up a locally unknown token on another server."""
         self._state = state
         self._datacenter = datacenter
@@ -101,11 +103,15 @@ class TokenResolver:
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
         """Start a remote lookup if the token is unknown, because it may be very new."""
-        return None if not token or self.has(token) else self.ask(token)
+        return None if not token or self.has(token) else self.lookup_remote(token)
 
     def has(self, token: str) -> bool:
         """Return whether this server can resolve the token locally."""
-        return token in self._tokens or token in self.known or self._is_stored(token)
+        return (
+            token in self._tokens
+            or token in self.local_tokens
+            or self._is_stored(token)
+        )
 
     def _is_stored(self, token: str) -> bool:
         return bool(self._state.table(TOKENS).where("SecretID", token))
@@ -119,7 +125,7 @@ class TokenResolver:
         if version != self._version:
             self._version = version
             self._tokens.clear()
-        known = self.known.get(token)
+        known = self.local_tokens.get(token)
         if known is not None and not self._is_stored(token):
             return known
         token = token or ANONYMOUS
@@ -130,12 +136,12 @@ class TokenResolver:
             entry = self._tokens[token] = self._find(token)
         if entry.expires_at <= self._now():
             raise AclNotFoundError
-        return entry.rights
+        return entry.authorizer
 
-    def lasts(self, token: str) -> bool:
+    def is_cacheable(self, token: str) -> bool:
         """Return whether a resolved token has no expiration time."""
         entry = self._tokens.get(token or ANONYMOUS)
-        return token in self.known if entry is None else entry.expires_at == inf
+        return token in self.local_tokens if entry is None else entry.expires_at == inf
 
     def _find(self, secret: str) -> _CacheEntry:
         found = self._state.table(TOKENS).where("SecretID", secret)
@@ -146,9 +152,11 @@ class TokenResolver:
         else:
             raise AclNotFoundError
         end = token.expiration_time
-        return _CacheEntry(self.rights_of(token), end / 1e9 if end else inf)
+        return _CacheEntry(self.authorizer_for(token), end / 1e9 if end else inf)
 
-    def rights_of(self, token: ACLToken) -> Authorizer:
+    def authorizer_for(self, token: ACLToken) -> Authorizer:
         """Return the authorizer for a token's policies, roles and identities."""
-        rules = holder_of(self._state, token, self._datacenter)
-        return rules.shared_rights(self._authorizers, default_allow=self._default_allow)
+        rules = token_rules_of(self._state, token, self._datacenter)
+        return rules.shared_authorizer(
+            self._authorizers, default_allow=self._default_allow
+        )

@@ -16,7 +16,7 @@ from typing import Any, Final
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.calls.acl_cache import CachingAclResolver
-from pyconsul.endpoints.acl.replication import all_are_here
+from pyconsul.endpoints.acl.replication import tokens_are_replicated
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, TokenResolver
 from pyconsul.endpoints.context import Context
 from pyconsul.state.store import StateStore
@@ -30,7 +30,7 @@ DISABLED: Final = "Local tokens are disabled: they need acl.enable_token_replica
 def _resolves_locally(state: StateStore, secret: str) -> bool:
     """Return whether local state can decide if this secret is a valid token."""
     found = state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
-    return bool(found) or all_are_here(state)
+    return bool(found) or tokens_are_replicated(state)
 
 
 class SecondaryAclResolver:
@@ -44,40 +44,40 @@ class SecondaryAclResolver:
         self._primary = primary
 
     @property
-    def known(self) -> Mapping[str, Authorizer]:
+    def local_tokens(self) -> Mapping[str, Authorizer]:
         """Authorizers of tokens that are configured only on this server."""
-        return self._local.known
+        return self._local.local_tokens
 
-    @known.setter
-    def known(self, known: Mapping[str, Authorizer]) -> None:
-        self._local.known = self._primary.known = known
+    @local_tokens.setter
+    def local_tokens(self, known: Mapping[str, Authorizer]) -> None:
+        self._local.local_tokens = self._primary.local_tokens = known
 
-    def ask_anew(self) -> None:
+    def expire_all(self) -> None:
         """Mark the tokens cached from the primary datacenter as expired."""
-        self._primary.ask_anew()
+        self._primary.expire_all()
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
         """Return the pending lookup in the primary, or ``None`` if none is needed."""
-        if token in self.known or _resolves_locally(self._state, token):
+        if token in self.local_tokens or _resolves_locally(self._state, token):
             return None
         return self._primary.prepare(token)
 
     def resolve(self, token: str) -> Authorizer:
         """Return a token's authorizer from local state or from the primary's reply."""
-        if token in self.known or _resolves_locally(self._state, token):
+        if token in self.local_tokens or _resolves_locally(self._state, token):
             return self._local.resolve(token)
         return self._primary.resolve(token)
 
-    def lasts(self, token: str) -> bool:
+    def is_cacheable(self, token: str) -> bool:
         """Return whether the token was resolved locally and does not expire."""
-        return _resolves_locally(self._state, token) and self._local.lasts(token)
+        return _resolves_locally(self._state, token) and self._local.is_cacheable(token)
 
 
 # -- routing of requests that do not specify another datacenter
 
 
 def _replicates_tokens(server: Context, args: Any = None) -> bool:
-    return server.options.acl.copies_tokens
+    return server.options.acl.replicates_tokens
 
 
 def _has_policies(server: Context, args: Any) -> bool:

@@ -12,20 +12,20 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.acl.common import (
-    HIDDEN,
-    RESERVED,
+    REDACTED_SECRET,
+    RESERVED_ID_PREFIX,
     check_enabled,
     check_id,
-    checked_nodes,
-    checked_services,
     hash_of,
     is_uuid,
     link_policies,
     link_roles,
-    named_policies,
-    named_roles,
     propose,
     propose_deletion,
+    validate_node_identities,
+    validate_service_identities,
+    with_policy_names,
+    with_role_names,
 )
 from pyconsul.endpoints.acl.resolver import ANONYMOUS, ANONYMOUS_ID
 from pyconsul.endpoints.context import Context
@@ -43,8 +43,8 @@ from pyconsul.types.acl import (
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
     ACLTokenSetRequest,
-    TokenAnswer,
-    TokenBatchAnswer,
+    TokenBatchResponse,
+    TokenResponse,
 )
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import (
@@ -72,7 +72,7 @@ _HASHED = (
 )
 
 
-def is_over(token: ACLToken) -> bool:
+def is_expired(token: ACLToken) -> bool:
     """Return whether a token has expired; an expired token is treated as deleted."""
     return token.expiration_time is not None and token.expiration_time <= time.time_ns()
 
@@ -81,23 +81,23 @@ def find_token(server: Context, accessor_id: str) -> ACLToken | None:
     """Return the unexpired token with this accessor ID, or ``None``."""
     record = server.state.table(TOKENS).find(accessor_id)
     token = None if record is None else from_plain(record, ACLToken)
-    return None if token is None or is_over(token) else token
+    return None if token is None or is_expired(token) else token
 
 
-def find_secret(server: Context, secret: str) -> ACLToken | None:
+def find_token_by_secret(server: Context, secret: str) -> ACLToken | None:
     """Return the unexpired token with this secret ID, or ``None``."""
     found = server.state.table(TOKENS).where("SecretID", secret or ANONYMOUS)
     token = from_plain(found[0], ACLToken) if found else None
-    return None if token is None or is_over(token) else token
+    return None if token is None or is_expired(token) else token
 
 
 def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLToken:
     """Return a token with link names, hiding its secret without ``acl:write``."""
     return replace(
         token,
-        secret_id=token.secret_id if authz.acl_write() else HIDDEN,
-        policies=named_policies(server, token.policies),
-        roles=named_roles(server, token.roles),
+        secret_id=token.secret_id if authz.acl_write() else REDACTED_SECRET,
+        policies=with_policy_names(server, token.policies),
+        roles=with_role_names(server, token.roles),
         # The legacy token command stores no hash.
         hash=token.hash or hash_of(token, *_HASHED, "rules"),
     )
@@ -111,7 +111,7 @@ def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
     check_enabled(server)
     table = server.state.table(TOKENS)
     if args.token_id_type == "secret":
-        token = find_secret(server, args.token_id)
+        token = find_token_by_secret(server, args.token_id)
         if token is not None:
             shown = _for_response(server, token, authz)
             token = replace(shown, secret_id=token.secret_id)
@@ -121,9 +121,9 @@ def read(server: Context, args: ACLTokenGetRequest, authz: Authorizer) -> Read:
         check_id(args.token_id, "token")
         token = find_token(server, args.token_id)
         token = None if token is None else _for_response(server, token, authz)
-    redacted = token is not None and token.secret_id == HIDDEN
-    return table.answer(
-        TokenAnswer(
+    redacted = token is not None and token.secret_id == REDACTED_SECRET
+    return table.as_read(
+        TokenResponse(
             token=token,
             redacted=redacted,
             source_datacenter=server.options.datacenter,
@@ -141,8 +141,8 @@ def read_batch(
     wanted = args.accessor_ids or ()
     found = [find_token(server, one) for one in wanted]
     tokens = [_for_response(server, one, authz) for one in found if one is not None]
-    return server.state.table(TOKENS).answer(
-        TokenBatchAnswer(
+    return server.state.table(TOKENS).as_read(
+        TokenBatchResponse(
             tokens=tokens,
             redacted=not authz.acl_write(),
             removed=len(tokens) < len(wanted),
@@ -160,7 +160,7 @@ def list_tokens(server: Context, args: ACLTokenListRequest, authz: Authorizer) -
     # Secondary datacenters list tokens after every change, so a long list is built in
     # slices to avoid blocking the event loop.
     stubs = LazyValue(listing) if len(found) > _BATCH else run_to_end(listing)
-    return server.state.table(TOKENS).answer(stubs)
+    return server.state.table(TOKENS).as_read(stubs)
 
 
 def _stubs(
@@ -172,7 +172,7 @@ def _stubs(
         stubs += [
             _stub(_for_response(server, one, authz))
             for one in tokens
-            if not is_over(one)
+            if not is_expired(one)
         ]
         yield
     return stubs
@@ -282,10 +282,10 @@ def store(server: Context, token: ACLToken, authz: Authorizer) -> Future[Reply]:
         token,
         policies=link_policies(server, token.policies),
         roles=link_roles(server, token.roles),
-        service_identities=checked_services(
+        service_identities=validate_service_identities(
             token.service_identities, "token", local=token.local
         ),
-        node_identities=checked_nodes(token.node_identities, "token"),
+        node_identities=validate_node_identities(token.node_identities, "token"),
     )
     token = replace(token, hash=hash_of(token, *_HASHED))
     written = propose(server, TOKENS, "Tokens", [token])
@@ -332,9 +332,9 @@ def _new_token(server: Context, given: ACLToken) -> ACLToken:
         raise ConsulError("Invalid Token: SecretID is not a valid UUID")
     if server.state.table(TOKENS).where("SecretID", secret):
         raise ConsulError("Invalid Token: SecretID is already in use")
-    if RESERVED in (accessor[:34], secret[:34]):
+    if RESERVED_ID_PREFIX in (accessor[:34], secret[:34]):
         raise ConsulError(
-            f'Invalid Token: UUIDs with the prefix "{RESERVED}" are reserved'
+            f'Invalid Token: UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved'
         )
     now = time.time_ns()
     return replace(

@@ -13,7 +13,7 @@ from pyconsul.types.errors import ConsulError
 if TYPE_CHECKING:
     from jwt.algorithms import AllowedPublicKeys
 
-KEPT_S: Final = 300
+CACHE_TTL_S: Final = 300
 RETRY_S: Final = 10
 """The minimum age in seconds of cached keys before an unknown key refreshes them."""
 
@@ -25,7 +25,7 @@ class JwksCache:
         self._cache: dict[tuple[str, ...], tuple[float, Task[Any]]] = {}
 
     async def find(
-        self, config: JwtConfig, max_age_s: float = KEPT_S
+        self, config: JwtConfig, max_age_s: float = CACHE_TTL_S
     ) -> list[AllowedPublicKeys]:
         """Return the keys of a method's issuer; raises ``ConsulError``."""
         source = (
@@ -44,7 +44,7 @@ class JwksCache:
             self._cache = {
                 key: entry
                 for key, entry in self._cache.items()
-                if now - entry[0] < KEPT_S
+                if now - entry[0] < CACHE_TTL_S
             }
             task = loop.create_task(_fetch_keys(config))
             self._cache[source] = now, task

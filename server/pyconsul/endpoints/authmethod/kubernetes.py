@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from pyconsul.acl import method_config
-from pyconsul.acl.bindings import Facts
+from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod.http_client import check_url, fetch_json
 from pyconsul.types.errors import ConsulError
 
@@ -60,12 +60,12 @@ def read_config(given: Mapping[str, Any] | None) -> AccountConfig:
     return config
 
 
-def facts_of(namespace: str, name: str, uid: str) -> Facts:
+def account_attributes(namespace: str, name: str, uid: str) -> IdentityAttributes:
     """Return a service account's identity attributes for binding rules."""
     return {"serviceaccount": {"namespace": namespace, "name": name, "uid": uid}}
 
 
-async def identify(config: AccountConfig, token: str) -> Facts:
+async def identify(config: AccountConfig, token: str) -> IdentityAttributes:
     """Identify a token through the Kubernetes TokenReview API; raises
     ``ConsulError``.
     """
@@ -88,7 +88,9 @@ async def identify(config: AccountConfig, token: str) -> Facts:
     url = f"{host}/api/v1/namespaces/{namespace}/serviceaccounts/{name}"
     found = await fetch_json(url, config.ca_cert, secret=config.token)
     annotations = _read(found, _Account, url).metadata.annotations or {}
-    return facts_of(namespace, annotations.get(_NAME) or name, status.user.uid)
+    return account_attributes(
+        namespace, annotations.get(_NAME) or name, status.user.uid
+    )
 
 
 def _read(response: dict[str, Any], kind: type[T], url: str) -> T:

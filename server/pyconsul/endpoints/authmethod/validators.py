@@ -9,7 +9,7 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl import jwts
-from pyconsul.acl.bindings import Facts
+from pyconsul.acl.bindings import IdentityAttributes
 from pyconsul.endpoints.authmethod import kubernetes
 from pyconsul.endpoints.authmethod.http_client import check_url
 from pyconsul.endpoints.authmethod.jwks import RETRY_S, JwksCache
@@ -19,24 +19,24 @@ from pyconsul.types.errors import ConsulError
 TYPES = frozenset(("jwt", "kubernetes"))
 
 
-def example_of(method: ACLAuthMethod) -> Facts:
+def sample_identity(method: ACLAuthMethod) -> IdentityAttributes:
     """Validate a method's config and return a sample identity with all attributes.
 
     Raises ``ConsulError`` if the configuration is invalid.
     """
     if method.type == "kubernetes":
         kubernetes.read_config(method.config)
-        return kubernetes.facts_of("x", "x", "x")
+        return kubernetes.account_attributes("x", "x", "x")
     config = jwts.read_config(method.config)
     if config.jwks_url:
         check_url("JWKSURL", config.jwks_url, config.jwks_ca_cert)
     if config.discovery_url:
         authority = config.discovery_ca_cert
         check_url("OIDCDiscoveryURL", config.discovery_url, authority)
-    return jwts.example(config)
+    return jwts.sample_attributes(config)
 
 
-def reach(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | None:
+def check_issuer(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | None:
     """Start checking that a JWT method's issuer serves its keys.
 
     The future fails with ``ConsulError`` otherwise. Returns ``None`` if the method has
@@ -62,7 +62,7 @@ async def _fetch_issuer_keys(config: jwts.JwtConfig, key_sets: JwksCache) -> Non
 
 def identify(
     method: ACLAuthMethod, token: str, key_sets: JwksCache
-) -> Facts | Future[Facts]:
+) -> IdentityAttributes | Future[IdentityAttributes]:
     """Validate a bearer token and return its identity; raises ``ConsulError``."""
     if method.type == "kubernetes":
         config = kubernetes.read_config(method.config)
@@ -77,7 +77,7 @@ def identify(
 
 async def _identify_with_issuer_keys(
     config: jwts.JwtConfig, token: str, key_sets: JwksCache
-) -> Facts:
+) -> IdentityAttributes:
     if config.discovery_url:
         # Discovered keys are valid only for that issuer, whatever ``BoundIssuer`` says.
         config = replace(config, issuer=config.discovery_url)

@@ -15,7 +15,7 @@ from pyconsul.endpoints.connect.ca_signer import LeafSigner
 from pyconsul.endpoints.context import ConnectOptions, Context
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.mesh.names import trust_domain
-from pyconsul.mesh.settings import without_key
+from pyconsul.mesh.settings import redact_secrets
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import CA_CONFIG, CA_ROOTS
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
@@ -27,26 +27,26 @@ from pyconsul.types.mesh import (
     SignedResponse,
 )
 from pyconsul.types.messages import DCSpecificRequest, Reply
-from pyconsul_client.options import authorities
+from pyconsul_client.options import read_ca_directory
 
 
 class CAContext(Context, Protocol):
     """A server context with a CA manager and a leaf certificate signer."""
 
-    authority: CAManager
-    signing: LeafSigner
+    ca: CAManager
+    leaf_signer: LeafSigner
 
 
 def roots(server: CAContext, args: DCSpecificRequest, authz: Authorizer) -> Read:
     """``ConnectCA.Roots``: return the CA roots without keys; no ACL is required."""
-    server.authority.check_enabled()
-    found = known_roots(server.authority)
-    if not found.roots and not server.authority.is_primary:
+    server.ca.check_enabled()
+    found = public_roots(server.ca)
+    if not found.roots and not server.ca.is_primary:
         raise ConsulError("CA has not finished initializing")
-    return server.state.table(CA_ROOTS).answer(found)
+    return server.state.table(CA_ROOTS).as_read(found)
 
 
-def known_roots(authority: CAManager) -> CARoots:
+def public_roots(authority: CAManager) -> CARoots:
     """Return the stored CA roots with their signing keys removed."""
     found = [replace(root, signing_key="") for root in authority.roots()]
     config = authority.config()
@@ -61,12 +61,12 @@ def configuration(
     server: CAContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
     """``ConnectCA.ConfigurationGet``: return the CA config without its private key."""
-    server.authority.check_enabled()
+    server.ca.check_enabled()
     if not authz.operator_write():
         raise PermissionDeniedError
-    found = server.authority.config() or CAConfiguration()
-    shown = replace(found, config=without_key(found.config or {}))
-    return server.state.table(CA_CONFIG).answer(shown)
+    found = server.ca.config() or CAConfiguration()
+    shown = replace(found, config=redact_secrets(found.config or {}))
+    return server.state.table(CA_CONFIG).as_read(shown)
 
 
 def configure(
@@ -75,10 +75,10 @@ def configure(
     """``ConnectCA.ConfigurationSet``: apply a CA config, rotating the root if
     needed.
     """
-    server.authority.check_enabled()
+    server.ca.check_enabled()
     if not authz.operator_write():
         raise PermissionDeniedError
-    change = server.authority.configure(args.config or CAConfiguration())
+    change = server.ca.configure(args.config or CAConfiguration())
     # A started change runs to completion even if the client disconnects.
     return then_shielded(asyncio.get_running_loop().create_task(change), Reply)
 
@@ -86,7 +86,7 @@ def configure(
 def sign(server: CAContext, args: CASignRequest, authz: Authorizer) -> Future[Reply]:
     """``ConnectCA.Sign``: issue a leaf certificate for a signing request."""
     signed = asyncio.get_running_loop().create_task(
-        server.signing.sign(args.csr, authz)
+        server.leaf_signer.sign(args.csr, authz)
     )
     return then(signed, Reply)
 
@@ -95,15 +95,15 @@ def sign_intermediate(
     server: CAContext, args: CASignRequest, authz: Authorizer
 ) -> Future[Reply]:
     """``ConnectCA.SignIntermediate``: issue a secondary datacenter's CA cert as PEM."""
-    server.authority.check_enabled()
-    if not server.authority.is_primary:
+    server.ca.check_enabled()
+    if not server.ca.is_primary:
         raise ConsulError(
             "only the primary datacenter can sign intermediate CA certificates"
         )
     if not authz.operator_write():
         raise PermissionDeniedError
     signed = asyncio.get_running_loop().create_task(
-        server.signing.sign_authority(args.csr)
+        server.leaf_signer.sign_intermediate(args.csr)
     )
     return then(signed, Reply)
 
@@ -117,15 +117,15 @@ def sign_agent(
     with an ACL token.
     """
     options = server.options.connect
-    if not options.signs_agents:
+    if not options.auto_encrypt_tls:
         raise ConsulError("auto_encrypt.allow_tls is not enabled on this server")
 
     async def issue() -> Reply:
-        issued = await server.signing.sign(args.csr, authz, agents_only=True)
-        trusted = await trusted_authorities(options)
+        issued = await server.leaf_signer.sign(args.csr, authz, agents_only=True)
+        trusted = await server_ca_certificates(options)
         response = SignedResponse(
             issued_cert=issued,
-            connect_ca_roots=known_roots(server.authority),
+            connect_ca_roots=public_roots(server.ca),
             manual_ca_roots=trusted,
             verify_server_hostname=options.verify_server_hostname,
         )
@@ -134,7 +134,7 @@ def sign_agent(
     return asyncio.get_running_loop().create_task(issue())
 
 
-async def trusted_authorities(options: ConnectOptions) -> list[str]:
+async def server_ca_certificates(options: ConnectOptions) -> list[str]:
     """Return the CAs of the servers' TLS certificates as PEM; raises
     ``ConsulError``.
     """
@@ -148,7 +148,7 @@ def _read_ca_files(options: ConnectOptions) -> list[str]:
         if options.ca_file:
             found.append(Path(options.ca_file).read_text("ascii"))
         if options.ca_path:
-            found.append(authorities(options.ca_path))
+            found.append(read_ca_directory(options.ca_path))
     except (OSError, ValueError) as error:
         raise ConsulError(
             f"failed to read the servers' CA certificates: {error}"

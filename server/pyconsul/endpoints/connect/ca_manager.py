@@ -29,8 +29,8 @@ from pyconsul.mesh.settings import (
     SettingsError,
     from_file,
     read_settings,
+    restore_secrets,
     unknown,
-    with_key,
 )
 from pyconsul.state import commands
 from pyconsul.state.tables.declared import CA_CONFIG, CA_PROVIDER_STATES, CA_ROOTS
@@ -106,7 +106,7 @@ class CAManager:
         none.
         """
         self.check_enabled()
-        config, active = self.config(), self.active()
+        config, active = self.config(), self.active_root()
         if config is None:
             raise ConsulError("CA has not finished initializing")
         state = self._state_of(active)
@@ -122,7 +122,7 @@ class CAManager:
             chain="".join(active.intermediate_certs or ()),
         )
 
-    def active(self) -> CARoot:
+    def active_root(self) -> CARoot:
         """Return the active CA root; raises ``ConsulError`` before initialization."""
         found = self._active()
         if found is None:
@@ -138,7 +138,7 @@ class CAManager:
         After a migration from Consul, the key may exist only in Vault.
         """
         known = active.root_cert, *(active.intermediate_certs or ())
-        for state in self.states():
+        for state in self.provider_states():
             certificate = state.intermediate_cert or state.root_cert
             if state.private_key and certificate in known:
                 return state
@@ -175,10 +175,10 @@ class CAManager:
         while True:
             try:
                 if self._active() is None:
-                    await self.make_first()
+                    await self.initialize_root()
                 await self.prune()
                 await self.renew()
-                self.tell_end()
+                self.warn_if_root_expires()
             except (ConsulError, ValueError) as error:
                 _log.warning('CA maintenance failed: error="%s"', error)
                 active = self._active()
@@ -188,12 +188,12 @@ class CAManager:
             else:
                 await asyncio.sleep(_PRUNING_S)
 
-    def tell_end(self) -> None:
+    def warn_if_root_expires(self) -> None:
         """Log a warning, at most daily, if the root expires within 30 days.
 
         Consul 1.8 creates Vault roots that are valid for only 32 days.
         """
-        now, active = time.time_ns(), self.active()
+        now, active = time.time_ns(), self.active_root()
         left = active.not_after - now
         if left < _EXPIRY_WARNING and now - self._warned_at >= _DAY:
             self._warned_at = now
@@ -213,7 +213,7 @@ class CAManager:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._configured.wait(), wait_s)
 
-    async def make_first(self) -> None:
+    async def initialize_root(self) -> None:
         """Create and store the first CA root; raises ``ConsulError`` or
         ``ValueError``.
         """
@@ -296,7 +296,7 @@ class CAManager:
             wanted = replace(
                 given,
                 cluster_id=stored.cluster_id,
-                config=with_key(given.config or {}, stored.config),
+                config=restore_secrets(given.config or {}, stored.config),
                 state=stored.state,
                 modify_index=stored.modify_index,
             )
@@ -318,7 +318,7 @@ class CAManager:
 
         If the root stays the same, only the intermediate signing certificate changes.
         """
-        now, active = time.time_ns(), self.active()
+        now, active = time.time_ns(), self.active_root()
         try:
             root, new = await self._create_root(config, settings)
             cross_signed: list[str] = []
@@ -339,7 +339,7 @@ class CAManager:
         ]
         await self._propose("set-provider-state", provider_state=new)
         await self._replace_roots([*earlier, root], config)
-        for state in self.states():
+        for state in self.provider_states():
             if state.id != new.id:
                 await self._propose("delete-provider-state", provider_state=state)
         what = "root" if root.id != active.id else "signing certificate"
@@ -350,7 +350,7 @@ class CAManager:
         if (provider := self.provider()) is None:
             by, serial = self.signer(), await self.next_serial()
             return await asyncio.to_thread(_cross_sign, by, new.root_cert, serial)
-        old = self.active().root_cert
+        old = self.active_root().root_cert
         try:
             return await asyncio.to_thread(provider.cross_sign, old, new.root_cert)
         except ValueError as error:
@@ -381,7 +381,7 @@ class CAManager:
             config = self.config()
             if config is None or self.provider() is None:
                 return
-            state = self._state_of(self.active())
+            state = self._state_of(self.active_root())
             if state is not None:
                 ends = await asyncio.to_thread(_half_life, state.intermediate_cert)
                 if time.time_ns() < ends:
@@ -394,7 +394,7 @@ class CAManager:
                 _log.warning("%s", error)
                 await self._change_root(config, settings, should_cross_sign=False)
 
-    def states(self) -> list[CAProviderState]:
+    def provider_states(self) -> list[CAProviderState]:
         """Return the stored provider states, which hold current and old signing
         keys.
         """
@@ -480,7 +480,7 @@ def _make_issuer(domain: str, settings: Settings, serial: int) -> Issuer:
     from pyconsul.mesh import certificates
 
     if settings.root_cert:
-        return certificates.brought_along(settings)
+        return certificates.configured_root(settings)
     return certificates.make_root(domain, settings, serial, time.time_ns())
 
 
@@ -494,7 +494,7 @@ def _cross_sign(old: Signer, new: str, serial: int) -> str:
 def _half_life(certificate: str) -> int:
     from pyconsul.mesh import certificates
 
-    facts = certificates.facts_of(certificate)
+    facts = certificates.certificate_info(certificate)
     return (facts.not_before + facts.not_after) // 2
 
 
@@ -502,7 +502,10 @@ def _valid_cross_certificates(root: CARoot, now: int) -> list[str]:
     """Return the unexpired certificates in which older roots cross-signed this root."""
     from pyconsul.mesh import certificates
 
-    found = [(one, certificates.facts_of(one)) for one in root.intermediate_certs or ()]
+    found = [
+        (one, certificates.certificate_info(one))
+        for one in root.intermediate_certs or ()
+    ]
     return [
         one
         for one, facts in found
@@ -517,7 +520,7 @@ def _root_from_provider(
 
     domain = trust_domain(cluster_id)
     root = provider.root(domain, settings)
-    key, request = certificates.ask_for_authority(settings, domain)
+    key, request = certificates.make_intermediate_request(settings, domain)
     signed = provider.sign(root, request, domain, settings.intermediate_ttl)
     state = CAProviderState(
         id=":".join(_pairs(hashlib.sha256(signed.encode()).hexdigest())),
@@ -531,7 +534,7 @@ def _root_from_provider(
 def _root_of(certificate: str, cluster_id: str) -> CARoot:
     from pyconsul.mesh import certificates
 
-    facts = certificates.facts_of(certificate)
+    facts = certificates.certificate_info(certificate)
     return CARoot(
         id=facts.id,
         name=_ROOT_NAME,

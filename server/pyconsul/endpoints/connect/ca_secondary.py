@@ -17,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.endpoints.connect.ca_manager import CAManager, command, settings_of
-from pyconsul.endpoints.federation.replication import Ask
+from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.mesh.names import cluster_of
 from pyconsul.mesh.settings import Settings
 from pyconsul.state.store import StateStore
@@ -30,13 +30,13 @@ class CAReplicator:
     """The ``Replicator`` for the CA roots and this datacenter's intermediate CA."""
 
     name = "authority"
-    question = "ConnectCA.Roots", DCSpecificRequest()
+    list_call = "ConnectCA.Roots", DCSpecificRequest()
 
     def __init__(self, authority: CAManager) -> None:
         self._ca = authority
 
     async def changes(
-        self, state: StateStore, remote: CARoots, ask: Ask
+        self, state: StateStore, remote: CARoots, ask: PrimaryCall
     ) -> Sequence[bytes]:
         """Return the commands that update the roots and renew the intermediate if
         due.
@@ -47,7 +47,7 @@ class CAReplicator:
         authority = self._ca
         config = authority.config() or authority.initial_config()
         config = replace(config, cluster_id=cluster_of(remote.trust_domain))
-        states = authority.states()
+        states = authority.provider_states()
         own = next((one for one in states if _is_current(one, active)), None)
         changes: list[bytes] = []
         if own is None:
@@ -88,12 +88,12 @@ def _is_current(stored: CAProviderState, active: CARoot) -> bool:
 
     if stored.root_cert != active.root_cert or not stored.intermediate_cert:
         return False
-    facts = certificates.facts_of(stored.intermediate_cert)
+    facts = certificates.certificate_info(stored.intermediate_cert)
     return time.time_ns() < (facts.not_before + facts.not_after) // 2
 
 
 async def _new_intermediate(
-    active: CARoot, trust_domain: str, settings: Settings, ask: Ask
+    active: CARoot, trust_domain: str, settings: Settings, ask: PrimaryCall
 ) -> CAProviderState:
     """Generate a key and have the primary datacenter sign its intermediate CA."""
     key, csr = await asyncio.to_thread(_create_intermediate_csr, settings, trust_domain)
@@ -110,4 +110,4 @@ async def _new_intermediate(
 def _create_intermediate_csr(settings: Settings, trust_domain: str) -> tuple[str, str]:
     from pyconsul.mesh import certificates
 
-    return certificates.ask_for_authority(settings, trust_domain)
+    return certificates.make_intermediate_request(settings, trust_domain)

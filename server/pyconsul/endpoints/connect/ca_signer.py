@@ -14,7 +14,13 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.connect.ca_manager import CAManager, Signer
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then
-from pyconsul.mesh.names import AgentName, Name, ServiceName, SpiffeError, read_name
+from pyconsul.mesh.names import (
+    AgentName,
+    Name,
+    ServiceName,
+    SpiffeError,
+    parse_spiffe_uri,
+)
 from pyconsul.state import commands
 from pyconsul.types.errors import (
     ConsulError,
@@ -66,7 +72,7 @@ class LeafSigner:
         index = await self._allocate_index()
         return structs.replace(leaf, create_index=index, modify_index=index)
 
-    async def sign_authority(self, csr: str) -> str:
+    async def sign_intermediate(self, csr: str) -> str:
         """Sign the intermediate CA certificate of a secondary datacenter."""
         signer = self._ca.signer()
         provider = self._ca.provider()
@@ -79,7 +85,7 @@ class LeafSigner:
                         "the intermediate CSR must have the trust domain as its only "
                         f"URI, not {uris}"
                     )
-                root, ttl = self._ca.active(), signer.settings.intermediate_ttl
+                root, ttl = self._ca.active_root(), signer.settings.intermediate_ttl
                 return await asyncio.to_thread(
                     provider.sign, root.root_cert, csr, signer.trust_domain, ttl
                 )
@@ -92,7 +98,7 @@ class LeafSigner:
         if len(request.uris) != 1:
             problem = "the certificate signing request must have one URI, not"
             raise SpiffeError(f"{problem} {len(request.uris)}")
-        name = read_name(request.uris[0])
+        name = parse_spiffe_uri(request.uris[0])
         if isinstance(name, AgentName):
             # An agent does not know the trust domain before its first certificate.
             name = replace(name, trust_domain=domain)
@@ -161,7 +167,7 @@ def _sign_intermediate(signer: Signer, csr: str, serial: int) -> str:
     issuer = certificates.Issuer(
         certificate=signer.certificate, private_key=signer.private_key
     )
-    return certificates.sign_authority(
+    return certificates.sign_intermediate(
         issuer,
         certificates.read_request(csr),
         signer.trust_domain,
@@ -181,7 +187,7 @@ def _sign(
     )
     ttl = signer.settings.leaf_ttl
     pem = certificates.sign_leaf(issuer, request, name, serial, time.time_ns(), ttl)
-    facts = certificates.facts_of(pem)
+    facts = certificates.certificate_info(pem)
     is_service = isinstance(name, ServiceName)
     return IssuedCert(
         serial_number=facts.serial_text,

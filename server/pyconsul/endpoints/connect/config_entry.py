@@ -10,10 +10,13 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.connect.config_entry_validation import check
-from pyconsul.endpoints.connect.intention_migration import ENTRIES, IntentionMigration
+from pyconsul.endpoints.connect.intention_migration import (
+    CONFIG_ENTRY_REPLICATOR,
+    IntentionMigration,
+)
 from pyconsul.endpoints.connect.intention_validation import check_entry
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.federation.replication import Ask, FilteredByAclError
+from pyconsul.endpoints.federation.replication import FilteredByAclError, PrimaryCall
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
@@ -24,8 +27,8 @@ from pyconsul.types.config_entries import (
     ConfigEntry,
     ConfigEntryQuery,
     ConfigEntryRequest,
-    complete,
     entry_key,
+    fill_zero_values,
 )
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ConfigEntryListAllRequest
@@ -115,14 +118,14 @@ def _may_read(authz: Authorizer, kind: str, name: str) -> bool:
 # -- writes
 
 
-class WithIntentions(Context, Protocol):
+class IntentionFormatContext(Context, Protocol):
     """A server context that knows the storage format of intentions."""
 
     intentions: IntentionMigration
 
 
 def apply(
-    server: WithIntentions, args: ConfigEntryRequest, authz: Authorizer
+    server: IntentionFormatContext, args: ConfigEntryRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``ConfigEntry.Apply``: write an entry; return ``False`` if a CAS check fails."""
     if args.op not in ("upsert", "upsert-cas"):
@@ -182,7 +185,7 @@ def normalise(entry: ConfigEntry) -> ConfigEntry:
     given = entry.fields
     if entry.kind != "mesh":
         given = {**given, "Kind": entry.kind, "Name": name}
-    fields = complete(KINDS[entry.kind], given)
+    fields = fill_zero_values(KINDS[entry.kind], given)
     check(entry.kind, name, fields)
     if entry.kind == _INTENTIONS:
         check_entry(name, fields)
@@ -200,15 +203,15 @@ CONCURRENT_LOOKUPS = 64
 class ConfigEntryReplicator:
     """The ``Replicator`` for config entries."""
 
-    name = ENTRIES
+    name = CONFIG_ENTRY_REPLICATOR
 
-    question = "ConfigEntry.ListAll", ConfigEntryListAllRequest(kinds=sorted(KINDS))
+    list_call = "ConfigEntry.ListAll", ConfigEntryListAllRequest(kinds=sorted(KINDS))
 
     def __init__(self, intentions: IntentionMigration) -> None:
         self._intentions = intentions
 
     async def changes(
-        self, state: StateStore, remote: list[Row], ask: Ask
+        self, state: StateStore, remote: list[Row], ask: PrimaryCall
     ) -> list[bytes]:
         """Return upserts, then deletions, ordered so that no discovery chain breaks.
 
@@ -216,7 +219,7 @@ class ConfigEntryReplicator:
         deleted only if reading it directly from the primary is not denied.
         """
         kinds = KINDS.keys()
-        if self._intentions.has_old():
+        if self._intentions.has_legacy_server():
             kinds = kinds - {_INTENTIONS}
         wanted = {
             entry_key(row.record.kind, row.record.name): row.record
@@ -250,7 +253,7 @@ class ConfigEntryReplicator:
 
 
 async def _partition_hidden(
-    entries: list[ConfigEntry], ask: Ask
+    entries: list[ConfigEntry], ask: PrimaryCall
 ) -> tuple[list[ConfigEntry], list[ConfigEntry]]:
     """Split entries into those that the primary denies access to, and the rest."""
 
@@ -290,5 +293,5 @@ WRITES = {
     "ConfigEntry.Apply": apply,
     "ConfigEntry.Delete": delete,
 }
-OF_PRIMARY = frozenset(WRITES)
+PRIMARY_ONLY = frozenset(WRITES)
 """The methods that are always forwarded to the primary datacenter."""

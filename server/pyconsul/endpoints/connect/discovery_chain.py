@@ -14,12 +14,12 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 
 def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Read:
     """``DiscoveryChain.Get``: compile the chain of a service, registered or not."""
-    server.authority.check_enabled()
+    server.ca.check_enabled()
     if not args.name:
         raise ConsulError("Must provide service name")
     if not (authz.allows_all or authz.service_read(args.name)):
         raise PermissionDeniedError
-    config = server.authority.config()
+    config = server.ca.config()
     request = CompileRequest(
         service=args.name,
         datacenter=args.evaluate_in_datacenter or server.options.datacenter,
@@ -32,7 +32,7 @@ def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Re
     read = server.state.discovery_chain(request)
     # Target names depend on the trust domain, which is not known yet.
     if config is None:
-        read.cells += server.state.table(CA_CONFIG).answer(None).cells
+        read.cells += server.state.table(CA_CONFIG).as_read(None).cells
     read.value = DiscoveryChain(chain=read.value.compiled, entries=read.value.entries)
     return read
 

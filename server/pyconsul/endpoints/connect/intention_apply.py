@@ -22,9 +22,9 @@ from pyconsul.endpoints.connect.intention_migration import (
     command_of,
 )
 from pyconsul.endpoints.connect.intention_validation import (
+    check_no_partial_wildcard,
     check_source,
-    partial_text,
-    refuse_partial,
+    partial_wildcard_error,
 )
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.lib.futures import then_shielded
@@ -53,7 +53,7 @@ _DESCRIPTION_MAX = 512
 class IntentionContext(ClusterContext, Protocol):
     """A server context with the CA manager and the intention migration state."""
 
-    authority: CAManager
+    ca: CAManager
     intentions: IntentionMigration
 
 
@@ -61,7 +61,7 @@ def apply(
     server: IntentionContext, args: IntentionRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Intention.Apply``: change an intention; return its ID, or ``""`` by name."""
-    server.authority.check_enabled()
+    server.ca.check_enabled()
     given = args.intention or Intention()
     check_namespace("source", given.source_ns)
     check_namespace("destination", given.destination_ns)
@@ -83,7 +83,7 @@ def _create(
     _check(given)
     now = Time(time.time_ns())
     new = _complete(replace(given, id=str(uuid.uuid4()), created_at=now))
-    if server.intentions.is_old():
+    if server.intentions.uses_legacy_format():
         if _by_names(server, new) is not None:
             raise ConsulError(
                 f"duplicate intention found: {new.source_name} => "
@@ -110,7 +110,7 @@ def _update(
         )
     _check(given)
     new = _complete(replace(given, created_at=stored.created_at))
-    if server.intentions.is_old():
+    if server.intentions.uses_legacy_format():
         return _write_legacy(server, "update", new)
     value = _validated_source(server, new.destination_name, as_source(new))
     return _propose(server, "update", IntentionMutation(id=new.id, value=value), new.id)
@@ -123,7 +123,7 @@ def _delete(
     if stored is None:
         raise ConsulError(f"Cannot delete non-existent intention: '{given.id}'")
     _authorize(authz, stored.destination_name)
-    if server.intentions.is_old():
+    if server.intentions.uses_legacy_format():
         return _write_legacy(server, "delete", stored)
     return _propose(server, "delete", IntentionMutation(id=given.id), given.id)
 
@@ -136,7 +136,7 @@ def _check(given: Intention) -> None:
         if not name:
             problems.append(f"{end}Name must be set")
         elif WILDCARD in name and name != WILDCARD:
-            problems.append(partial_text(f"{end}Name"))
+            problems.append(partial_wildcard_error(f"{end}Name"))
     if given.source_type not in ("", "consul"):
         problems.append("SourceType must be set to 'consul'")
     if given.permissions:
@@ -170,7 +170,7 @@ def _upsert(
     server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
     _authorize(authz, given.destination_name)
-    refuse_partial("Name", given.destination_name)
+    check_no_partial_wildcard("Name", given.destination_name)
     stored = _by_names(server, given)
     if given.meta and stored is None:
         raise ConsulError("Meta must not be specified")
@@ -178,7 +178,7 @@ def _upsert(
         raise ConsulError(
             "Meta must not be specified, or should be unchanged during an update."
         )
-    if server.intentions.is_old():
+    if server.intentions.uses_legacy_format():
         if stored is None:
             return _create(server, given, authz)
         return _update(server, replace(given, id=stored.id, meta=stored.meta), authz)
@@ -200,7 +200,7 @@ def _remove(
     stored = _by_names(server, given)
     if stored is None:
         return Reply("")  # Deleting a missing intention succeeds.
-    if server.intentions.is_old():
+    if server.intentions.uses_legacy_format():
         return _write_legacy(server, "delete", stored)
     return _propose(server, "delete", _mutation_by_name(given))
 
@@ -274,5 +274,5 @@ _WRITES = {
 """The handlers, keyed by operation and by whether the request has an ID."""
 
 WRITES = {"Intention.Apply": apply}
-OF_PRIMARY = frozenset(WRITES)
+PRIMARY_ONLY = frozenset(WRITES)
 """The methods that are always forwarded to the primary datacenter."""

@@ -38,7 +38,7 @@ COMMAND = 12
 _METADATA = 31
 _POLL_S = 10.0
 """Seconds between checks for whether the last pre-1.9 server has left."""
-ENTRIES = "config entries"
+CONFIG_ENTRY_REPLICATOR = "config entries"
 """The name of the config entry replicator, which also replicates intentions."""
 _CONFIG_ENTRIES_TAG = "ft_si"
 """The Serf tag of servers that support intention config entries."""
@@ -61,11 +61,13 @@ class IntentionMigration:
 
     # -- for the write endpoints
 
-    def is_old(self) -> bool:
+    def uses_legacy_format(self) -> bool:
         """Return whether intention changes must use the legacy format."""
-        return bool(len(self._server.state.table(INTENTIONS))) or self.has_old()
+        return (
+            bool(len(self._server.state.table(INTENTIONS))) or self.has_legacy_server()
+        )
 
-    def has_old(self) -> bool:
+    def has_legacy_server(self) -> bool:
         """Return whether this datacenter still has a pre-1.9 server."""
         return _has_legacy_server(
             self._server.cluster.lan, self._server.options.datacenter
@@ -73,7 +75,7 @@ class IntentionMigration:
 
     def check_entries(self) -> None:
         """Raise ``ConsulError`` if config entries of intentions cannot be written."""
-        if self.is_old():
+        if self.uses_legacy_format():
             raise ConsulError(
                 "servers older than Consul 1.9 do not support service-intentions "
                 "config entries: use /v1/connect/intentions until they are replaced"
@@ -111,14 +113,18 @@ class IntentionMigration:
         replicating = False
         while len(self._server.state.table(INTENTIONS)):
             wan = self._server.cluster.wan
-            if self.has_old() or (wan is not None and _has_legacy_server(wan, primary)):
+            if self.has_legacy_server() or (
+                wan is not None and _has_legacy_server(wan, primary)
+            ):
                 replicating = False
             elif replicator is not None and not replicating:
                 # Restart replication, which skipped these entries while a pre-1.9
                 # server was present.
                 replicator.start()
                 replicating = True
-            elif replicator is None or replicator.is_up_to_date(ENTRIES):
+            elif replicator is None or replicator.is_up_to_date(
+                CONFIG_ENTRY_REPLICATOR
+            ):
                 try:
                     await self._convert_all(writes=replicator is None)
                 except ConsulError as error:

@@ -10,7 +10,7 @@ from typing import Any
 
 from pyconsul.endpoints.connect.config_entry_validation import METHODS
 from pyconsul.lib.regex_check import pattern_problem
-from pyconsul.state.tables.intentions import refuse_repeated
+from pyconsul.state.tables.intentions import check_unique_sources
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.intentions import WILDCARD, precedence
 
@@ -30,14 +30,14 @@ _WITHOUT_ID: Fields = {
 
 def check_entry(destination: str, fields: Fields) -> None:
     """Check a ``service-intentions`` entry and normalise its fields."""
-    refuse_partial("Name", destination)
+    check_no_partial_wildcard("Name", destination)
     sources: list[Fields] = fields["Sources"] or []
     if not sources:
         raise ConsulError("At least one source is required")
     for at, source in enumerate(sources):
         source.update(_WITHOUT_ID)
         check_source(f"Sources[{at}]", source, destination)
-    refuse_repeated(sources)
+    check_unique_sources(sources)
     sources.sort(key=lambda source: -source["Precedence"])
 
 
@@ -46,7 +46,7 @@ def check_source(where: str, source: Fields, destination: str) -> None:
     name, permissions = source["Name"], source["Permissions"] or ()
     if not name:
         raise ConsulError(f"{where}.Name is required")
-    refuse_partial(f"{where}.Name", name)
+    check_no_partial_wildcard(f"{where}.Name", name)
     source["Type"] = source["Type"] or "consul"
     if source["Type"] != "consul":
         raise ConsulError(f"{where}.Type must be set to 'consul'")
@@ -66,13 +66,13 @@ def check_source(where: str, source: Fields, destination: str) -> None:
     source["Precedence"] = precedence(name, destination)
 
 
-def refuse_partial(where: str, name: str) -> None:
+def check_no_partial_wildcard(where: str, name: str) -> None:
     """Raise ``ConsulError`` for a name that contains ``*`` among other characters."""
     if WILDCARD in name and name != WILDCARD:
-        raise ConsulError(partial_text(where))
+        raise ConsulError(partial_wildcard_error(where))
 
 
-def partial_text(where: str) -> str:
+def partial_wildcard_error(where: str) -> str:
     """Return the error message for a name with a partial wildcard."""
     return f"{where}: wildcard character '*' cannot be used with partial values"
 

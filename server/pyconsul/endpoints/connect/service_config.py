@@ -75,7 +75,7 @@ def resolve(server: Context, args: ServiceConfigRequest, authz: Authorizer) -> R
         transparent_proxy=_transparent(proxies, service),
         mode=mode,
     )
-    return server.state.of_entries(result, {args.name, _PROXIES, *upstreams.names})
+    return server.state.config_read(result, {args.name, _PROXIES, *upstreams.names})
 
 
 def _fields(read: Read) -> Plain:

@@ -20,12 +20,12 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.endpoints.federation.datacenters import FederationContext, trip_between
+from pyconsul.endpoints.federation.datacenters import FederationContext, rtt_between
 from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.lib.futures import then
 from pyconsul.serf.consul import server_info, wan_name
 from pyconsul.serf.member import Member
-from pyconsul.state.tables.kv import HIDDEN
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.areas import (
     Area,
     AreaJoinRequest,
@@ -43,7 +43,7 @@ from pyconsul.types.messages import KeyRequest, KVSRequest, Reply, Row
 from pyconsul.types.records import DirEntry
 
 _log = logging.getLogger("server.areas")
-PREFIX = HIDDEN + "areas/"
+PREFIX = HIDDEN_PREFIX + "areas/"
 _DATACENTER = re.compile(r"[a-z0-9_-]+")
 
 
@@ -89,7 +89,7 @@ def list_areas(
             areas,
             reply.index,
             reply.cells,
-            cacheable=reply.keeps,
+            cacheable=reply.cacheable,
             known_leader=reply.known_leader,
             last_contact_ms=reply.last_contact_ms,
             consistency=reply.consistency,
@@ -176,7 +176,7 @@ async def _members(server: FederationContext, args: AreaQuery) -> Reply:
 
 
 def _member(pool: Pool, own: str, member: Member) -> AreaMember:
-    seconds = 0.0 if member.name == own else trip_between(pool, own, member.name)
+    seconds = 0.0 if member.name == own else rtt_between(pool, own, member.name)
     info = server_info(member)
     return AreaMember(
         id=member.tags.get("id", ""),

@@ -10,7 +10,7 @@ from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.serf.consul import wan_name
 from pyconsul.serf.member import Status
-from pyconsul.types.coordinates import WAN, round_trip
+from pyconsul.types.coordinates import WAN, estimate_rtt
 from pyconsul.types.messages import Caller
 
 
@@ -27,7 +27,7 @@ def known_datacenters(server: ClusterContext, *, areas: bool = True) -> list[str
     """
     own, cluster = server.options.datacenter, server.cluster
     nearest: dict[str, float] = {}
-    for area_id, pool in cluster.paths().items():
+    for area_id, pool in cluster.wan_pools().items():
         if area_id != WAN and not areas:
             continue
         start = wan_name(server.options.node_name, own)
@@ -43,16 +43,16 @@ def _datacenters(pool: Pool, start: str) -> dict[str, float]:
     for member in pool.members():
         datacenter = member.tags.get("dc", "")
         if datacenter and member.status is not Status.LEFT:
-            trip = trip_between(pool, start, member.name)
+            trip = rtt_between(pool, start, member.name)
             trips.setdefault(datacenter, []).append(trip)
     return {name: median(found) for name, found in trips.items()}
 
 
-def trip_between(pool: Pool, start: str, end: str) -> float:
+def rtt_between(pool: Pool, start: str, end: str) -> float:
     """Return the estimated RTT in seconds between two members, or infinity if
     unknown.
     """
     first, last = pool.coordinate_of(start), pool.coordinate_of(end)
     if first is None or last is None:
         return math.inf
-    return round_trip(first, last)
+    return estimate_rtt(first, last)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.federation.replication import Ask
+from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.lib.futures import then
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
@@ -83,10 +83,10 @@ class FederationStateReplicator:
     """The ``Replicator`` for the federation states that the primary has collected."""
 
     name = "federation-states"
-    question = "FederationState.List", DCSpecificRequest()
+    list_call = "FederationState.List", DCSpecificRequest()
 
     async def changes(
-        self, state: StateStore, remote: list[FederationState], ask: Ask
+        self, state: StateStore, remote: list[FederationState], ask: PrimaryCall
     ) -> Sequence[bytes]:
         """Return the commands that make the local federation states match the
         primary's.
@@ -116,7 +116,7 @@ def _command(op: str, state: FederationState) -> bytes:
 
 
 WRITES = {"FederationState.Apply": apply}
-OF_PRIMARY = frozenset(WRITES)
+PRIMARY_ONLY = frozenset(WRITES)
 READS = {
     "FederationState.Get": get,
     "FederationState.List": list_states,

@@ -12,7 +12,7 @@ import time
 from asyncio import Task
 
 from pyconsul.endpoints.federation.datacenters import FederationContext
-from pyconsul.state.tables.catalog import BETWEEN_DATACENTERS
+from pyconsul.state.tables.catalog import WAN_FEDERATION_META_KEY
 from pyconsul.state.tables.declared import FEDERATION_STATES
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gotime import Time
@@ -112,5 +112,6 @@ class GatewaySync:
 
 def _is_wan_gateway(service: NodeService) -> bool:
     return (
-        service.kind == _KIND and (service.meta or {}).get(BETWEEN_DATACENTERS) == "1"
+        service.kind == _KIND
+        and (service.meta or {}).get(WAN_FEDERATION_META_KEY) == "1"
     )

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from pyconsul.endpoints.federation.datacenters import FederationContext
 from pyconsul.state.store import StateStore
-from pyconsul.types.errors import NO_METHOD, ConsulError
+from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
 from pyconsul.types.messages import QueryOptions, Reply, WriteOptions
-from pyconsul.types.operator import ReplicatedCopy, ReplicationStatus
+from pyconsul.types.operator import ReplicationStatus, ReplicatorStatus
 
 _log = logging.getLogger("server")
 
@@ -34,7 +34,7 @@ BATCH_BYTES = 128 << 10
 """The bytes of commands to propose before waiting for their results."""
 
 
-Ask = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
+PrimaryCall = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
 """Calls an RPC method in the primary datacenter and returns the reply's value."""
 
 
@@ -58,12 +58,12 @@ class Replicator(Protocol):
         ...
 
     @property
-    def question(self) -> tuple[str, QueryOptions]:
+    def list_call(self) -> tuple[str, QueryOptions]:
         """The RPC method and arguments that list all records in the primary."""
         ...
 
     async def changes(
-        self, state: StateStore, remote: Any, ask: Ask
+        self, state: StateStore, remote: Any, ask: PrimaryCall
     ) -> Sequence[bytes]:
         """Return the ordered commands that make local state match the primary's list.
 
@@ -88,7 +88,7 @@ class Replication:
         self._token = ""
         self._tasks: list[Task[None]] = []
         self._retry_now = asyncio.Event()
-        self.progress: dict[str, ReplicatedCopy] = {}
+        self.progress: dict[str, ReplicatorStatus] = {}
         """The replication status, by replicator name."""
 
     def start(self) -> None:
@@ -101,7 +101,7 @@ class Replication:
         for row in self._groups:
             earlier: asyncio.Event | None = None
             for replicator in row:
-                begun = ReplicatedCopy(name=replicator.name, since=time.time_ns())
+                begun = ReplicatorStatus(name=replicator.name, since=time.time_ns())
                 self.progress[replicator.name] = begun
                 done = asyncio.Event()
                 self._tasks.append(
@@ -117,7 +117,7 @@ class Replication:
         if self._tasks:
             self.start()
 
-    def try_again(self) -> None:
+    def retry_now(self) -> None:
         """Retry failed replication now, because a primary server became reachable."""
         self._retry_now.set()
         self._retry_now.clear()
@@ -147,7 +147,7 @@ class Replication:
         before = self.progress[name]
         unchanged = before.up_to_date == (not error)
         now = time.time_ns()
-        self.progress[name] = ReplicatedCopy(
+        self.progress[name] = ReplicatorStatus(
             name=name,
             index=index,
             up_to_date=not error,
@@ -171,7 +171,7 @@ class Replication:
                     # An internal error must not stop replication silently.
                     _log.exception("replication failed")
                 text = str(error) or type(error).__name__
-                if text.startswith(NO_METHOD):
+                if text.startswith(UNKNOWN_METHOD_PREFIX):
                     text = (
                         "the primary datacenter's servers are too old to replicate "
                         "this data"
@@ -200,7 +200,7 @@ class Replication:
     async def _replicate_once(self, replicator: Replicator, index: int) -> int:
         """Run one blocking replication round and return the primary's index."""
         server = self._server
-        method, request = replicator.question
+        method, request = replicator.list_call
         reply = await self._call_primary(
             method, replace(request, min_query_index=index)
         )

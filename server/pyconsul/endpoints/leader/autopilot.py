@@ -402,7 +402,7 @@ class Autopilot:
             self._server.options.node_id,
             config.min_quorum,
         )
-        for server_id, reason in found.refused:
+        for server_id, reason in found.skipped:
             _log.debug("will not remove server as %s: id=%s", reason, server_id)
         for server_id in found.stale:
             _log.info(

@@ -77,13 +77,13 @@ class Removals(msgspec.Struct, frozen=True, kw_only=True):
     """The dead servers to remove in one cleanup pass.
 
     ``stale`` has the Raft peer IDs to remove, and ``failed`` the gossip members to
-    force-leave. ``refused`` has an ``(id, reason)`` pair for each server that must
+    force-leave. ``skipped`` has an ``(id, reason)`` pair for each server that must
     stay.
     """
 
     stale: list[str]
     failed: list[str]
-    refused: list[tuple[str, str]]
+    skipped: list[tuple[str, str]]
 
 
 def removals(
@@ -97,7 +97,7 @@ def removals(
     ``members`` is keyed by ID. Non-voters can always be removed. Fewer than half of the
     voters are removed, and at least ``min_quorum`` voters remain.
     """
-    found = Removals(stale=[], failed=[], refused=[])
+    found = Removals(stale=[], failed=[], skipped=[])
     dead = [p for p in configuration.servers if _is_dead(p, members, own_id)]
     voters = len(configuration.voters())
     allowed = (voters - 1) // 2
@@ -106,11 +106,11 @@ def removals(
         if peer.suffrage == VOTER:
             if voters - 1 < min_quorum:
                 reason = "would leave less voters than the minimum number allowed"
-                found.refused.append((peer.id, reason))
+                found.skipped.append((peer.id, reason))
                 continue
             if allowed < 1:
                 reason = "removal of a majority of servers is not safe"
-                found.refused.append((peer.id, reason))
+                found.skipped.append((peer.id, reason))
                 continue
             voters -= 1
             allowed -= 1

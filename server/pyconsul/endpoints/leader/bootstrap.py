@@ -25,7 +25,7 @@ _log = logging.getLogger("server")
 ATTEMPTS = 6
 RETRY_S = 1.0
 """The initial retry delay in seconds, which doubles with each failed attempt."""
-ANEW_S = 60.0
+RESTART_S = 60.0
 """Seconds to wait before starting over after the last attempt, if no member changes."""
 PEERS_TIMEOUT_S = 10.0
 
@@ -34,8 +34,8 @@ class Verdict(Enum):
     """The next step for a server that is waiting to bootstrap."""
 
     WAIT = "wait"
-    ASK = "ask"
-    REFUSED = "refused"
+    QUERY_PEERS = "ask"
+    CONFLICT = "refused"
     """The members have conflicting settings, so wait until they change."""
 
 
@@ -61,14 +61,14 @@ def decide(members: Sequence[Member], datacenter: str, expect: int) -> Decision:
             continue
         if server.expect and server.expect != expect:
             return Decision(
-                verdict=Verdict.REFUSED,
+                verdict=Verdict.CONFLICT,
                 text="Member has a conflicting expect value. All nodes should expect "
                 "the same number",
                 member=server.name,
             )
         if server.bootstrap:
             return Decision(
-                verdict=Verdict.REFUSED,
+                verdict=Verdict.CONFLICT,
                 text="Member has bootstrap mode. Expect disabled",
                 member=server.name,
             )
@@ -76,7 +76,7 @@ def decide(members: Sequence[Member], datacenter: str, expect: int) -> Decision:
         voters += not server.read_replica
     if voters < expect:
         return Decision(verdict=Verdict.WAIT)
-    return Decision(verdict=Verdict.ASK, servers=tuple(servers))
+    return Decision(verdict=Verdict.QUERY_PEERS, servers=tuple(servers))
 
 
 def first_configuration(servers: Sequence[ServerMember]) -> Configuration:
@@ -151,9 +151,9 @@ class Bootstrap:
             self._disable("Raft data found, disabling bootstrap mode")
             return
         decision = decide(self._pool.members(), self._datacenter, self.expect)
-        if decision.verdict is Verdict.REFUSED:
+        if decision.verdict is Verdict.CONFLICT:
             _log.error("%s: member=%s", decision.text, decision.member)
-        elif decision.verdict is Verdict.ASK:
+        elif decision.verdict is Verdict.QUERY_PEERS:
             self._task = asyncio.get_running_loop().create_task(
                 self._try_bootstrap(decision.servers)
             )
@@ -179,7 +179,7 @@ class Bootstrap:
             if peers is None:
                 # Start over at the next membership change, or after this timer.
                 loop = asyncio.get_running_loop()
-                self._restart_timer = loop.call_later(ANEW_S, self.on_members)
+                self._restart_timer = loop.call_later(RESTART_S, self.on_members)
                 return
             if peers:
                 self._disable(

@@ -9,12 +9,12 @@ from pyconsul.endpoints.context import Context, ServerOptions
 from pyconsul.endpoints.leader.autopilot import Autopilot
 from pyconsul.endpoints.leader.gossip_pools import (
     AreaPools,
-    LonePool,
     NoAreas,
     OneSegment,
     Pool,
     Remote,
     SegmentPools,
+    SingleMemberPool,
 )
 from pyconsul.endpoints.leader.reconcile import MemberReconciler
 from pyconsul.serf.consul import ServerTags, lan_tags
@@ -43,8 +43,8 @@ class ClusterTasks:
         self._server = server
         tags = _tags(server.options)
         own, host = server.options.node_name, server.options.address
-        self.lan: Pool = LonePool(own, host, tags)
-        self.wan: Pool | None = LonePool(f"{own}.{tags['dc']}", host, tags)
+        self.lan: Pool = SingleMemberPool(own, host, tags)
+        self.wan: Pool | None = SingleMemberPool(f"{own}.{tags['dc']}", host, tags)
         self.segments: SegmentPools = OneSegment(self.lan)
         self.areas: AreaPools = NoAreas()
         self.autopilot = Autopilot(server, self.lan, None)
@@ -69,7 +69,7 @@ class ClusterTasks:
         self.stop()
         name = self._server.options.node_name
         try:
-            self.tell(NEW_LEADER_EVENT, name.encode())
+            self.broadcast_event(NEW_LEADER_EVENT, name.encode())
         except ConsulError as error:
             _log.warning('failed to announce the leader: error="%s"', error)
         self.autopilot.start()
@@ -80,14 +80,14 @@ class ClusterTasks:
         self.members.stop()
         self.autopilot.stop()
 
-    def paths(self) -> dict[str, Pool]:
+    def wan_pools(self) -> dict[str, Pool]:
         """Return the gossip pools that span datacenters, keyed by area ID or
         ``WAN``.
         """
         wan = {} if self.wan is None else {WAN: self.wan}
         return {**wan, **self.areas.pools}
 
-    def tell(self, name: str, payload: bytes) -> None:
+    def broadcast_event(self, name: str, payload: bytes) -> None:
         """Broadcast a user event to every LAN segment; raises ``TooLargeError``."""
         for pool in self.segments.pools.values():
             pool.user_event(name, payload)

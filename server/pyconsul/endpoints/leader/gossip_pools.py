@@ -1,7 +1,7 @@
 """The interfaces through which leader routines use gossip pools and other servers.
 
 ``net/gossip/pool.py`` and ``net/rpc/pool.py`` implement these protocols. A server
-without gossip uses a ``LonePool`` that contains only itself.
+without gossip uses a ``SingleMemberPool`` that contains only itself.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def server_of(member: Member, datacenter: str) -> ServerMember | None:
     )
 
 
-class LonePool:
+class SingleMemberPool:
     """A ``Pool`` that contains only this server, for use without gossip."""
 
     def __init__(self, name: str, host: str, tags: Mapping[str, str]) -> None:

@@ -49,11 +49,11 @@ class SessionTimers:
             ttl_s = parse_duration(session.ttl or "0") / 1e9
         except DurationError:
             ttl_s = 0.0  # A restored record can hold any string.
-        self.forget(session.id)
+        self.cancel(session.id)
         if ttl_s > 0:
             self._start(session.id, ttl_s * TTL_FACTOR, 0)
 
-    def is_ending(self, session_id: str) -> bool:
+    def is_expiring(self, session_id: str) -> bool:
         """Return whether the session has expired and its destroy command is in flight.
 
         Such a session cannot be saved, so a renewal must not report success.
@@ -66,7 +66,7 @@ class SessionTimers:
         for session in self._server.state.all_sessions():
             self.arm(session)
 
-    def forget(self, session_id: str) -> None:
+    def cancel(self, session_id: str) -> None:
         """Cancel a session's timer."""
         timer = self._timers.pop(session_id, None)
         if timer is not None:

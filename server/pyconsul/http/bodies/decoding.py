@@ -284,7 +284,7 @@ class Shape:
         for spelling, name in (aliases or {}).items():
             self._names[spelling.lower()] = name
 
-    def called(self, go_type: str) -> Shape:
+    def with_go_type(self, go_type: str) -> Shape:
         """Return a copy of this shape with a different Go type name."""
         other = copy(self)
         other.go_type = go_type

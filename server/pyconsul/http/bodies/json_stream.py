@@ -1,9 +1,9 @@
 """Incremental encoding of large JSON responses, shared by identical requests.
 
 Items are encoded in small batches so that the event loop is not blocked. A response of
-up to ``WHOLE`` bytes is one shared body. A larger response is streamed in chunks that
-are encoded as the client reads. A slow client holds only one chunk, and clients that
-read at the same pace share chunks.
+up to ``MAX_SINGLE_BODY`` bytes is one shared body. A larger response is streamed in
+chunks that are encoded as the client reads. A slow client holds only one chunk, and
+clients that read at the same pace share chunks.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Any, Generic, TypeVar
 
 from pyconsul.http.app import GZIP_MIN, accepts_gzip
 from pyconsul.http.bodies.encoding import encode, indented, wants_pretty
-from pyconsul.http.routing import JSON, Answer, Request, Response, StreamSink
+from pyconsul.http.routing import JSON, HandlerResult, Request, Response, StreamSink
 from pyconsul.http.streaming import streamed
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import SlicedWork, await_sliced, run_sliced
 
 T = TypeVar("T")
 
-WHOLE = 2 << 20
+MAX_SINGLE_BODY = 2 << 20
 """Maximum size in bytes of a response that is sent as a single body."""
 
-PIECE = 64 << 10
+CHUNK_BYTES = 64 << 10
 """Size in bytes at which a chunk of a streamed response is sent."""
 
 BATCH = 16
@@ -75,7 +75,7 @@ class JsonStream(Generic[T]):
         self._pieces: dict[int, tuple[int, bytes]] = {}
         """Maps a chunk's first item index to the next chunk's index and the chunk."""
 
-    def answer(self, request: Request, headers: bytes = b"") -> Answer:
+    def respond(self, request: Request, headers: bytes = b"") -> HandlerResult:
         """Return the response, or a future for it if encoding takes several time
         slices.
         """
@@ -103,7 +103,7 @@ class JsonStream(Generic[T]):
         response = Response(200, whole or b"", JSON, headers)
         if whole is None:
             response.stream = streamed(partial(self._stream_to, style))
-        response.packed = style[1] and (whole is None or whole.startswith(_GZIP))
+        response.gzipped = style[1] and (whole is None or whole.startswith(_GZIP))
         return response
 
     def _make(self, style: _Style) -> SlicedWork[None]:
@@ -115,7 +115,7 @@ class JsonStream(Generic[T]):
         for at in range(0, len(self._items), self._batch):
             part = self._write(self._items[at : at + self._batch])
             size += len(part)
-            if size > WHOLE:
+            if size > MAX_SINGLE_BODY:
                 self._whole[style] = None
                 return
             parts.append(part)
@@ -125,7 +125,9 @@ class JsonStream(Generic[T]):
         if pretty:
             body = indented(body) + b"\n"
         if packed and len(body) >= GZIP_MIN:
-            pieces = (body[at : at + PIECE] for at in range(0, len(body), PIECE))
+            pieces = (
+                body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)
+            )
             parts = []
             for part in _gzip_chunks(pieces):
                 parts.append(part)
@@ -153,7 +155,7 @@ class JsonStream(Generic[T]):
             known = self._pieces.get(at)
             if known is None:
                 first, parts, size, step = at, list[bytes](), 0, 1
-                while at < count and size < PIECE:
+                while at < count and size < CHUNK_BYTES:
                     parts.append(self._write(self._items[at : at + step]))
                     size += len(parts[-1])
                     at += step
@@ -170,7 +172,7 @@ class JsonStream(Generic[T]):
         yield self._closing
 
 
-def list_listing(
+def array_stream(
     found: Sequence[T],
     convert: Callable[[T], Any],
     opening: bytes = b"[",
@@ -185,7 +187,7 @@ def list_listing(
     return JsonStream(found, write, opening, closing, batch)
 
 
-def map_listing(
+def object_stream(
     found: Mapping[str, T],
     convert: Callable[[T], Any],
     opening: bytes = b"{",

@@ -247,14 +247,14 @@ TXN_OP = Shape(
             {
                 "Verb": Named(STRING, "api.ServiceOp"),
                 "Node": STRING,
-                "Service": NODE_SERVICE.called("api.AgentService"),
+                "Service": NODE_SERVICE.with_go_type("api.AgentService"),
             },
             go_type="api.ServiceTxnOp",
         ),
         "Check": Shape(
             {
                 "Verb": Named(STRING, "api.CheckOp"),
-                "Check": HEALTH_CHECK.called("api.HealthCheck"),
+                "Check": HEALTH_CHECK.with_go_type("api.HealthCheck"),
             },
             go_type="api.CheckTxnOp",
         ),

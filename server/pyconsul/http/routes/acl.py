@@ -21,15 +21,15 @@ from pyconsul.http.bodies.decoding import (
 from pyconsul.http.bodies.encoding import json_response, time_text
 from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.acl_common import (
-    DATES,
+    READ_ONLY_FIELDS,
+    body_fields,
     delete_one,
-    given_fields,
+    path_id,
     read_one,
     show_list,
-    wanted_id,
     write_one,
 )
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.types.acl import (
     ACLAuthorizationRequest,
     ACLAuthorizationResponse,
@@ -77,7 +77,7 @@ _TOKEN = Shape(
         "ExpirationTime": TIME,
         "ExpirationTTL": DURATION,
         "Rules": STRING,
-        **DATES,
+        **READ_ONLY_FIELDS,
     }
 )
 _POLICY = Shape(
@@ -87,7 +87,7 @@ _POLICY = Shape(
         "Description": STRING,
         "Rules": STRING,
         "Datacenters": list_of(STRING),
-        **DATES,
+        **READ_ONLY_FIELDS,
     }
 )
 _ROLE = Shape(
@@ -97,7 +97,7 @@ _ROLE = Shape(
         "Description": STRING,
         "Policies": _LINKS,
         **_IDENTITIES,
-        **DATES,
+        **READ_ONLY_FIELDS,
     }
 )
 _AUTHORIZATION_REQUEST = Shape(
@@ -108,18 +108,18 @@ _AUTHORIZATION_REQUEST = Shape(
 def add_routes(routes: Routes) -> None:
     """Add the token, policy and role routes, for an agent with ACLs enabled."""
     routes.add("acl/bootstrap", PUT=bootstrap)
-    routes.add("acl/token", PUT=make_token)
+    routes.add("acl/token", PUT=create_token)
     routes.add("acl/token/self", GET=own_token)
-    routes.add("acl/token/", GET=read_token, PUT=change_token, DELETE=delete_token)
+    routes.add("acl/token/", GET=read_token, PUT=update_token, DELETE=delete_token)
     routes.add("acl/tokens", GET=list_tokens)
     routes.add("acl/replication", GET=replication)
-    routes.add("acl/policy", PUT=make_policy)
+    routes.add("acl/policy", PUT=create_policy)
     routes.add("acl/policy/name/", GET=policy_by_name)
-    routes.add("acl/policy/", GET=read_policy, PUT=change_policy, DELETE=delete_policy)
+    routes.add("acl/policy/", GET=read_policy, PUT=update_policy, DELETE=delete_policy)
     routes.add("acl/policies", GET=list_policies)
-    routes.add("acl/role", PUT=make_role)
+    routes.add("acl/role", PUT=create_role)
     routes.add("acl/role/name/", GET=role_by_name)
-    routes.add("acl/role/", GET=read_role, PUT=change_role, DELETE=delete_role)
+    routes.add("acl/role/", GET=read_role, PUT=update_role, DELETE=delete_role)
     routes.add("acl/roles", GET=list_roles)
     routes.add("internal/acl/authorize", POST=authorize)
     routes.add("acl/explain", GET=explain)
@@ -227,7 +227,7 @@ def _stub_view(policy: ACLPolicyListStub) -> dict[str, Any]:
 # -- tokens
 
 
-def bootstrap(request: Request) -> Answer:
+def bootstrap(request: Request) -> HandlerResult:
     """Create the bootstrap token. The response repeats its secret as ``ID``."""
     args = DCSpecificRequest(**write_options(request))
 
@@ -238,17 +238,17 @@ def bootstrap(request: Request) -> Answer:
 
 
 def _token(request: Request) -> ACLToken:
-    return build(given_fields(request, _TOKEN, "Token"), ACLToken)
+    return build(body_fields(request, _TOKEN, "Token"), ACLToken)
 
 
-def make_token(request: Request) -> Answer:
+def create_token(request: Request) -> HandlerResult:
     """Create an ACL token."""
     options = write_options(request)
     args = ACLTokenSetRequest(acl_token=_token(request), create=True, **options)
     return write_one(request, "ACL.TokenSet", args, token_view)
 
 
-def _one_token(request: Request, **wanted: str) -> Answer:
+def _one_token(request: Request, **wanted: str) -> HandlerResult:
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
         if reply.value.token is None:
             raise AclNotFoundError
@@ -258,7 +258,7 @@ def _one_token(request: Request, **wanted: str) -> Answer:
     return read(request, "ACL.TokenRead", args, view)
 
 
-def own_token(request: Request) -> Answer:
+def own_token(request: Request) -> HandlerResult:
     """Return the ACL token that the request itself uses."""
     secret = read_options(request)["token"]
     if not secret:
@@ -266,16 +266,16 @@ def own_token(request: Request) -> Answer:
     return _one_token(request, token_id=secret, token_id_type="secret")
 
 
-def read_token(request: Request) -> Answer:
+def read_token(request: Request) -> HandlerResult:
     """Return an ACL token by its accessor ID."""
     return _one_token(
-        request, token_id=wanted_id(request, "token"), token_id_type="accessor"
+        request, token_id=path_id(request, "token"), token_id_type="accessor"
     )
 
 
-def change_token(request: Request) -> Answer:
+def update_token(request: Request) -> HandlerResult:
     """Update an ACL token, or clone it if the path ends in ``/clone``."""
-    accessor = wanted_id(request, "token").removesuffix("/clone")
+    accessor = path_id(request, "token").removesuffix("/clone")
     options, token = write_options(request), _token(request)
     if accessor != request.argument:
         clone = ACLToken(accessor_id=accessor, description=token.description)
@@ -290,14 +290,14 @@ def change_token(request: Request) -> Answer:
     return write_one(request, "ACL.TokenSet", args, token_view)
 
 
-def delete_token(request: Request) -> Answer:
+def delete_token(request: Request) -> HandlerResult:
     """Delete an ACL token by its accessor ID."""
-    wanted = wanted_id(request, "token")
+    wanted = path_id(request, "token")
     args = ACLTokenDeleteRequest(token_id=wanted, **write_options(request))
     return delete_one(request, "ACL.TokenDelete", args)
 
 
-def list_tokens(request: Request) -> Answer:
+def list_tokens(request: Request) -> HandlerResult:
     """List ACL tokens, optionally filtered by policy, role or auth method."""
     query = request.query
     args = ACLTokenListRequest(
@@ -311,7 +311,7 @@ def list_tokens(request: Request) -> Answer:
     return read(request, "ACL.TokenList", args, show_list(token_view))
 
 
-def replication(request: Request) -> Answer:
+def replication(request: Request) -> HandlerResult:
     """Return the status of ACL replication from the primary datacenter."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -338,14 +338,14 @@ def replication(request: Request) -> Answer:
 # -- policies
 
 
-def read_policy(request: Request) -> Answer:
+def read_policy(request: Request) -> HandlerResult:
     """Return an ACL policy by its ID."""
-    wanted = wanted_id(request, "policy")
+    wanted = path_id(request, "policy")
     args = ACLPolicyGetRequest(policy_id=wanted, **read_options(request))
     return read_one(request, "ACL.PolicyRead", args, policy_view, 403)
 
 
-def policy_by_name(request: Request) -> Answer:
+def policy_by_name(request: Request) -> HandlerResult:
     """Return a policy by its name."""
     if not request.argument:
         raise BadRequestError("Bad request: Missing policy Name")
@@ -353,20 +353,20 @@ def policy_by_name(request: Request) -> Answer:
     return read_one(request, "ACL.PolicyRead", args, policy_view, 403)
 
 
-def list_policies(request: Request) -> Answer:
+def list_policies(request: Request) -> HandlerResult:
     """Return all policies without their rules."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "ACL.PolicyList", args, show_list(_stub_view))
 
 
-def _write_policy(request: Request, policy: ACLPolicy) -> Answer:
+def _write_policy(request: Request, policy: ACLPolicy) -> HandlerResult:
     args = ACLPolicySetRequest(policy=policy, **write_options(request))
     return write_one(request, "ACL.PolicySet", args, policy_view)
 
 
-def make_policy(request: Request) -> Answer:
+def create_policy(request: Request) -> HandlerResult:
     """Create an ACL policy."""
-    policy = build(given_fields(request, _POLICY, "Policy"), ACLPolicy)
+    policy = build(body_fields(request, _POLICY, "Policy"), ACLPolicy)
     if policy.id:
         raise BadRequestError(
             "Bad request: Cannot specify the ID when creating a new policy"
@@ -374,18 +374,18 @@ def make_policy(request: Request) -> Answer:
     return _write_policy(request, policy)
 
 
-def change_policy(request: Request) -> Answer:
+def update_policy(request: Request) -> HandlerResult:
     """Update an ACL policy."""
-    wanted = wanted_id(request, "policy")
-    policy = build(given_fields(request, _POLICY, "Policy"), ACLPolicy)
+    wanted = path_id(request, "policy")
+    policy = build(body_fields(request, _POLICY, "Policy"), ACLPolicy)
     if policy.id not in ("", wanted):
         raise BadRequestError("Bad request: Policy ID in URL and payload do not match")
     return _write_policy(request, replace(policy, id=wanted))
 
 
-def delete_policy(request: Request) -> Answer:
+def delete_policy(request: Request) -> HandlerResult:
     """Delete an ACL policy, even if tokens still use it."""
-    wanted = wanted_id(request, "policy")
+    wanted = path_id(request, "policy")
     args = ACLPolicyDeleteRequest(policy_id=wanted, **write_options(request))
     return delete_one(request, "ACL.PolicyDelete", args)
 
@@ -393,14 +393,14 @@ def delete_policy(request: Request) -> Answer:
 # -- roles
 
 
-def read_role(request: Request) -> Answer:
+def read_role(request: Request) -> HandlerResult:
     """Return an ACL role by its ID."""
-    wanted = wanted_id(request, "role")
+    wanted = path_id(request, "role")
     args = ACLRoleGetRequest(role_id=wanted, **read_options(request))
     return read_one(request, "ACL.RoleRead", args, role_view, 404)
 
 
-def role_by_name(request: Request) -> Answer:
+def role_by_name(request: Request) -> HandlerResult:
     """Return a role by its name."""
     if not request.argument:
         raise BadRequestError("Bad request: Missing role Name")
@@ -408,34 +408,34 @@ def role_by_name(request: Request) -> Answer:
     return read_one(request, "ACL.RoleRead", args, role_view, 404)
 
 
-def list_roles(request: Request) -> Answer:
+def list_roles(request: Request) -> HandlerResult:
     """List ACL roles, optionally filtered by policy."""
     policy = request.query.get("policy")
     args = ACLRoleListRequest(policy=policy, **read_options(request))
     return read(request, "ACL.RoleList", args, show_list(role_view))
 
 
-def _write_role(request: Request, wanted: str) -> Answer:
-    role = build(given_fields(request, _ROLE, "Role"), ACLRole)
+def _write_role(request: Request, wanted: str) -> HandlerResult:
+    role = build(body_fields(request, _ROLE, "Role"), ACLRole)
     if role.id not in ("", wanted):
         raise BadRequestError("Bad request: Role ID in URL and payload do not match")
     args = ACLRoleSetRequest(role=replace(role, id=wanted), **write_options(request))
     return write_one(request, "ACL.RoleSet", args, role_view)
 
 
-def make_role(request: Request) -> Answer:
+def create_role(request: Request) -> HandlerResult:
     """Create an ACL role."""
     return _write_role(request, "")
 
 
-def change_role(request: Request) -> Answer:
+def update_role(request: Request) -> HandlerResult:
     """Update an ACL role."""
-    return _write_role(request, wanted_id(request, "role"))
+    return _write_role(request, path_id(request, "role"))
 
 
-def delete_role(request: Request) -> Answer:
+def delete_role(request: Request) -> HandlerResult:
     """Delete an ACL role, even if tokens still use it."""
-    wanted = wanted_id(request, "role")
+    wanted = path_id(request, "role")
     args = ACLRoleDeleteRequest(role_id=wanted, **write_options(request))
     return delete_one(request, "ACL.RoleDelete", args)
 
@@ -443,7 +443,7 @@ def delete_role(request: Request) -> Answer:
 # -- authorization checks
 
 
-def authorize(request: Request) -> Answer:
+def authorize(request: Request) -> HandlerResult:
     """Return whether the request's token has each permission listed in the body."""
     decoded = decode_list(
         request.body,
@@ -471,7 +471,7 @@ def authorize(request: Request) -> Answer:
     return write_one(request, "ACL.Authorize", args, view)
 
 
-def explain(request: Request) -> Answer:
+def explain(request: Request) -> HandlerResult:
     """Return whether the request's token has a permission, and the deciding rule."""
     query = request.query
     question = ACLAuthorizationRequest(

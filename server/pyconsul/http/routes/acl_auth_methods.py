@@ -18,15 +18,15 @@ from pyconsul.http.bodies.decoding import (
 from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.acl import token_view
 from pyconsul.http.routes.acl_common import (
-    DATES,
+    READ_ONLY_FIELDS,
+    body_fields,
     delete_one,
-    given_fields,
+    path_id,
     read_one,
     show_list,
-    wanted_id,
     write_one,
 )
-from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
@@ -55,7 +55,7 @@ _METHOD = Shape(
         "MaxTokenTTL": DURATION,
         "TokenLocality": STRING,
         "Config": map_of(ANY, None),
-        **DATES,
+        **READ_ONLY_FIELDS,
     }
 )
 _RULE = Shape(
@@ -66,7 +66,7 @@ _RULE = Shape(
         "Selector": STRING,
         "BindType": STRING,
         "BindName": STRING,
-        **DATES,
+        **READ_ONLY_FIELDS,
     }
 )
 _LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRING)})
@@ -74,13 +74,13 @@ _LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRI
 
 def add_routes(routes: Routes) -> None:
     """Add the auth method, binding rule and login routes, if ACLs are enabled."""
-    routes.add("acl/auth-method", PUT=make_method)
+    routes.add("acl/auth-method", PUT=create_method)
     routes.add(
-        "acl/auth-method/", GET=read_method, PUT=change_method, DELETE=delete_method
+        "acl/auth-method/", GET=read_method, PUT=update_method, DELETE=delete_method
     )
     routes.add("acl/auth-methods", GET=list_methods)
-    routes.add("acl/binding-rule", PUT=make_rule)
-    routes.add("acl/binding-rule/", GET=read_rule, PUT=change_rule, DELETE=delete_rule)
+    routes.add("acl/binding-rule", PUT=create_rule)
+    routes.add("acl/binding-rule/", GET=read_rule, PUT=update_rule, DELETE=delete_rule)
     routes.add("acl/binding-rules", GET=list_rules)
     routes.add("acl/login", POST=login)
     routes.add("acl/logout", POST=logout)
@@ -108,8 +108,8 @@ def _method_view(method: ACLAuthMethod | ACLAuthMethodListStub) -> dict[str, Any
     }
 
 
-def _write_method(request: Request, name: str) -> Answer:
-    method = build(given_fields(request, _METHOD, "AuthMethod"), ACLAuthMethod)
+def _write_method(request: Request, name: str) -> HandlerResult:
+    method = build(body_fields(request, _METHOD, "AuthMethod"), ACLAuthMethod)
     if name and method.name not in ("", name):
         raise BadRequestError(
             "Bad request: AuthMethod Name in URL and payload do not match"
@@ -119,12 +119,12 @@ def _write_method(request: Request, name: str) -> Answer:
     return write_one(request, "ACL.AuthMethodSet", args, _method_view)
 
 
-def make_method(request: Request) -> Answer:
+def create_method(request: Request) -> HandlerResult:
     """Create an auth method."""
     return _write_method(request, "")
 
 
-def change_method(request: Request) -> Answer:
+def update_method(request: Request) -> HandlerResult:
     """Update an auth method."""
     return _write_method(request, _method_name(request))
 
@@ -135,20 +135,20 @@ def _method_name(request: Request) -> str:
     return request.argument
 
 
-def read_method(request: Request) -> Answer:
+def read_method(request: Request) -> HandlerResult:
     """Return an auth method."""
     name = _method_name(request)
     args = ACLAuthMethodGetRequest(auth_method_name=name, **read_options(request))
     return read_one(request, "ACL.AuthMethodRead", args, _method_view, 404)
 
 
-def list_methods(request: Request) -> Answer:
+def list_methods(request: Request) -> HandlerResult:
     """Return all auth methods without their configurations."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "ACL.AuthMethodList", args, show_list(_method_view))
 
 
-def delete_method(request: Request) -> Answer:
+def delete_method(request: Request) -> HandlerResult:
     """Delete an auth method, with its binding rules and tokens."""
     name = _method_name(request)
     args = ACLAuthMethodDeleteRequest(auth_method_name=name, **write_options(request))
@@ -171,8 +171,8 @@ def _rule_view(rule: ACLBindingRule) -> dict[str, Any]:
     }
 
 
-def _write_rule(request: Request, wanted: str) -> Answer:
-    rule = build(given_fields(request, _RULE, "BindingRule"), ACLBindingRule)
+def _write_rule(request: Request, wanted: str) -> HandlerResult:
+    rule = build(body_fields(request, _RULE, "BindingRule"), ACLBindingRule)
     if rule.id not in ("", wanted):
         raise BadRequestError(
             "Bad request: BindingRule ID in URL and payload do not match"
@@ -182,33 +182,33 @@ def _write_rule(request: Request, wanted: str) -> Answer:
     return write_one(request, "ACL.BindingRuleSet", args, _rule_view)
 
 
-def make_rule(request: Request) -> Answer:
+def create_rule(request: Request) -> HandlerResult:
     """Create a binding rule."""
     return _write_rule(request, "")
 
 
-def change_rule(request: Request) -> Answer:
+def update_rule(request: Request) -> HandlerResult:
     """Update a binding rule."""
-    return _write_rule(request, wanted_id(request, "binding rule"))
+    return _write_rule(request, path_id(request, "binding rule"))
 
 
-def read_rule(request: Request) -> Answer:
+def read_rule(request: Request) -> HandlerResult:
     """Return a binding rule."""
-    wanted = wanted_id(request, "binding rule")
+    wanted = path_id(request, "binding rule")
     args = ACLBindingRuleGetRequest(binding_rule_id=wanted, **read_options(request))
     return read_one(request, "ACL.BindingRuleRead", args, _rule_view, 404)
 
 
-def list_rules(request: Request) -> Answer:
+def list_rules(request: Request) -> HandlerResult:
     """List binding rules, optionally filtered by auth method."""
     method = request.query.get("authmethod")
     args = ACLBindingRuleListRequest(auth_method=method, **read_options(request))
     return read(request, "ACL.BindingRuleList", args, show_list(_rule_view))
 
 
-def delete_rule(request: Request) -> Answer:
+def delete_rule(request: Request) -> HandlerResult:
     """Delete a binding rule. Existing tokens keep the permissions that it granted."""
-    wanted = wanted_id(request, "binding rule")
+    wanted = path_id(request, "binding rule")
     args = ACLBindingRuleDeleteRequest(binding_rule_id=wanted, **write_options(request))
     return delete_one(request, "ACL.BindingRuleDelete", args)
 
@@ -216,7 +216,7 @@ def delete_rule(request: Request) -> Answer:
 # -- logins
 
 
-def login(request: Request) -> Answer:
+def login(request: Request) -> HandlerResult:
     """Exchange an auth method's bearer token for a new ACL token."""
     prefix = "Bad request: Failed to decode request body: "
     auth = build(decode(request.body, _LOGIN, prefix), ACLLoginParams)
@@ -226,7 +226,7 @@ def login(request: Request) -> Answer:
     return write_one(request, "ACL.Login", args, token_view)
 
 
-def logout(request: Request) -> Answer:
+def logout(request: Request) -> HandlerResult:
     """Delete the request's own token, which must have been created by a login."""
     args = ACLLogoutRequest(**write_options(request))
     return delete_one(request, "ACL.Logout", args)

@@ -8,12 +8,17 @@ from typing import Any
 from pyconsul.http.bodies.decoding import ANY, UINT, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import View, read
-from pyconsul.http.routing import Answer, Request, Response
+from pyconsul.http.routing import HandlerResult, Request, Response
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import AclNotFoundError, BadRequestError
 from pyconsul.types.messages import Reply
 
-DATES = {"Hash": ANY, "CreateTime": ANY, "CreateIndex": UINT, "ModifyIndex": UINT}
+READ_ONLY_FIELDS = {
+    "Hash": ANY,
+    "CreateTime": ANY,
+    "CreateIndex": UINT,
+    "ModifyIndex": UINT,
+}
 """Read-only fields, which are accepted and ignored in request bodies."""
 
 
@@ -28,35 +33,35 @@ def show_list(view: Callable[[Any], Any]) -> View:
 
 def write_one(
     request: Request, method: str, args: Any, view: Callable[[Any], Any]
-) -> Answer:
+) -> HandlerResult:
     """Make a write RPC and respond with the resulting record."""
     done = request.app.caller.call(method, args)
     return then(done, lambda reply: json_response(request, view(reply.value)))
 
 
-def delete_one(request: Request, method: str, args: Any) -> Answer:
+def delete_one(request: Request, method: str, args: Any) -> HandlerResult:
     """Make a delete RPC and respond with ``true``."""
     done = request.app.caller.call(method, args)
     return then(done, lambda _: json_response(request, True))
 
 
-def wanted_id(request: Request, what: str) -> str:
+def path_id(request: Request, what: str) -> str:
     """Return the record ID in the path, or raise ``BadRequestError`` if it is empty."""
     if not request.argument:
         raise BadRequestError(f"Bad request: Missing {what} ID")
     return request.argument
 
 
-def given_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
+def body_fields(request: Request, shape: Shape, what: str) -> dict[str, Any]:
     """Decode a record's fields from the request body, dropping read-only fields."""
     prefix = f"Bad request: {what} decoding failed: "
     given = decode(request.body, shape, prefix)
-    return {key: value for key, value in given.items() if key not in DATES}
+    return {key: value for key, value in given.items() if key not in READ_ONLY_FIELDS}
 
 
 def read_one(
     request: Request, method: str, args: Any, view: Callable[[Any], Any], missing: int
-) -> Answer:
+) -> HandlerResult:
     """Read and return one record. ``missing`` is the status if it does not exist."""
 
     def show(request: Request, reply: Reply, headers: bytes) -> Response:

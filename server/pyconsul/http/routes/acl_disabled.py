@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.errors import AclDisabledError
 
 _GET = (
@@ -49,16 +49,16 @@ _PUT = (
 def add_routes(routes: Routes) -> None:
     """Add the ACL endpoints of an agent without ACLs."""
     for pattern in _GET:
-        routes.add("acl/" + pattern, GET=refuse)
+        routes.add("acl/" + pattern, GET=reject)
     for pattern in _GET_PUT_DELETE:
-        routes.add("acl/" + pattern, GET=refuse, PUT=refuse, DELETE=refuse)
+        routes.add("acl/" + pattern, GET=reject, PUT=reject, DELETE=reject)
     for pattern in _POST:
-        routes.add("acl/" + pattern, POST=refuse)
+        routes.add("acl/" + pattern, POST=reject)
     for pattern in _PUT:
-        routes.add("acl/" + pattern, PUT=refuse)
-    routes.add("internal/acl/authorize", POST=refuse)
+        routes.add("acl/" + pattern, PUT=reject)
+    routes.add("internal/acl/authorize", POST=reject)
 
 
-def refuse(request: Request) -> Answer:
+def reject(request: Request) -> HandlerResult:
     """Reject the request because ACLs are disabled."""
     raise AclDisabledError

@@ -10,8 +10,14 @@ from pyconsul.acl.legacy_rules import translate
 from pyconsul.http.bodies.decoding import STRING, UINT, Shape, decode_as
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, write_options
-from pyconsul.http.routes.acl_common import delete_one, show_list, wanted_id, write_one
-from pyconsul.http.routing import Answer, Request, Response, Routes, text_response
+from pyconsul.http.routes.acl_common import delete_one, path_id, show_list, write_one
+from pyconsul.http.routing import (
+    HandlerResult,
+    Request,
+    Response,
+    Routes,
+    text_response,
+)
 from pyconsul.lib.futures import then
 from pyconsul.types.acl import (
     ACL,
@@ -75,17 +81,17 @@ def _decode_body(request: Request) -> ACL:
     return replace(acl, type=acl.type or "client")
 
 
-def _write(request: Request, acl: ACL) -> Answer:
+def _write(request: Request, acl: ACL) -> HandlerResult:
     args = ACLRequest(op="set", acl=acl, **write_options(request))
     return write_one(request, "ACL.Apply", args, lambda secret: {"ID": secret})
 
 
-def create(request: Request) -> Answer:
+def create(request: Request) -> HandlerResult:
     """Create a legacy token with embedded rules."""
     return _write(request, _decode_body(request))
 
 
-def update(request: Request) -> Answer:
+def update(request: Request) -> HandlerResult:
     """Replace a legacy token, or create one with the given secret."""
     acl = _decode_body(request)
     if not acl.id:
@@ -93,30 +99,30 @@ def update(request: Request) -> Answer:
     return _write(request, acl)
 
 
-def destroy(request: Request) -> Answer:
+def destroy(request: Request) -> HandlerResult:
     """Delete a token by its secret."""
     acl = ACL(id=_secret(request))
     args = ACLRequest(op="delete", acl=acl, **write_options(request))
     return delete_one(request, "ACL.Apply", args)
 
 
-def info(request: Request) -> Answer:
+def info(request: Request) -> HandlerResult:
     """Return the legacy token with a given secret, as a list of zero or one items."""
     args = ACLSpecificRequest(acl=_secret(request), **read_options(request))
     return read(request, "ACL.Get", args, show_list(_view))
 
 
-def list_tokens(request: Request) -> Answer:
+def list_tokens(request: Request) -> HandlerResult:
     """List all legacy tokens."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "ACL.List", args, show_list(_view))
 
 
-def clone(request: Request) -> Answer:
+def clone(request: Request) -> HandlerResult:
     """Create a legacy token with the same rules as an existing one."""
     args = ACLSpecificRequest(acl=_secret(request), **read_options(request))
 
-    def copy(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def copy(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         if not reply.value:
             raise PermissionDeniedError
         new = replace(reply.value[0], id="", create_index=0, modify_index=0)
@@ -133,7 +139,7 @@ def clone(request: Request) -> Answer:
 # -- rules
 
 
-def translate_rules(request: Request) -> Answer:
+def translate_rules(request: Request) -> HandlerResult:
     """Translate legacy ACL rules in the request body to the current syntax."""
     permission = ACLAuthorizationRequest(resource="acl", access="read")
     args = RemoteACLAuthorizationRequest(requests=[permission], **read_options(request))
@@ -146,9 +152,9 @@ def translate_rules(request: Request) -> Answer:
     return then(request.app.caller.call("ACL.Authorize", args), respond)
 
 
-def translate_token(request: Request) -> Answer:
+def translate_token(request: Request) -> HandlerResult:
     """Translate a legacy token's embedded rules to the current syntax."""
-    accessor, options = wanted_id(request, "token"), read_options(request)
+    accessor, options = path_id(request, "token"), read_options(request)
     args = ACLTokenGetRequest(token_id=accessor, token_id_type="accessor", **options)
 
     def respond(request: Request, reply: Reply, headers: bytes) -> Response:

@@ -15,7 +15,7 @@ from pyconsul.http.bodies.decoding import (
 )
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, value_view, write_options
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.areas import (
     Area,
@@ -37,7 +37,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("operator/area/", GET=of_area, PUT=change, DELETE=delete)
 
 
-def list_areas(request: Request) -> Answer:
+def list_areas(request: Request) -> HandlerResult:
     """List all network areas, or only the area whose ID is in the path."""
     args = AreaQuery(id=request.argument, **read_options(request))
     return read(request, "Area.List", args, value_view(_areas_view))
@@ -55,12 +55,12 @@ def _areas_view(areas: list[Area]) -> list[dict[str, Any]]:
     ]
 
 
-def create(request: Request) -> Answer:
+def create(request: Request) -> HandlerResult:
     """Create an area."""
     return _apply(request, "create", decode_as(request.body, _AREA, Area))
 
 
-def change(request: Request) -> Answer:
+def change(request: Request) -> HandlerResult:
     """Update an area, or join servers to it (``ID/join``)."""
     area_id, _, action = request.argument.partition("/")
     if action == "join":
@@ -75,12 +75,12 @@ def change(request: Request) -> Answer:
     return _apply(request, "update", Area(id=area_id, use_tls=fields["UseTLS"]))
 
 
-def delete(request: Request) -> Answer:
+def delete(request: Request) -> HandlerResult:
     """Delete an area."""
     return _apply(request, "delete", Area(id=request.argument))
 
 
-def _apply(request: Request, op: str, area: Area) -> Answer:
+def _apply(request: Request, op: str, area: Area) -> HandlerResult:
     args = AreaRequest(op=op, area=area, **write_options(request))
 
     def view(reply: Reply) -> Response:
@@ -89,7 +89,7 @@ def _apply(request: Request, op: str, area: Area) -> Answer:
     return then(request.app.caller.call("Area.Apply", args), view)
 
 
-def _join(request: Request, area_id: str) -> Answer:
+def _join(request: Request, area_id: str) -> HandlerResult:
     addresses = decode_list(request.body, STRING)
     args = AreaJoinRequest(id=area_id, addresses=addresses, **write_options(request))
 
@@ -104,7 +104,7 @@ def _join(request: Request, area_id: str) -> Answer:
     return then(request.app.caller.call("Area.Join", args), view)
 
 
-def of_area(request: Request) -> Answer:
+def of_area(request: Request) -> HandlerResult:
     """Return an area, or its members (``ID/members``)."""
     area_id, _, what = request.argument.partition("/")
     if not what:

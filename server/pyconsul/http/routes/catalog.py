@@ -14,7 +14,7 @@ from pyconsul.http.bodies.encoding import (
     service_view,
     sorted_map,
 )
-from pyconsul.http.bodies.json_stream import JsonStream, list_listing, map_listing
+from pyconsul.http.bodies.json_stream import JsonStream, array_stream, object_stream
 from pyconsul.http.bodies.schemas import DEREGISTER, REGISTER
 from pyconsul.http.reads import (
     by_datacenter,
@@ -28,7 +28,7 @@ from pyconsul.http.reads import (
     token_of,
     value_view,
 )
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import (
@@ -58,7 +58,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("catalog/node-services/", GET=node_services)
 
 
-def _write(request: Request, method: str, args: Any) -> Answer:
+def _write(request: Request, method: str, args: Any) -> HandlerResult:
     return then(
         request.app.caller.call(method, args),
         lambda reply: body_response(request, TRUE),
@@ -76,7 +76,7 @@ def _decode(body: bytes, shape: Shape) -> dict[str, Any]:
         raise
 
 
-def register(request: Request) -> Answer:
+def register(request: Request) -> HandlerResult:
     """Register a node, service and checks in the datacenter given in the body."""
     check_edition(request)
     fields = _decode(request.body, REGISTER)
@@ -84,11 +84,11 @@ def register(request: Request) -> Answer:
     fields["Token"] = token_of(request)
     args = build(fields, RegisterRequest)
     if args.service is not None:
-        refuse_ports(args.service)
+        validate_ports(args.service)
     return _write(request, "Catalog.Register", args)
 
 
-def refuse_ports(service: NodeService) -> None:
+def validate_ports(service: NodeService) -> None:
     """Raise ``BadRequestError`` if a service has a port that DNS cannot represent.
 
     Only the HTTP API checks this. If a server rejected such a service by RPC, a Consul
@@ -100,7 +100,7 @@ def refuse_ports(service: NodeService) -> None:
         raise BadRequestError(f"Invalid service: {problem}")
 
 
-def deregister(request: Request) -> Answer:
+def deregister(request: Request) -> HandlerResult:
     """Remove a service, a check or a whole node."""
     check_edition(request)
     fields = _decode(request.body, DEREGISTER)
@@ -110,7 +110,7 @@ def deregister(request: Request) -> Answer:
     return _write(request, "Catalog.Deregister", build(fields, DeregisterRequest))
 
 
-def datacenters(request: Request) -> Answer:
+def datacenters(request: Request) -> HandlerResult:
     """List the datacenter names. This endpoint does not block and has no index."""
     args = EmptyRequest(token=token_of(request))
 
@@ -136,14 +136,14 @@ def _services_by_id(found: NodeServices | None) -> JsonStream[Any]:
         return JsonStream((), encode, b"null", b"")
     services = {service.id: service for service in found.services}
     opening = b'{"Node":%b,"Services":{' % node_json(found.node)
-    return map_listing(services, service_view, opening, b"}}")
+    return object_stream(services, service_view, opening, b"}}")
 
 
 def _services_as_list(found: NodeServices | None) -> JsonStream[Any]:
     if found is None:
         return JsonStream((), encode, b'{"Node":null,"Services":null}', b"")
     opening = b'{"Node":%b,"Services":[' % node_json(found.node)
-    return list_listing(found.services, service_view, opening, b"]}")
+    return array_stream(found.services, service_view, opening, b"]}")
 
 
 _nodes = by_datacenter(rows_view(node_json), rows_view(_wan_node_json))
@@ -159,7 +159,7 @@ _node_list = by_datacenter(
 )
 
 
-def nodes(request: Request) -> Answer:
+def nodes(request: Request) -> HandlerResult:
     """List the nodes in the catalog."""
     args = DCSpecificRequest(
         node_meta_filters=node_meta(request),
@@ -169,7 +169,7 @@ def nodes(request: Request) -> Answer:
     return read(request, "Catalog.ListNodes", args, _nodes, discovery=True)
 
 
-def services(request: Request) -> Answer:
+def services(request: Request) -> HandlerResult:
     """Return the names of services with their tags."""
     args = DCSpecificRequest(
         node_meta_filters=node_meta(request), **read_options(request, discovery=True)
@@ -203,7 +203,7 @@ def service_request(
     )
 
 
-def _instances_of(request: Request, connect: bool) -> Answer:
+def _instances_of(request: Request, connect: bool) -> HandlerResult:
     return read(
         request,
         "Catalog.ServiceNodes",
@@ -214,12 +214,12 @@ def _instances_of(request: Request, connect: bool) -> Answer:
     )
 
 
-def service(request: Request) -> Answer:
+def service(request: Request) -> HandlerResult:
     """Return the instances of a service."""
     return _instances_of(request, connect=False)
 
 
-def connect(request: Request) -> Answer:
+def connect(request: Request) -> HandlerResult:
     """Return a service's mesh-capable instances: its proxies and native instances."""
     return _instances_of(request, connect=True)
 
@@ -232,13 +232,13 @@ def _node_request(request: Request) -> NodeSpecificRequest:
     )
 
 
-def node(request: Request) -> Answer:
+def node(request: Request) -> HandlerResult:
     """Return a node with its services by id, or null."""
     args = _node_request(request)
     return read(request, "Catalog.NodeServices", args, _node, discovery=True)
 
 
-def node_services(request: Request) -> Answer:
+def node_services(request: Request) -> HandlerResult:
     """Return a node with the list of its services."""
     args = _node_request(request)
     return read(request, "Catalog.NodeServiceList", args, _node_list, discovery=True)

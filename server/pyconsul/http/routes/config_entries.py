@@ -27,7 +27,7 @@ from pyconsul.http.reads import (
     value_view,
     write_options,
 )
-from pyconsul.http.routing import TEXT, Answer, Request, Response, Routes
+from pyconsul.http.routing import TEXT, HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.config_entries import (
     KINDS,
@@ -59,7 +59,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("catalog/gateway-services/", GET=gateway_services)
 
 
-def apply(request: Request) -> Answer:
+def apply(request: Request) -> HandlerResult:
     """Write the config entry in the body, with check-and-set if ``?cas`` is given."""
     options = write_options(request)
     try:
@@ -92,7 +92,7 @@ def _index(text: str) -> int:
         raise ConsulError(str(error)) from None
 
 
-def get(request: Request) -> Answer:
+def get(request: Request) -> HandlerResult:
     """Return one entry for ``config/KIND/NAME``, or a list for ``config/KIND``."""
     kind, slash, name = request.argument.partition("/")
     args = ConfigEntryQuery(kind=kind, name=name, **read_options(request))
@@ -112,7 +112,7 @@ def _list_view(request: Request, reply: Reply, headers: bytes) -> Response:
     return body_response(request, join_rows(reply.value, entry_json), headers)
 
 
-def delete(request: Request) -> Answer:
+def delete(request: Request) -> HandlerResult:
     """Delete a config entry. Deleting a missing entry succeeds."""
     kind, slash, name = request.argument.partition("/")
     if not slash:
@@ -128,7 +128,7 @@ def delete(request: Request) -> Answer:
     )
 
 
-def gateway_services(request: Request) -> Answer:
+def gateway_services(request: Request) -> HandlerResult:
     """Return the services of a gateway, ``null`` when there are none."""
     check_edition(request)
     if not request.argument:
@@ -178,7 +178,7 @@ _gateway_services = value_view(
 def entry_json(entry: ConfigEntry) -> bytes:
     """Encode a config entry as JSON, with the field order of its kind."""
     spec = KINDS.get(entry.kind)
-    shown = dict(entry.fields) if spec is None else shown_fields(spec, entry.fields)
+    shown = dict(entry.fields) if spec is None else struct_view(spec, entry.fields)
     if entry.kind == "mesh":
         shown = {"Kind": "mesh", **shown}
     shown["CreateIndex"] = entry.create_index
@@ -186,7 +186,7 @@ def entry_json(entry: ConfigEntry) -> bytes:
     return encode(shown)
 
 
-def shown_fields(fields: tuple[Field, ...], stored: Plain) -> Plain:
+def struct_view(fields: tuple[Field, ...], stored: Plain) -> Plain:
     """Convert a stored struct to its API representation, as ``fields`` describes."""
     result: Plain = {}
     for field in fields:
@@ -201,10 +201,10 @@ def _value(field: Field, value: Any) -> Any:
         return value
     if isinstance(field.of, tuple):
         if field.form == "list":
-            return [shown_fields(field.of, item) for item in value]
+            return [struct_view(field.of, item) for item in value]
         if field.form == "map":
-            return {key: shown_fields(field.of, value[key]) for key in sorted(value)}
-        return shown_fields(field.of, value)
+            return {key: struct_view(field.of, value[key]) for key in sorted(value)}
+        return struct_view(field.of, value)
     if field.of == "duration":
         return format_duration(value) if value else None
     if field.of == "time":

@@ -26,7 +26,7 @@ from pyconsul.http.reads import (
     value_view,
     write_options,
 )
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
@@ -54,7 +54,7 @@ def add_routes(routes: Routes) -> None:
     """Add the CA routes."""
     routes.add("connect/ca/roots", GET=roots)
     routes.add("connect/ca/configuration", GET=configuration, PUT=configure)
-    routes.add("agent/connect/ca/roots", GET=kept_roots)
+    routes.add("agent/connect/ca/roots", GET=cached_roots)
 
 
 def _root_view(root: CARoot) -> dict[str, Any]:
@@ -98,11 +98,13 @@ def _as_chain(request: Request, reply: Reply, headers: bytes) -> Response:
     return Response(200, chain.encode(), _CHAIN, headers)
 
 
-def _read_roots(request: Request, reader: Callable[..., Answer], view: View) -> Answer:
+def _read_roots(
+    request: Request, reader: Callable[..., HandlerResult], view: View
+) -> HandlerResult:
     """Read the CA roots, waiting briefly if a new cluster has none yet."""
     args = DCSpecificRequest(**read_options(request))
 
-    def wait_if_empty(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def wait_if_empty(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         found: CARoots = reply.value
         if found.roots or args.min_query_index:
             return view(request, reply, headers)
@@ -114,7 +116,7 @@ def _read_roots(request: Request, reader: Callable[..., Answer], view: View) -> 
     return reader(request, "ConnectCA.Roots", args, wait_if_empty)
 
 
-def roots(request: Request) -> Answer:
+def roots(request: Request) -> HandlerResult:
     """Return the CA roots as JSON, or as a PEM file with ``?pem``."""
     view = _as_json
     if "pem" in request.query:
@@ -127,12 +129,12 @@ def roots(request: Request) -> Answer:
     return _read_roots(request, read, view)
 
 
-def kept_roots(request: Request) -> Answer:
+def cached_roots(request: Request) -> HandlerResult:
     """Return the CA roots from the agent cache."""
     return _read_roots(request, read_cached, _as_json)
 
 
-def configuration(request: Request) -> Answer:
+def configuration(request: Request) -> HandlerResult:
     """Return the CA configuration, without an index header."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -151,7 +153,7 @@ def configuration(request: Request) -> Answer:
     return read(request, "ConnectCA.ConfigurationGet", args, view)
 
 
-def configure(request: Request) -> Answer:
+def configure(request: Request) -> HandlerResult:
     """Replace the CA configuration."""
     prefix = "Bad request: Request decode failed: "
     config = decode_as(request.body, _CONFIGURATION, CAConfiguration, prefix)

@@ -18,8 +18,8 @@ from pyconsul.http.bodies.decoding import (
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, token_of, value_view
 from pyconsul.http.routing import (
-    Answer,
     Handler,
+    HandlerResult,
     Request,
     Response,
     Routes,
@@ -32,8 +32,8 @@ from pyconsul.types.coordinates import (
     Coordinate,
     CoordinateUpdateRequest,
     DatacenterMap,
-    MeasuredTrips,
     RoundTripsRequest,
+    RttStats,
     distance,
 )
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
@@ -76,7 +76,7 @@ def add_routes(routes: Routes, *, disabled: bool = False) -> None:
     routes.add("coordinate/update", PUT=gate(update))
 
 
-def _disabled_response(request: Request) -> Answer:
+def _disabled_response(request: Request) -> HandlerResult:
     return text_response(401, "Coordinate support disabled")
 
 
@@ -111,7 +111,7 @@ def _of_segment(request: Request, found: list[Coordinate]) -> list[dict[str, Any
     return [_view(one) for one in found]
 
 
-def datacenters(request: Request) -> Answer:
+def datacenters(request: Request) -> HandlerResult:
     """Return the server coordinates by datacenter and gossip pool, without blocking."""
 
     def view(reply: Reply) -> Response:
@@ -132,7 +132,7 @@ def datacenters(request: Request) -> Answer:
     return then(request.app.caller.call("Coordinate.ListDatacenters", args), view)
 
 
-def round_trip(request: Request) -> Answer:
+def round_trip(request: Request) -> HandlerResult:
     """Return the RTT between the servers ``?from`` and ``?to`` (``NODE.DATACENTER``).
 
     This endpoint is a pyconsul extension. RTT is symmetric, so only one of the two
@@ -161,7 +161,7 @@ async def _round_trip(request: Request) -> Response:
     estimate = distance(start, end, WAN)
     if estimate == math.inf:
         raise NotFoundError(f"No pool has both {ends[0]} and {ends[1]}")
-    trips = MeasuredTrips()
+    trips = RttStats()
     measured_by = ""
     for name, peer in (ends, reversed(ends)):
         args = RoundTripsRequest(
@@ -186,7 +186,7 @@ async def _round_trip(request: Request) -> Response:
     )
 
 
-def nodes(request: Request) -> Answer:
+def nodes(request: Request) -> HandlerResult:
     """List the coordinates of all nodes, optionally filtered by network segment."""
 
     def convert(found: list[Coordinate]) -> list[dict[str, Any]]:
@@ -196,7 +196,7 @@ def nodes(request: Request) -> Answer:
     return read(request, "Coordinate.ListNodes", args, value_view(convert))
 
 
-def node(request: Request) -> Answer:
+def node(request: Request) -> HandlerResult:
     """Return a node's coordinates; 404 when it has none."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -209,7 +209,7 @@ def node(request: Request) -> Answer:
     return read(request, "Coordinate.Node", args, view)
 
 
-def update(request: Request) -> Answer:
+def update(request: Request) -> HandlerResult:
     """Update a node's network coordinate. The response is empty."""
     fields = decode(request.body, _UPDATE)
     fields["Datacenter"] = fields.get("Datacenter") or request.query.get("dc")

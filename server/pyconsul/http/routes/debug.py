@@ -26,7 +26,14 @@ from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.routes.agent.api import AgentApi, with_authorizer
-from pyconsul.http.routing import PLAIN, Answer, Handler, Request, Response, Routes
+from pyconsul.http.routing import (
+    PLAIN,
+    Handler,
+    HandlerResult,
+    Request,
+    Response,
+    Routes,
+)
 from pyconsul.types.errors import BadRequestError, ConflictError
 
 MAX_SECONDS = 300.0
@@ -44,7 +51,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the debug routes, which expose code and type names to ``operator:read``."""
 
     def guarded(handler: Handler) -> Handler:
-        def authorize(request: Request, authz: Authorizer) -> Answer:
+        def authorize(request: Request, authz: Authorizer) -> HandlerResult:
             return handler(request) if authz.operator_read() else Response(403)
 
         return with_authorizer(agent, authorize)
@@ -126,7 +133,7 @@ class _Profiler:
         self._profiling = False
         self._tracing = False
 
-    def profile(self, request: Request) -> Answer:
+    def profile(self, request: Request) -> HandlerResult:
         """Profile the event loop for ``?seconds``; ``pstats.Stats`` loads it."""
         seconds = _seconds(request)
         if self._profiling:
@@ -146,7 +153,7 @@ class _Profiler:
         stats: Any = vars(profile)["stats"]
         return Response(200, marshal.dumps(stats), _BINARY)
 
-    def trace(self, request: Request) -> Answer:
+    def trace(self, request: Request) -> HandlerResult:
         """Sample all threads for ``?seconds`` and return each stack with its count."""
         seconds = _seconds(request)
         if self._tracing:

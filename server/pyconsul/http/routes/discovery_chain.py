@@ -8,8 +8,8 @@ from urllib.parse import quote
 
 from pyconsul.http.bodies.decoding import DecodeError, parse_json
 from pyconsul.http.reads import read, read_options, value_view
-from pyconsul.http.routes.config_entries import read_fields, shown_fields
-from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.http.routes.config_entries import read_fields, struct_view
+from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.config_entries import BALANCER, ROUTE, SUBSET, Field
 from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
@@ -75,13 +75,13 @@ def add_routes(routes: Routes) -> None:
     routes.add("discovery-chain/", GET=chain, POST=chain)
 
 
-def shown_chain(chain: CompiledDiscoveryChain) -> dict[str, Any]:
+def chain_view(chain: CompiledDiscoveryChain) -> dict[str, Any]:
     """Return the API representation of a compiled discovery chain."""
-    return shown_fields(_CHAIN, to_plain(chain))
+    return struct_view(_CHAIN, to_plain(chain))
 
 
 _as_json = value_view(
-    lambda found: {"Chain": shown_chain(found.chain or CompiledDiscoveryChain())}
+    lambda found: {"Chain": chain_view(found.chain or CompiledDiscoveryChain())}
 )
 
 
@@ -91,7 +91,7 @@ def _entries_header(entries: Iterable[str]) -> str:
     return ", ".join(names[:_NAMED_MAX] + more)
 
 
-def _view(request: Request, reply: Reply, headers: bytes) -> Answer:
+def _view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
     """Return the chain, with a header that lists the config entries it came from."""
     found: DiscoveryChain = reply.value
     if found.entries:
@@ -101,7 +101,7 @@ def _view(request: Request, reply: Reply, headers: bytes) -> Answer:
     return _as_json(request, reply, headers)
 
 
-def chain(request: Request) -> Answer:
+def chain(request: Request) -> HandlerResult:
     """Return a service's discovery chain. A POST body can override its settings."""
     options = read_options(request)
     if not request.argument:

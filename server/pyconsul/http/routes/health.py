@@ -16,7 +16,7 @@ from pyconsul.http.reads import (
     source_of,
 )
 from pyconsul.http.routes.catalog import service_request
-from pyconsul.http.routing import Answer, Request, Routes, text_response
+from pyconsul.http.routing import HandlerResult, Request, Routes, text_response
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import (
     ChecksInStateRequest,
@@ -47,7 +47,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("health/ingress/", GET=ingress)
 
 
-def node_checks(request: Request) -> Answer:
+def node_checks(request: Request) -> HandlerResult:
     """Return the checks of a node."""
     if not request.argument:
         raise BadRequestError("Missing node name")
@@ -57,7 +57,7 @@ def node_checks(request: Request) -> Answer:
     return read(request, "Health.NodeChecks", args, _checks, discovery=True)
 
 
-def service_checks(request: Request) -> Answer:
+def service_checks(request: Request) -> HandlerResult:
     """Return the checks of a service."""
     if not request.argument:
         raise BadRequestError("Missing service name")
@@ -70,7 +70,7 @@ def service_checks(request: Request) -> Answer:
     return read(request, "Health.ServiceChecks", args, _checks, discovery=True)
 
 
-def checks_in_state(request: Request) -> Answer:
+def checks_in_state(request: Request) -> HandlerResult:
     """Return the checks with a given status, or all checks for ``any``."""
     if not request.argument:
         raise BadRequestError("Missing check state")
@@ -83,7 +83,7 @@ def checks_in_state(request: Request) -> Answer:
     return read(request, "Health.ChecksInState", args, _checks, discovery=True)
 
 
-def _instances_of(request: Request, args: ServiceSpecificRequest) -> Answer:
+def _instances_of(request: Request, args: ServiceSpecificRequest) -> HandlerResult:
     if "passing" in request.query:
         text = request.query.get("passing")
         passing = parse_bool(text) if text else True
@@ -103,16 +103,16 @@ def _instances_of(request: Request, args: ServiceSpecificRequest) -> Answer:
     )
 
 
-def service(request: Request) -> Answer:
+def service(request: Request) -> HandlerResult:
     """Return the instances of a service with node and checks."""
     return _instances_of(request, service_request(request))
 
 
-def connect(request: Request) -> Answer:
+def connect(request: Request) -> HandlerResult:
     """Return a service's mesh-capable instances: its proxies and native instances."""
     return _instances_of(request, service_request(request, connect=True))
 
 
-def ingress(request: Request) -> Answer:
+def ingress(request: Request) -> HandlerResult:
     """Return the ingress gateways that expose a service."""
     return _instances_of(request, service_request(request, ingress=True))

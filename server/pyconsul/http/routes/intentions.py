@@ -19,7 +19,7 @@ from pyconsul.http.bodies.decoding import (
 )
 from pyconsul.http.bodies.encoding import json_response, sorted_map, time_text
 from pyconsul.http.reads import read, read_options, value_view, write_options
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.intentions import (
@@ -143,13 +143,13 @@ def _source_and_destination(
     return _required(request, "source"), _required(request, "destination")
 
 
-def intentions(request: Request) -> Answer:
+def intentions(request: Request) -> HandlerResult:
     """List all intentions, highest precedence first."""
     args = IntentionListRequest(**read_options(request, filtered=True))
     return read(request, "Intention.List", args, _list)
 
 
-def exact(request: Request) -> Answer:
+def exact(request: Request) -> HandlerResult:
     """Return the intention for ``?source`` and ``?destination``, or a 404."""
     options = read_options(request)
     source, destination = _source_and_destination(request)
@@ -163,7 +163,7 @@ def exact(request: Request) -> Answer:
     return read(request, "Intention.Get", args, _one)
 
 
-def match(request: Request) -> Answer:
+def match(request: Request) -> HandlerResult:
     """Return the intentions that match each ``?name``, or ``null`` for no match."""
     options = read_options(request)
     by = request.query.get("by")
@@ -194,7 +194,7 @@ def match(request: Request) -> Answer:
     return read(request, "Intention.Match", args, value_view(by_name))
 
 
-def check(request: Request) -> Answer:
+def check(request: Request) -> HandlerResult:
     """Return whether a source can connect to a destination, without an index header."""
     options = read_options(request)
     source, destination = _source_and_destination(request)
@@ -207,7 +207,7 @@ def check(request: Request) -> Answer:
     )
     args = IntentionQueryRequest(check=wanted, **options)
 
-    def view(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         return _allowed(request, reply, b"")
 
     return read(request, "Intention.Check", args, view)
@@ -292,7 +292,7 @@ def _by_names(request: Request, like: Intention) -> Intention:
     )
 
 
-def _apply(request: Request, op: str, intention: Intention) -> Answer:
+def _apply(request: Request, op: str, intention: Intention) -> HandlerResult:
     args = IntentionRequest(op=op, intention=intention, **write_options(request))
 
     def view(reply: Reply) -> Response:
@@ -302,14 +302,14 @@ def _apply(request: Request, op: str, intention: Intention) -> Answer:
     return then(request.app.caller.call("Intention.Apply", args), view)
 
 
-def upsert(request: Request) -> Answer:
+def upsert(request: Request) -> HandlerResult:
     """Create or update the intention for ``?source`` and ``?destination``."""
     given = _body(request, "Bad request: Request decode failed: ")
     given = replace(given, id="")
     return _apply(request, "upsert", _by_names(request, given))
 
 
-def remove(request: Request) -> Answer:
+def remove(request: Request) -> HandlerResult:
     """Delete the intention for ``?source`` and ``?destination``, if it exists."""
     return _apply(request, "delete", _by_names(request, Intention()))
 
@@ -321,7 +321,7 @@ def _legacy_body(request: Request) -> Intention:
         raise ConsulError(str(error)) from None  # a 500 in Consul
 
 
-def create(request: Request) -> Answer:
+def create(request: Request) -> HandlerResult:
     """Create an intention through the legacy API and return its ID."""
     return _apply(request, "create", _legacy_body(request))
 
@@ -340,17 +340,17 @@ def _id(request: Request) -> str:
 _ID_LENGTH = 36
 
 
-def one(request: Request) -> Answer:
+def one(request: Request) -> HandlerResult:
     """Return an intention by ID, or a 404."""
     args = IntentionQueryRequest(intention_id=_id(request), **read_options(request))
     return read(request, "Intention.Get", args, _one)
 
 
-def update(request: Request) -> Answer:
+def update(request: Request) -> HandlerResult:
     """Replace an intention by ID."""
     return _apply(request, "update", replace(_legacy_body(request), id=_id(request)))
 
 
-def delete(request: Request) -> Answer:
+def delete(request: Request) -> HandlerResult:
     """Delete an intention by ID."""
     return _apply(request, "delete", Intention(id=_id(request)))

@@ -9,7 +9,7 @@ from pyconsul.http.bodies.encoding import healthy_view, json_response, time_text
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.intentions import intention_list_view
 from pyconsul.http.routes.ui.data import no_instances, summaries
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.intentions import (
@@ -48,7 +48,7 @@ def _gateway(request: Request) -> str:
     return request.argument
 
 
-def gateway_services(request: Request) -> Answer:
+def gateway_services(request: Request) -> HandlerResult:
     """Return a summary of each service behind a gateway, by name."""
     args = ServiceSpecificRequest(
         service_name=_gateway(request), **read_options(request)
@@ -96,7 +96,7 @@ def _addresses(one: GatewayService, datacenter: str, domain: str) -> list[str]:
     return [f"{host}:{one.port}" for host in hosts]
 
 
-def gateway_intentions(request: Request) -> Answer:
+def gateway_intentions(request: Request) -> HandlerResult:
     """Return the intentions to the services of a terminating gateway."""
     entry = IntentionMatchEntry(namespace=NAMESPACE, name=_gateway(request))
     match = IntentionQueryMatch(type="destination", entries=[entry])
@@ -134,19 +134,19 @@ _states = value_view(_states_view)
 _mesh_gateways = value_view(_gateways_view)
 
 
-def federation_states(request: Request) -> Answer:
+def federation_states(request: Request) -> HandlerResult:
     """List the federation states of all datacenters."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "FederationState.List", args, _states)
 
 
-def mesh_gateways(request: Request) -> Answer:
+def mesh_gateways(request: Request) -> HandlerResult:
     """Return the mesh gateways of every datacenter."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "FederationState.ListMeshGateways", args, _mesh_gateways)
 
 
-def federation_state(request: Request) -> Answer:
+def federation_state(request: Request) -> HandlerResult:
     """Return the federation state of one datacenter, or a 404."""
     if not request.argument:
         raise BadRequestError("Missing datacenter name")

@@ -7,7 +7,7 @@ from typing import Any
 from pyconsul.http.bodies.decoding import BOOL, STRING, UINT, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import parse_bool, token_of
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.messages import Reply
@@ -28,7 +28,7 @@ def add_routes(routes: Routes) -> None:
     )
 
 
-def keyring(request: Request) -> Answer:
+def keyring(request: Request) -> HandlerResult:
     """List the gossip keys of all pools, or install, activate or remove a key."""
     operation = _OPERATIONS["GET" if request.method == "HEAD" else request.method]
     key = ""

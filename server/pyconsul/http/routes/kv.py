@@ -21,14 +21,7 @@ from pyconsul.http.reads import (
     read,
     read_options,
 )
-from pyconsul.http.routing import (
-    JSON,
-    PLAIN,
-    Answer,
-    Request,
-    Response,
-    Routes,
-)
+from pyconsul.http.routing import JSON, PLAIN, HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.messages import KeyListRequest, KeyRequest, KVSRequest, Reply, Row
@@ -54,7 +47,7 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
     )
 
 
-def get(request: Request) -> Answer:
+def get(request: Request) -> HandlerResult:
     """Read a key, all entries under a prefix (``?recurse``) or key names
     (``?keys``).
     """
@@ -107,19 +100,19 @@ _name_list = listing_view(
 )
 
 
-def _tree(request: Request, reply: Reply, headers: bytes) -> Answer:
+def _tree(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
     if not reply.value:
         return Response(404, headers=headers)
     return _list(request, reply, headers)
 
 
-def _names(request: Request, reply: Reply, headers: bytes) -> Answer:
+def _names(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
     if not reply.value and request.argument:
         return Response(404, headers=headers)
     return _name_list(request, reply, headers)
 
 
-def put(request: Request) -> Answer:
+def put(request: Request) -> HandlerResult:
     """Write a key. ``?cas``, ``?acquire`` and ``?release`` make the write
     conditional.
     """
@@ -148,7 +141,7 @@ def put(request: Request) -> Answer:
     return _apply(request, operation, entry, options)
 
 
-def delete(request: Request) -> Answer:
+def delete(request: Request) -> HandlerResult:
     """Delete a key, or all keys under a prefix with ``?recurse``."""
     options = checked_write_options(request)
     query = request.query
@@ -166,7 +159,7 @@ def delete(request: Request) -> Answer:
 
 def _apply(
     request: Request, operation: str, entry: DirEntry, options: dict[str, Any]
-) -> Answer:
+) -> HandlerResult:
     args = KVSRequest(op=operation, dir_ent=entry, **options)
 
     # Plain writes and deletes succeed or raise. Only conditional ones return false.

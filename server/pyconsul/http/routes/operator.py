@@ -29,7 +29,7 @@ from pyconsul.http.bodies.encoding import (
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.usage import usage
-from pyconsul.http.routing import TEXT, Answer, Request, Response, Routes
+from pyconsul.http.routing import TEXT, HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import BadRequestError
@@ -96,7 +96,7 @@ def _options(request: Request) -> dict[str, Any]:
     return options
 
 
-def segments(request: Request) -> Answer:
+def segments(request: Request) -> HandlerResult:
     """List the network segment names. The default segment's name is empty."""
     args = EmptyRequest(**_options(request))
 
@@ -106,7 +106,7 @@ def segments(request: Request) -> Answer:
     return then(request.app.caller.call("Operator.ListSegments", args), view)
 
 
-def raft_configuration(request: Request) -> Answer:
+def raft_configuration(request: Request) -> HandlerResult:
     """Return the servers of the Raft configuration; no index header."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -116,7 +116,7 @@ def raft_configuration(request: Request) -> Answer:
     return read(request, "Operator.RaftGetConfiguration", args, view)
 
 
-def remove_peer(request: Request) -> Answer:
+def remove_peer(request: Request) -> HandlerResult:
     """Remove a server from the Raft configuration, by id or address."""
     server_id, address = request.query.get("id"), request.query.get("address")
     if not server_id and not address:
@@ -136,7 +136,7 @@ def remove_peer(request: Request) -> Answer:
     )
 
 
-def transfer_leader(request: Request) -> Answer:
+def transfer_leader(request: Request) -> HandlerResult:
     """Transfer leadership to the voter given by ``?id``, or to any other voter."""
     args = RaftTransferLeaderRequest(
         id=request.query.get("id"), **write_options(request)
@@ -150,7 +150,7 @@ def transfer_leader(request: Request) -> Answer:
 # -- autopilot
 
 
-def autopilot_config(request: Request) -> Answer:
+def autopilot_config(request: Request) -> HandlerResult:
     """Return autopilot's settings; no index header."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -176,7 +176,7 @@ def config_view(config: AutopilotConfig) -> dict[str, Any]:
     }
 
 
-def set_autopilot_config(request: Request) -> Answer:
+def set_autopilot_config(request: Request) -> HandlerResult:
     """Replace the Autopilot configuration. Omitted fields are set to zero."""
     config = decode_as(
         request.body,
@@ -203,7 +203,7 @@ def _cas(text: str) -> int:
         ) from None
 
 
-def server_health(request: Request) -> Answer:
+def server_health(request: Request) -> HandlerResult:
     """Return the health of the servers; 429 as long as one is unhealthy."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -243,7 +243,7 @@ def _health_view(health: ServerHealth) -> dict[str, Any]:
     }
 
 
-def replication(request: Request) -> Answer:
+def replication(request: Request) -> HandlerResult:
     """Return the status of replication from the primary datacenter."""
 
     def view(request: Request, reply: Reply, headers: bytes) -> Response:
@@ -266,7 +266,7 @@ def replication(request: Request) -> Answer:
     return read(request, "Operator.ReplicationStatus", args, view)
 
 
-def server_states(request: Request) -> Answer:
+def server_states(request: Request) -> HandlerResult:
     """Return the Autopilot state of all servers, by ID.
 
     Node metadata and read replica status come from the catalog.

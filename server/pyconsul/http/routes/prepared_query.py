@@ -33,7 +33,7 @@ from pyconsul.http.reads import (
 )
 from pyconsul.http.routing import (
     TEXT,
-    Answer,
+    HandlerResult,
     Request,
     Response,
     Routes,
@@ -41,7 +41,7 @@ from pyconsul.http.routing import (
     text_response,
 )
 from pyconsul.lib.futures import then
-from pyconsul.types.errors import RELAYED, ConsulError
+from pyconsul.types.errors import RELAY_PREFIX, ConsulError
 from pyconsul.types.messages import DCSpecificRequest, QuerySource, Reply
 from pyconsul.types.prepared_queries import (
     PreparedQuery,
@@ -146,13 +146,13 @@ def _views(found: list[PreparedQuery]) -> list[dict[str, Any]]:
 _queries = value_view(_views)
 
 
-def all_queries(request: Request) -> Answer:
+def all_queries(request: Request) -> HandlerResult:
     """List all prepared queries."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "PreparedQuery.List", args, _queries)
 
 
-def _apply(request: Request, op: str, query: PreparedQuery) -> Answer:
+def _apply(request: Request, op: str, query: PreparedQuery) -> HandlerResult:
     args = PreparedQueryRequest(op=op, query=query, **write_options(request))
 
     def done(reply: Reply) -> Response:
@@ -163,14 +163,14 @@ def _apply(request: Request, op: str, query: PreparedQuery) -> Answer:
     return then(request.app.caller.call("PreparedQuery.Apply", args), done)
 
 
-def create(request: Request) -> Answer:
+def create(request: Request) -> HandlerResult:
     """Store a new query and return its id."""
     return _apply(request, "create", _body(request))
 
 
 def _not_found(request: Request, headers: bytes) -> Response:
     is_remote = request.query.get("dc") not in ("", request.app.options.datacenter)
-    text = (RELAYED if is_remote else "") + "Query not found"
+    text = (RELAY_PREFIX if is_remote else "") + "Query not found"
     return Response(404, text.encode(), TEXT, headers)
 
 
@@ -193,7 +193,7 @@ def _other(request: Request) -> Response:
     return refused
 
 
-def update(request: Request) -> Answer:
+def update(request: Request) -> HandlerResult:
     """Replace a prepared query. The ID in the path overrides the ID in the body."""
     if _action(request):
         return _other(request)
@@ -202,14 +202,14 @@ def update(request: Request) -> Answer:
     return _apply(request, "update", query)
 
 
-def delete(request: Request) -> Answer:
+def delete(request: Request) -> HandlerResult:
     """Remove a query."""
     if _action(request):
         return _other(request)
     return _apply(request, "delete", PreparedQuery(id=request.argument))
 
 
-def one(request: Request) -> Answer:
+def one(request: Request) -> HandlerResult:
     """Return a query, or execute or explain it."""
     action = _action(request)
     if action:
@@ -228,7 +228,7 @@ def one(request: Request) -> Answer:
     return read(request, "PreparedQuery.Get", args, view)
 
 
-def _execute_or_explain(request: Request, name: str, action: str) -> Answer:
+def _execute_or_explain(request: Request, name: str, action: str) -> HandlerResult:
     options = read_options(request)
     options.pop("min_query_index", None)  # execute and explain never block
     app = request.app.options

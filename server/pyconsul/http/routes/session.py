@@ -27,7 +27,7 @@ from pyconsul.http.reads import (
     read_options,
     write_options,
 )
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError, NotFoundError
@@ -75,7 +75,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("session/list", GET=all_sessions)
 
 
-def create(request: Request) -> Answer:
+def create(request: Request) -> HandlerResult:
     """Create a session. The body and all its fields are optional."""
     fields: dict[str, Any] = {}
     if request.body:
@@ -104,7 +104,7 @@ def _session_id(request: Request) -> str:
     return request.argument
 
 
-def destroy(request: Request) -> Answer:
+def destroy(request: Request) -> HandlerResult:
     """Destroy a session. Destroying a missing session succeeds."""
     args = SessionRequest(
         op="destroy",
@@ -117,7 +117,7 @@ def destroy(request: Request) -> Answer:
     )
 
 
-def renew(request: Request) -> Answer:
+def renew(request: Request) -> HandlerResult:
     """Renew a session's TTL, or return 404 if the session does not exist."""
     session = _session_id(request)
     options = checked_write_options(request)
@@ -138,7 +138,7 @@ def _views(sessions: list[Session]) -> list[dict[str, Any]]:
 _sessions = list_view(session_view)
 
 
-def info(request: Request) -> Answer:
+def info(request: Request) -> HandlerResult:
     """Return a session by ID, as a list of zero or one items."""
     args = SessionSpecificRequest(
         session_id=_session_id(request), **read_options(request)
@@ -146,7 +146,7 @@ def info(request: Request) -> Answer:
     return read(request, "Session.Get", args, _sessions)
 
 
-def of_node(request: Request) -> Answer:
+def of_node(request: Request) -> HandlerResult:
     """Return the sessions of a node."""
     if not request.argument:
         raise BadRequestError("Missing node name")
@@ -154,7 +154,7 @@ def of_node(request: Request) -> Answer:
     return read(request, "Session.NodeSessions", args, _sessions)
 
 
-def all_sessions(request: Request) -> Answer:
+def all_sessions(request: Request) -> HandlerResult:
     """Return every session."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "Session.List", args, _sessions)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import BinaryIO
 
 from pyconsul.http.reads import meta_headers, read_options, token_of
-from pyconsul.http.routing import Answer, Request, Response, Routes, StreamSink
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, StreamSink
 from pyconsul.http.streaming import streamed
 from pyconsul.lib.tempfiles import dispose
 from pyconsul.types.errors import ConsulError
@@ -20,8 +20,8 @@ from pyconsul.types.snapshots import (
     RESTORE,
     SAVE,
     SavedSnapshot,
-    SnapshotPort,
     SnapshotRequest,
+    SnapshotService,
 )
 
 ARCHIVE_LIMIT = 64 << 30
@@ -32,7 +32,7 @@ _MS = 1_000_000
 _log = logging.getLogger(__name__)
 
 
-def add_routes(routes: Routes, port: SnapshotPort) -> None:
+def add_routes(routes: Routes, port: SnapshotService) -> None:
     """Add the snapshot route, which saves and restores through ``port``."""
     handlers = _Handlers(port)
     routes.add(
@@ -56,11 +56,11 @@ def _request(request: Request, op: int) -> SnapshotRequest:
 
 
 class _Handlers:
-    def __init__(self, port: SnapshotPort) -> None:
+    def __init__(self, port: SnapshotService) -> None:
         self._port = port
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def save(self, request: Request) -> Answer:
+    def save(self, request: Request) -> HandlerResult:
         """Stream an archive of the state."""
         return asyncio.get_running_loop().create_task(
             self._save(_request(request, SAVE))
@@ -79,7 +79,7 @@ class _Handlers:
         stream = streamed(partial(_copy, saved))
         return Response(200, b"", _GZIP, meta_headers(reply), stream=stream)
 
-    def restore(self, request: Request) -> Answer:
+    def restore(self, request: Request) -> HandlerResult:
         """Restore the state from the snapshot archive in the request body."""
         wanted = _request(request, RESTORE)
         upload, request.upload = request.upload, None

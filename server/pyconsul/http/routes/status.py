@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import checked_write_options
-from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.messages import EmptyRequest
 
@@ -18,7 +18,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("status/peers", GET=peers)
 
 
-def _call(request: Request, method: str) -> Answer:
+def _call(request: Request, method: str) -> HandlerResult:
     args = EmptyRequest(datacenter=checked_write_options(request)["datacenter"])
     return then(
         request.app.caller.call(method, args),
@@ -26,11 +26,11 @@ def _call(request: Request, method: str) -> Answer:
     )
 
 
-def leader(request: Request) -> Answer:
+def leader(request: Request) -> HandlerResult:
     """Return the leader's RPC address, empty when there is none."""
     return _call(request, "Status.Leader")
 
 
-def peers(request: Request) -> Answer:
+def peers(request: Request) -> HandlerResult:
     """Return the addresses of the Raft peers."""
     return _call(request, "Status.Peers")

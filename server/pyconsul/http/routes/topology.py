@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.ui.data import summaries
-from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import Row, ServiceSpecificRequest
 from pyconsul.types.records import CheckServiceNode
@@ -25,7 +25,7 @@ def add_routes(routes: Routes) -> None:
     routes.add("internal/ui/service-topology/", GET=topology)
 
 
-def topology(request: Request) -> Answer:
+def topology(request: Request) -> HandlerResult:
     """Return a service's upstreams and downstreams with their intention decisions."""
     options = read_options(request)
     if not request.argument:

@@ -10,8 +10,8 @@ from pyconsul.http.bodies.decoding import build, decode_list
 from pyconsul.http.bodies.encoding import body_response, encode, result_json
 from pyconsul.http.bodies.schemas import TXN_OP
 from pyconsul.http.reads import read_options, write_options
-from pyconsul.http.routes.catalog import refuse_ports
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routes.catalog import validate_ports
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import TooLargeError
 from pyconsul.types.messages import (
@@ -61,7 +61,7 @@ def add_routes(routes: Routes, *, max_body: int) -> None:
     routes.add("txn", body_limit=max_body, body_option="txn_max_req_len", PUT=apply)
 
 
-def apply(request: Request) -> Answer:
+def apply(request: Request) -> HandlerResult:
     """Run a transaction atomically. A read-only transaction does not go through
     Raft.
     """
@@ -127,7 +127,7 @@ def _operation(fields: dict[str, Any], limit: int, datacenter: str) -> TxnOp:
             node["Datacenter"] = datacenter
         operation = build(fields, TxnOp, _PREFIX)
         if operation.service is not None:
-            refuse_ports(operation.service.service)
+            validate_ports(operation.service.service)
         return operation
     return _key_value(
         kv.get("Verb", ""),

@@ -13,7 +13,7 @@ from typing import Any
 
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, token_of
-from pyconsul.http.routing import Answer, Request, Response
+from pyconsul.http.routing import HandlerResult, Request, Response
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
 
@@ -28,7 +28,7 @@ MESH_KINDS = (
 _SERVERS = "consul"
 
 
-def usage(request: Request) -> Answer:
+def usage(request: Request) -> HandlerResult:
     """Return the usage counts of one datacenter, or of all with ``?global``."""
     options = read_options(request)
     if "global" not in request.query:

@@ -6,7 +6,7 @@ request's client disconnects, a subscriber runs its own request for the rest of 
 ``wait``.
 
 Only requests that arrived before the state was read share the response
-(``Request.shares_s`` is 0 afterwards), so no request misses a write that was
+(``Request.coalesce_s`` is 0 afterwards), so no request misses a write that was
 acknowledged before it arrived.
 """
 
@@ -37,14 +37,14 @@ class Subscriber(Protocol):
         """Send the shared response of the byte-identical ``request``."""
         ...
 
-    def ask(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run the request separately, with ``left_s`` seconds to wait unless that is
-        0.
+    def run_request(self, data: bytes, left_s: float = 0.0) -> None:
+        """Run the request separately, with ``remaining_wait_s`` seconds to wait unless
+        that is 0.
         """
         ...
 
 
-class Waits(Protocol):
+class ReadRegistry(Protocol):
     """The registry in which coalesced reads are looked up by request bytes."""
 
     def remove(self, flight: CoalescedBlockingRead) -> None:
@@ -66,7 +66,9 @@ class CoalescedBlockingRead:
         "subscribers",
     )
 
-    def __init__(self, waits: Waits, key: bytes, loop: AbstractEventLoop) -> None:
+    def __init__(
+        self, waits: ReadRegistry, key: bytes, loop: AbstractEventLoop
+    ) -> None:
         self._waits = waits
         self._loop = loop
         self._request: Request | None = None
@@ -84,13 +86,15 @@ class CoalescedBlockingRead:
     def take(self, request: Request) -> None:
         """Make ``request`` the one that runs on behalf of the subscribers."""
         self._request = request
-        self._wait_s = self._wait_s or request.shares_s
-        self._deadline = self._loop.time() + (request.left_s or request.shares_s)
+        self._wait_s = self._wait_s or request.coalesce_s
+        self._deadline = self._loop.time() + (
+            request.remaining_wait_s or request.coalesce_s
+        )
 
     def enroll(self, subscriber: Subscriber) -> bool:
         """Subscribe a request; return ``False`` if the state has already been read."""
         request = self._request
-        if request is None or not request.shares_s:
+        if request is None or not request.coalesce_s:
             return False
         subscriber.subscribed_to = self
         self.subscribers[subscriber] = self._loop.time() + self._wait_s
@@ -122,7 +126,7 @@ class CoalescedBlockingRead:
         self._request = None
         if self.subscribers:
             subscriber = next(iter(self.subscribers))
-            subscriber.ask(self.key, self.leave(subscriber))
+            subscriber.run_request(self.key, self.leave(subscriber))
         if self.is_vacant:
             self.release()
 
@@ -153,7 +157,7 @@ class CoalescedBlockingRead:
         subscribers = self.subscribers
         while subscribers:
             subscriber = next(iter(subscribers))
-            subscriber.ask(self.key, self.leave(subscriber))
+            subscriber.run_request(self.key, self.leave(subscriber))
             yield
 
     def _on_timer(self) -> None:
@@ -172,5 +176,7 @@ class CoalescedBlockingRead:
                     self._timer = self._loop.call_at(due, self._on_timer)
                 return
             self.leave(subscriber)
-            subscriber.ask(self.key, 0.001 + random() * self._wait_s / JITTER_FRACTION)
+            subscriber.run_request(
+                self.key, 0.001 + random() * self._wait_s / JITTER_FRACTION
+            )
             yield

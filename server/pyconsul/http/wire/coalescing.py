@@ -95,7 +95,7 @@ class CoalescedRead:
     def _run_separately(self, subscriber: Subscriber) -> None:
         if subscriber.subscribed_to is self:
             subscriber.subscribed_to = None
-            subscriber.ask(self.key)
+            subscriber.run_request(self.key)
 
 
 class RequestCoalescer:
@@ -131,7 +131,7 @@ class RequestCoalescer:
         """
         found = self._by_key.get(key)
         if found is None:
-            if request.left_s:
+            if request.remaining_wait_s:
                 return None  # its remaining wait is too short to share
             found = self._by_key[key] = CoalescedBlockingRead(self, key, loop)
         elif isinstance(found, CoalescedRead) or not found.is_vacant:

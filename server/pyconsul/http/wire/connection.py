@@ -59,7 +59,7 @@ _NO_HEADERS: dict[bytes, bytes] = {}
 _TOO_MANY = b"HTTP/1.1 429 Too Many Requests\r\nConnection: close\r\n\r\n"
 
 
-class Measure(Protocol):
+class RequestMetrics(Protocol):
     """Counts and times requests."""
 
     def __call__(self, request: Request, began: float) -> None:
@@ -83,15 +83,15 @@ class Client(Protocol):
         ...
 
 
-class Shared(Protocol):
+class ServerContext(Protocol):
     """The parts of ``HttpServer`` that its connections use."""
 
     app: HttpApp
-    flights: RequestCoalescer
-    heads: HeaderCache
+    coalescer: RequestCoalescer
+    header_cache: HeaderCache
     loop: asyncio.AbstractEventLoop
-    measure: Measure | None
-    unread: WriteBacklog
+    measure: RequestMetrics | None
+    write_backlog: WriteBacklog
 
     def admit(self, connection: Client, remote: str) -> bool:
         """Register a connection; return ``False`` if its client is at the limit."""
@@ -101,7 +101,7 @@ class Shared(Protocol):
         """Unregister a connection that was admitted."""
         ...
 
-    def begin_flight(
+    def begin_coalescing(
         self, key: bytes, request: Request
     ) -> CoalescedRead | CoalescedBlockingRead | None:
         """Register a pending request so that identical requests can share its
@@ -109,11 +109,11 @@ class Shared(Protocol):
         """
         ...
 
-    def kept_head(self, answer: CachedResponse) -> bytes | None:
+    def cached_head(self, answer: CachedResponse) -> bytes | None:
         """Return a cached response's head, or ``None`` if it cannot be served now."""
         ...
 
-    def lead(self, status: int) -> bytes:
+    def status_prefix(self, status: int) -> bytes:
         """Return the status line and the ``Date`` header."""
         ...
 
@@ -161,11 +161,11 @@ class Connection(asyncio.Protocol):
         "subscribed_to",
     )
 
-    def __init__(self, server: Shared) -> None:
+    def __init__(self, server: ServerContext) -> None:
         self._server = server
         self._app = server.app
-        self._cached_responses = server.app.hot.answers
-        self._flights = server.flights
+        self._cached_responses = server.app.response_cache.entries
+        self._flights = server.coalescer
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self.parser: Any = None  # created lazily because it takes a kilobyte
         self._method = ""  # a method that the parser does not support
@@ -217,7 +217,7 @@ class Connection(asyncio.Protocol):
         """Cancel the client's pending requests and release their resources."""
         if self._admitted:
             self._server.leave(self, self._remote)
-        self._server.unread.remove(self)
+        self._server.write_backlog.remove(self)
         self._close_after = True
         for waiting, *_ in self._backlog:
             close_upload(waiting)
@@ -244,7 +244,7 @@ class Connection(asyncio.Protocol):
         if self.subscribed_to is not None:
             # The client is pipelining, so run its coalesced request first.
             flight = self.subscribed_to
-            self.ask(flight.key, flight.leave(self))
+            self.run_request(flight.key, flight.leave(self))
         idle = (
             not self._in_message
             and self._pending_response is None
@@ -253,7 +253,7 @@ class Connection(asyncio.Protocol):
         if idle and len(data) <= MAX_REQUEST and self._stream is None:
             answer = self._cached_responses.get(data)
             if answer is not None and not self._paused:
-                head = self._server.kept_head(answer)
+                head = self._server.cached_head(answer)
                 if head is not None:
                     hits = answer.hits
                     answer.hits = hits + 1
@@ -275,9 +275,9 @@ class Connection(asyncio.Protocol):
             idle = False
         self._feed(data, idle)
 
-    def ask(self, data: bytes, left_s: float = 0.0) -> None:
-        """Run a request that was coalesced, with ``left_s`` seconds to wait unless
-        0.
+    def run_request(self, data: bytes, left_s: float = 0.0) -> None:
+        """Run a request that was coalesced, with ``remaining_wait_s`` seconds to wait
+        unless 0.
         """
         if self._close_after or self._final:
             return
@@ -301,7 +301,7 @@ class Connection(asyncio.Protocol):
         """Handle a request whose headers are cached, and return whether it was
         handled.
         """
-        found = self._server.heads.find(data)
+        found = self._server.header_cache.find(data)
         if found is None:
             return False
         self._began = time.perf_counter()
@@ -347,7 +347,7 @@ class Connection(asyncio.Protocol):
             request, keep_alive, is_http10, _ = self._backlog[0]
             if keep_alive and not is_http10:
                 if not request.chunked and b"expect" not in request.headers:
-                    heads = self._server.heads
+                    heads = self._server.header_cache
                     heads.learn(data, request.headers, request.body_length)
                 if request.method == "GET":
                     self._backlog[0] = (request, keep_alive, is_http10, data)
@@ -389,12 +389,12 @@ class Connection(asyncio.Protocol):
         if self._stream is not None:
             self._stream.pause()
         size = self._transport.get_write_buffer_size()
-        self._server.unread.add(self, size, self._written)
+        self._server.write_backlog.add(self, size, self._written)
 
     def resume_writing(self) -> None:
         """Resume sending responses after the write buffer has drained."""
         self._paused = False
-        self._server.unread.remove(self)
+        self._server.write_backlog.remove(self)
         if self._stream is not None:
             self._stream.resume()
         self._pump()
@@ -473,7 +473,7 @@ class Connection(asyncio.Protocol):
         if self._headers[b"expect"].lower() != b"100-continue":
             return Response(417)
         if request.route is None:
-            return request.early or Response(404)
+            return request.early_response or Response(404)
         if request.body_length > request.route.body_limit:
             return self._app.too_large(request)
         return None
@@ -482,7 +482,7 @@ class Connection(asyncio.Protocol):
         """Queue an error response for a partly read request, and close after sending
         it.
         """
-        request.route, request.early = None, answer
+        request.route, request.early_response = None, answer
         self._backlog.append((request, False, False, None))
         self._request = None
         self._in_message = self._expects_continue = False
@@ -537,7 +537,9 @@ class Connection(asyncio.Protocol):
         limit = request.route.body_limit if request.route else 0
         if request.body_length > limit + _DRAIN:
             # The body is too large to read and discard.
-            self._reject(request, request.early or self._app.too_large(request))
+            self._reject(
+                request, request.early_response or self._app.too_large(request)
+            )
             self._pump()
             return True
         head = self._app.options.max_head_bytes
@@ -612,8 +614,8 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Run a request's handler and send the response, now or when it completes."""
         if self._left_s:
-            request.left_s, self._left_s = self._left_s, 0.0
-        answer = self._app.answer(request)
+            request.remaining_wait_s, self._left_s = self._left_s, 0.0
+        answer = self._app.handle(request)
         if request.upload is not None:
             close_upload(request)
         if isinstance(answer, Response):
@@ -623,7 +625,7 @@ class Connection(asyncio.Protocol):
         else:
             self._hold(request, answer, keep_alive, is_http10)
             if key is not None:
-                self._flight = self._server.begin_flight(key, request)
+                self._flight = self._server.begin_coalescing(key, request)
 
     def _hold(
         self,
@@ -664,12 +666,12 @@ class Connection(asyncio.Protocol):
         if self._server.measure is not None:
             self._server.measure(request, self._began)
         head, body = self._app.render(request, response)
-        lead = self._server.lead(response.status)
+        lead = self._server.status_prefix(response.status)
         if self._final and not self._backlog:
             keep_alive = False
         whole = response.stream is None and response.status in (200, 404)
         if key is not None and response.cells and whole:
-            self._app.hot.offer(
+            self._app.response_cache.offer(
                 key,
                 response.status,
                 head + b"\r\n",

@@ -29,7 +29,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from pyconsul.http.routing import Request, Response
-from pyconsul.http.wire.connection import Connection, Shared, outcome
+from pyconsul.http.wire.connection import Connection, ServerContext, outcome
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
 from pyconsul.lib.futures import when_done
@@ -58,7 +58,7 @@ _SLOW_BYTES = 1 << 16
 class Http2Connection(asyncio.Protocol):
     """An HTTP/2 connection from one client."""
 
-    def __init__(self, server: Shared) -> None:
+    def __init__(self, server: ServerContext) -> None:
         self._server = server
         self._app = server.app
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
@@ -113,7 +113,7 @@ class Http2Connection(asyncio.Protocol):
             self._server.leave(self, self._remote)
         for exchange in list(self._exchanges.values()):
             self._discard(exchange)
-        self._server.unread.remove(self)
+        self._server.write_backlog.remove(self)
 
     def data_received(self, data: bytes) -> None:
         """Buffer data from the client and handle the complete requests."""
@@ -263,7 +263,7 @@ class Http2Connection(asyncio.Protocol):
         exchange.is_dispatched = True
         request = exchange.request
         request.body = self._take_body(exchange)
-        answer = self._app.answer(request)
+        answer = self._app.handle(request)
         if request.upload is not None:
             close_upload(request)
         if isinstance(answer, Response):
@@ -287,7 +287,7 @@ class Http2Connection(asyncio.Protocol):
         if self._server.measure is not None:
             self._server.measure(request, exchange.began)
         head, body = self._app.render(request, response)
-        lines = (self._server.lead(response.status) + head).split(b"\r\n")
+        lines = (self._server.status_prefix(response.status) + head).split(b"\r\n")
         headers = [(b":status", b"%d" % response.status)]
         for line in lines[1:-1]:
             name, _, value = line.partition(b":")
@@ -306,7 +306,7 @@ class Http2Connection(asyncio.Protocol):
             exchange.stream = Stream(exchange, False, partial(self._finish, exchange))
             response.stream(exchange.stream)
         elif body:
-            self.keep(exchange, body)
+            self.queue_data(exchange, body)
         else:
             self._discard(exchange)
 
@@ -346,7 +346,7 @@ class Http2Connection(asyncio.Protocol):
         except ProtocolError:  # The client has just reset the stream.
             self._discard(exchange)
 
-    def keep(self, exchange: Exchange, data: bytes) -> None:
+    def queue_data(self, exchange: Exchange, data: bytes) -> None:
         """Queue a chunk of a response and send it as flow control allows."""
         exchange.unsent.append(memoryview(data))
         exchange.unsent_bytes += len(data)
@@ -356,9 +356,9 @@ class Http2Connection(asyncio.Protocol):
 
     def _update_backlog(self) -> None:
         if self._unsent_bytes:
-            self._server.unread.add(self, self._unsent_bytes)
+            self._server.write_backlog.add(self, self._unsent_bytes)
         else:
-            self._server.unread.remove(self)
+            self._server.write_backlog.remove(self)
 
     def _resume_sending(self) -> None:
         for exchange in list(self._exchanges.values()):
@@ -432,7 +432,7 @@ class Exchange:
     def write(self, data: bytes) -> None:
         """Send a response chunk, buffering it until the client can receive it."""
         if data:
-            self._connection.keep(self, data)
+            self._connection.queue_data(self, data)
             if self.stream is not None and self.unsent_bytes >= _SLOW_BYTES:
                 self.stream.pause()
 
@@ -453,7 +453,7 @@ class Exchange:
 class AlpnSelector(asyncio.Protocol):
     """Selects HTTP/1.1 or HTTP/2 for a connection, as negotiated by ALPN."""
 
-    def __init__(self, server: Shared) -> None:
+    def __init__(self, server: ServerContext) -> None:
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

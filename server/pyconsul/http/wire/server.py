@@ -20,14 +20,14 @@ from pyconsul.http.response_cache import CachedResponse, RequestCounter
 from pyconsul.http.routing import Request, Routes
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
 from pyconsul.http.wire.coalescing import SLOW_S, CoalescedRead, RequestCoalescer
-from pyconsul.http.wire.connection import Client, Connection, Measure
+from pyconsul.http.wire.connection import Client, Connection, RequestMetrics
 from pyconsul.http.wire.header_cache import HeaderCache
 from pyconsul.http.wire.http2 import AlpnSelector
 from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.types.messages import Caller
 from pyconsul_client.limits import Limit
-from pyconsul_client.system.listen import place
+from pyconsul_client.system.listen import listen_arguments
 
 ROLE_SECONDS = 0.001
 """Seconds for which cache hits reuse the lease and last-contact status. This is safe
@@ -54,10 +54,10 @@ class HttpServer:
         self._servers: list[asyncio.Server] = []
         self._tls: list[TlsListener] = []
         self._sockets: list[str] = []
-        self.flights = RequestCoalescer()
-        self.app.on_forget = self._release_waits
-        self.heads = HeaderCache()
-        self.unread = WriteBacklog()
+        self.coalescer = RequestCoalescer()
+        self.app.on_invalidate = self._release_waits
+        self.header_cache = HeaderCache()
+        self.write_backlog = WriteBacklog()
         self._watching_flights = False
         self._connections: set[Client] = set()
         self._clients: dict[str, int] = {}
@@ -67,9 +67,9 @@ class HttpServer:
         self._has_lease = False
         self._contact_ms = -1
         self._sweeper: asyncio.TimerHandle | None = None
-        self.measure: Measure | None = None
+        self.measure: RequestMetrics | None = None
         """Records each request when its response is sent. Cache hits are reported in
-        batches by ``ResponseCache.tell``.
+        batches by ``ResponseCache.report_hits``.
         """
 
     @property
@@ -103,7 +103,7 @@ class HttpServer:
             self._tls.append(listener)
             return listener.address
         server = await self.loop.create_server(
-            lambda: Connection(self), **place(host, port), backlog=1024
+            lambda: Connection(self), **listen_arguments(host, port), backlog=1024
         )
         self._servers.append(server)
         address = server.sockets[0].getsockname()
@@ -174,29 +174,29 @@ class HttpServer:
             else:
                 del self._clients[remote]
 
-    def begin_flight(
+    def begin_coalescing(
         self, key: bytes, request: Request
     ) -> CoalescedRead | CoalescedBlockingRead | None:
         """Register a pending request so that identical requests can share its
         response.
         """
-        if request.shares_s:
+        if request.coalesce_s:
             # Another server's reply could predate requests that subscribe later.
-            leads = self.app.leads()
-            return self.flights.begin_wait(key, request, self.loop) if leads else None
-        flight = self.flights.begin(key, request, self.loop.time())
+            leads = self.app.has_lease()
+            return self.coalescer.begin_wait(key, request, self.loop) if leads else None
+        flight = self.coalescer.begin(key, request, self.loop.time())
         if flight is not None and not self._watching_flights:
             self._watching_flights = True
             self.loop.call_later(SLOW_S, self._watch_flights)
         return flight
 
     def _release_waits(self) -> None:
-        if self.flights.subscribers:
-            self.loop.call_soon(self.flights.release_waits)
+        if self.coalescer.subscribers:
+            self.loop.call_soon(self.coalescer.release_waits)
 
     def _watch_flights(self) -> None:
-        self.flights.release_slow(self.loop.time())
-        self._watching_flights = bool(self.flights)
+        self.coalescer.release_slow(self.loop.time())
+        self._watching_flights = bool(self.coalescer)
         if self._watching_flights:
             self.loop.call_later(SLOW_S, self._watch_flights)
 
@@ -204,11 +204,11 @@ class HttpServer:
         """Return the metrics counter for this kind of request, if any."""
         return None if self.measure is None else self.measure.tally(request)
 
-    def forget_role(self) -> None:
+    def recheck_leadership(self) -> None:
         """Force a new leadership check before the next cached response is served."""
         self._role_until = 0.0
 
-    def kept_head(self, answer: CachedResponse) -> bytes | None:
+    def cached_head(self, answer: CachedResponse) -> bytes | None:
         """Return a cached response's head, including the body if that is small.
 
         Return ``None`` if the response cannot be served now, because this server lacks
@@ -217,9 +217,9 @@ class HttpServer:
         now = self.loop.time()
         if now >= self._role_until:
             self._role_until = now + ROLE_SECONDS
-            self._has_lease = self.app.leads()
+            self._has_lease = self.app.has_lease()
             self._contact_ms = self.app.contact_ms()
-        lead = self.lead(answer.status)
+        lead = self.status_prefix(answer.status)
         if answer.tail is None:
             return lead + answer.head if self._has_lease else None
         contact = self._contact_ms
@@ -227,7 +227,7 @@ class HttpServer:
             return None
         return b"%b%b%d%b" % (lead, answer.head, contact, answer.tail)
 
-    def lead(self, status: int) -> bytes:
+    def status_prefix(self, status: int) -> bytes:
         """Return the status line and ``Date`` header, cached for the current second."""
         now = self.loop.time()
         if now >= self._date_until:

@@ -13,7 +13,7 @@ _MAX_STREAM_BUFFER = Limit(16 << 20, "http_stream_bytes")
 """Unread bytes of a streaming response; above this, the client is disconnected."""
 
 
-class Outlet(Protocol):
+class StreamTransport(Protocol):
     """The transport methods that a ``Stream`` uses."""
 
     def write(self, data: bytes) -> None:
@@ -37,7 +37,7 @@ class Stream:
     """A ``StreamSink`` that writes to a connection, with optional chunked encoding."""
 
     def __init__(
-        self, transport: Outlet, chunked: bool, ended: Callable[[], None]
+        self, transport: StreamTransport, chunked: bool, ended: Callable[[], None]
     ) -> None:
         self._transport = transport
         self._chunked = chunked

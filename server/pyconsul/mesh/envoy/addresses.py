@@ -16,7 +16,7 @@ def pipe(path: str) -> Plain:
     return {"pipe": {"path": path}}
 
 
-def reached_at(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
+def instance_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
     """Return an instance's host and port, preferring its WAN address if ``wan``."""
     node, service = instance.node, instance.service
     host, port = service.address or node.address, service.port

@@ -76,9 +76,9 @@ class Configuration(NamedTuple):
     listed: BuiltFragment
     """The inputs that determined the list of fragments."""
     parts: list[tuple[Fragment, BuiltFragment]]
-    asks: set[InputKey]
+    input_keys: set[InputKey]
     """The keys of all inputs that the configuration depends on."""
-    is_whole: bool
+    is_complete: bool
     """Whether all inputs were available."""
     problems: list[str]
 

@@ -19,7 +19,7 @@ from pyconsul.types.records import CheckServiceNode
 _BY_GATEWAY = frozenset(("local", "remote"))
 
 
-def question(inputs: Inputs, upstream: Upstream) -> CompiledDiscoveryChain:
+def upstream_chain(inputs: Inputs, upstream: Upstream) -> CompiledDiscoveryChain:
     """Return the compiled discovery chain of an upstream."""
     chain = inputs.chain(
         upstream.name,
@@ -77,14 +77,14 @@ def gateway_mode(inputs: Inputs, target: DiscoveryTarget, upstream: Upstream) ->
     return mode if mode in _BY_GATEWAY else ""
 
 
-def by_gateway(
+def uses_gateway(
     inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> bool:
     """Return whether any of the targets is reached through a mesh gateway."""
     return any(gateway_mode(inputs, one, upstream) for one in all_targets)
 
 
-def chosen(
+def active_target(
     inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
 ) -> DiscoveryTarget:
     """Return the target whose SNI a cluster currently uses.
@@ -92,14 +92,14 @@ def chosen(
     Mesh gateways route by SNI, and a cluster has only one. Failover through a gateway
     therefore picks the first target with healthy instances instead of using priorities.
     """
-    if len(all_targets) > 1 and by_gateway(inputs, all_targets, upstream):
+    if len(all_targets) > 1 and uses_gateway(inputs, all_targets, upstream):
         for one in all_targets:
-            if any(_is_healthy(some, one) for some in behind(inputs, one)):
+            if any(_is_healthy(some, one) for some in target_instances(inputs, one)):
                 return one
     return all_targets[0]
 
 
-def behind(inputs: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
+def target_instances(inputs: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
     """Return the instances of a target."""
     return inputs.instances(target.service, target.datacenter, target.subset.filter)
 

@@ -7,16 +7,16 @@ from collections.abc import Iterable
 from pyconsul.mesh.envoy import tls
 from pyconsul.mesh.envoy.addresses import address
 from pyconsul.mesh.envoy.chains import (
-    chosen,
+    active_target,
     cluster_name,
     is_direct,
     query_name,
-    question,
     resolvers,
     targets,
+    upstream_chain,
 )
 from pyconsul.mesh.envoy.inputs import Inputs, Plain
-from pyconsul.mesh.envoy.settings import Upstream, own_json, seconds
+from pyconsul.mesh.envoy.settings import Upstream, parse_custom_json, seconds
 from pyconsul.types.discovery_chain import CompiledDiscoveryChain, LoadBalancer
 from pyconsul.types.durations import SECOND
 from pyconsul.types.mesh import CARoots
@@ -36,7 +36,7 @@ _POLICIES = {
 }
 
 
-def followed(name: str, timeout: int, **more: object) -> Plain:
+def eds_cluster(name: str, timeout: int, **more: object) -> Plain:
     """Return a cluster whose endpoints are delivered by EDS."""
     return {
         "@type": _CLUSTER,
@@ -49,7 +49,7 @@ def followed(name: str, timeout: int, **more: object) -> Plain:
     }
 
 
-def fixed(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
+def static_cluster(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
     """Return a static cluster with a single address."""
     only = [{"endpoint": {"address": place}}]
     return {
@@ -61,11 +61,11 @@ def fixed(name: str, timeout: int, place: Plain, protocol: str = "") -> Plain:
             "cluster_name": name,
             "endpoints": [{"lb_endpoints": only}],
         },
-        **speaking(protocol),
+        **protocol_options(protocol),
     }
 
 
-def original(name: str, **more: object) -> Plain:
+def original_dst_cluster(name: str, **more: object) -> Plain:
     """Return a cluster that connects to each connection's original destination."""
     return {
         "@type": _CLUSTER,
@@ -77,7 +77,7 @@ def original(name: str, **more: object) -> Plain:
     }
 
 
-def named(name: str, timeout: int, host: str, port: int, **more: object) -> Plain:
+def dns_cluster(name: str, timeout: int, host: str, port: int, **more: object) -> Plain:
     """Return a cluster for a host name that Envoy resolves through DNS."""
     only = {
         "endpoint": {"address": address(host, port)},
@@ -100,7 +100,7 @@ def named(name: str, timeout: int, host: str, port: int, **more: object) -> Plai
     }
 
 
-def speaking(protocol: str) -> Plain:
+def protocol_options(protocol: str) -> Plain:
     """Return the cluster options that enable HTTP/2, if the protocol needs it."""
     if protocol not in HTTP2:
         return {}
@@ -119,7 +119,7 @@ def of_chain(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     """Return an upstream's clusters, which present the leaf certificate of
     ``caller``.
     """
-    chain = question(inputs, upstream)
+    chain = upstream_chain(inputs, upstream)
     if upstream.cluster_json and is_direct(chain):
         return [_custom_cluster(inputs, caller, upstream, chain)]
     found: list[Plain] = []
@@ -128,15 +128,15 @@ def of_chain(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
         name = cluster_name(chain, all_targets[0])
         timeout = node.resolver.connect_timeout if node.resolver else 0
         uris = [inputs.uri(one.service, one.datacenter) for one in all_targets]
-        sni = chosen(inputs, all_targets, upstream).sni
+        sni = active_target(inputs, all_targets, upstream).sni
         found.append(
-            followed(
+            eds_cluster(
                 name,
                 timeout,
                 **_limits(upstream),
-                **speaking(chain.protocol),
+                **protocol_options(chain.protocol),
                 **_load_balancing(node.load_balancer),
-                transport_socket=tls.calling(inputs, caller, uris, sni),
+                transport_socket=tls.upstream_socket(inputs, caller, uris, sni),
                 common_lb_config={"healthy_panic_threshold": {}},
                 alt_stat_name=name,
             )
@@ -149,14 +149,14 @@ def _custom_cluster(
 ) -> Plain:
     target = targets(chain, next(resolvers(chain)))[0]
     uri = inputs.uri(target.service, target.datacenter)
-    socket = tls.calling(inputs, caller, [uri], target.sni)
-    given = own(upstream.cluster_json, "envoy_cluster_json")
+    socket = tls.upstream_socket(inputs, caller, [uri], target.sni)
+    given = custom_cluster(upstream.cluster_json, "envoy_cluster_json")
     return {**given, "transport_socket": socket}
 
 
-def own(given: str, name: str) -> Plain:
+def custom_cluster(given: str, name: str) -> Plain:
     """Return a cluster from user-supplied JSON; raises ``ValueError``."""
-    return {**own_json(given, name), "@type": _CLUSTER}
+    return {**parse_custom_json(given, name), "@type": _CLUSTER}
 
 
 def of_query(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
@@ -170,9 +170,9 @@ def of_query(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     services = services or [found.service if found else upstream.name]
     datacenter = found.datacenter if found else ""
     uris = [inputs.uri(service, datacenter) for service in services]
-    socket = tls.calling(inputs, caller, uris, name)
+    socket = tls.upstream_socket(inputs, caller, uris, name)
     timeout = upstream.timeout or _QUERY_TIMEOUT
-    return [followed(name, timeout, **_limits(upstream), transport_socket=socket)]
+    return [eds_cluster(name, timeout, **_limits(upstream), transport_socket=socket)]
 
 
 def _limits(upstream: Upstream) -> Plain:

@@ -27,7 +27,7 @@ class Request(NamedTuple):
     """The resource versions that Envoy has from an earlier connection, by name."""
     nonce: str = ""
     """The nonce of the response that this request acknowledges or rejects, if any."""
-    is_refusal: bool = False
+    is_nack: bool = False
 
 
 class Response(NamedTuple):
@@ -60,7 +60,7 @@ class DeltaStream:
         self._batches: dict[str, list[Resource]] = {}
         """The resources of each unacknowledged multi-resource response, by nonce."""
 
-    def take(self, request: Request) -> list[Response]:
+    def handle_request(self, request: Request) -> list[Response]:
         """Process a request from Envoy and return the responses to send."""
         if request.kind not in (CLUSTER, ENDPOINTS, LISTENER, ROUTES):
             return []
@@ -89,17 +89,17 @@ class DeltaStream:
         """
         batch = self._batches.pop(request.nonce, [])
         found: list[Response] = []
-        if request.is_refusal:
+        if request.is_nack:
             sent = self._subscribed[request.kind].sent
             for one in batch:
                 if sent.get(one.name) == one.version:
                     self._add_response(found, request.kind, [one], [])
         return found
 
-    def tell(self, resources: Resources, *, is_whole: bool) -> list[Response]:
+    def update(self, resources: Resources, *, is_whole: bool) -> list[Response]:
         """Set the current resources and return the responses that update Envoy.
 
-        Removals are reported only if ``is_whole`` is true.
+        Removals are reported only if ``is_complete`` is true.
         """
         before, self._resources = self._resources, resources
         if self._is_whole and is_whole:  # most changes affect one resource type

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from pyconsul.mesh.envoy.addresses import address, pipe, reached_at
+from pyconsul.mesh.envoy.addresses import address, instance_address, pipe
 from pyconsul.mesh.envoy.chains import (
-    behind,
-    by_gateway,
-    chosen,
+    active_target,
     cluster_name,
     gateway_mode,
     query_name,
-    question,
     resolvers,
+    target_instances,
     targets,
+    upstream_chain,
+    uses_gateway,
 )
 from pyconsul.mesh.envoy.inputs import Inputs, Plain
 from pyconsul.mesh.envoy.settings import Upstream
@@ -30,16 +30,18 @@ healthy.
 
 def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
     """Return the endpoints of an upstream's clusters."""
-    chain = question(inputs, upstream)
+    chain = upstream_chain(inputs, upstream)
     found: list[Plain] = []
     for node in resolvers(chain):
         all_targets = targets(chain, node)
         name = cluster_name(chain, all_targets[0])
         if len(all_targets) == 1:
             groups = [_instances(inputs, all_targets[0], upstream)]
-        elif by_gateway(inputs, all_targets, upstream):
+        elif uses_gateway(inputs, all_targets, upstream):
             groups = [
-                _instances(inputs, chosen(inputs, all_targets, upstream), upstream)
+                _instances(
+                    inputs, active_target(inputs, all_targets, upstream), upstream
+                )
             ]
         else:
             groups = [_instances(inputs, one, upstream) for one in all_targets]
@@ -53,10 +55,10 @@ def of_query(inputs: Inputs, upstream: Upstream) -> list[Plain]:
     is_remote = found is not None and found.datacenter != inputs.settings.datacenter
     nodes = found.nodes if found is not None else ()
     name = query_name(inputs, upstream.name)
-    return [assignment(name, [listed(nodes, wan=is_remote)])]
+    return [assignment(name, [lb_endpoints(nodes, wan=is_remote)])]
 
 
-def listed(
+def lb_endpoints(
     instances: Iterable[CheckServiceNode],
     *,
     wan: bool = False,
@@ -87,13 +89,13 @@ def _instances(
     is_remote = target.datacenter != inputs.settings.datacenter
     match gateway_mode(inputs, target, upstream):
         case "local":
-            return listed(inputs.gateways(inputs.settings.datacenter))
+            return lb_endpoints(inputs.gateways(inputs.settings.datacenter))
         case "remote":
-            return listed(inputs.gateways(target.datacenter), wan=True)
+            return lb_endpoints(inputs.gateways(target.datacenter), wan=True)
         case _:
-            found = behind(inputs, target)
+            found = target_instances(inputs, target)
             only_passing = target.subset.only_passing
-            return listed(found, wan=is_remote, only_passing=only_passing)
+            return lb_endpoints(found, wan=is_remote, only_passing=only_passing)
 
 
 def _endpoint(instance: CheckServiceNode, wan: bool, only_passing: bool) -> Plain:
@@ -108,7 +110,7 @@ def _endpoint(instance: CheckServiceNode, wan: bool, only_passing: bool) -> Plai
     if not healthy and weights:
         weight = weights.passing
     path = instance.service.socket_path
-    place = pipe(path) if path else address(*reached_at(instance, wan=wan))
+    place = pipe(path) if path else address(*instance_address(instance, wan=wan))
     return {
         "endpoint": {"address": place},
         "health_status": "HEALTHY" if healthy else "UNHEALTHY",

@@ -6,27 +6,27 @@ from itertools import groupby
 
 from pyconsul.mesh.envoy import clusters, endpoints, rbac, routes, tls
 from pyconsul.mesh.envoy.addresses import address
-from pyconsul.mesh.envoy.chains import question
+from pyconsul.mesh.envoy.chains import upstream_chain
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     TLS_INSPECTOR,
-    before,
     by_server_name,
     http,
     is_http,
     listener,
+    listener_filters,
     tcp,
 )
 from pyconsul.mesh.envoy.settings import (
     Upstream,
-    inner,
     milliseconds,
+    nested,
     number,
     table,
     text,
 )
-from pyconsul.mesh.envoy.sidecar import to_chain, upstream_fragments
+from pyconsul.mesh.envoy.sidecar import upstream_filter, upstream_fragments
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.durations import SECOND
 from pyconsul.types.records import CheckServiceNode, NodeService
@@ -48,7 +48,7 @@ def ingress(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     config: Plain = (service.proxy or {}).get("Config") or {}
     host = text(config, "bind_address") or service.address or _ANYWHERE
     found: list[Fragment] = []
-    served = sorted(inputs.served(service.service), key=lambda one: one.port)
+    served = sorted(inputs.gateway_services(service.service), key=lambda one: one.port)
     for port, listed in groupby(served, key=lambda one: one.port):
         behind = tuple(
             (Upstream(one.service, protocol=one.protocol), tuple(one.hosts or ()))
@@ -70,18 +70,20 @@ def _ingress(
     first = behind[0][0]
     entry = inputs.entry("ingress-gateway", gateway) or {}
     more: Plain = {}
-    if inner(entry, "TLS").get("Enabled"):
+    if nested(entry, "TLS").get("Enabled"):
         names = _dns_names(inputs, entry)
-        more["transport_socket"] = tls.serving(
+        more["transport_socket"] = tls.downstream_socket(
             inputs, gateway, names, asks_client=False
         )
     place = address(host, port)
     if not is_http(first.protocol):
-        chain = {"filters": [to_chain(inputs, first)], **more}
+        chain = {"filters": [upstream_filter(inputs, first)], **more}
         name = f"{first.name}:{host}:{port}"
         return [listener(name, place, [chain], traffic_direction="OUTBOUND")]
     hosts = [
-        routes.of_chain(question(inputs, to), to.name, _domains(to.name, given, port))
+        routes.of_chain(
+            upstream_chain(inputs, to), to.name, _domains(to.name, given, port)
+        )
         for to, given in behind
     ]
     manager = http(f"ingress_upstream_{port}", first.protocol, str(port))
@@ -120,7 +122,7 @@ def terminating(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
     timeout = milliseconds(config, "connect_timeout_ms", 0)
     served = tuple(
         _HashableService(one)
-        for one in sorted(inputs.served(proxy.service.service), key=_name)
+        for one in sorted(inputs.gateway_services(proxy.service.service), key=_name)
     )
     found = [Fragment(_external_clusters, (one, timeout)) for one in served]
     found.append(
@@ -159,7 +161,7 @@ class _Group:
         where = inputs.settings.datacenter
         self.name = f"{name}.default.{where}.internal.{inputs.trust().domain}"
         wanted = subset or text(resolver, "DefaultSubset")
-        chosen = inner(inner(resolver, "Subsets"), wanted)
+        chosen = nested(nested(resolver, "Subsets"), wanted)
         self.expression = text(chosen, "Filter")
         self.only_passing = bool(chosen.get("OnlyPassing"))
         self.timeout: int = resolver.get("ConnectTimeout") or 0
@@ -176,10 +178,10 @@ def _external_clusters(
 ) -> list[Plain]:
     """Return the clusters of a service outside of the mesh, with their endpoints."""
     one = served.one
-    socket = tls.leaving(one)
+    socket = tls.external_socket(one)
     more: Plain = {"transport_socket": socket} if socket else {}
     protocol = inputs.chain(one.service).protocol
-    more |= clusters.speaking(protocol)
+    more |= clusters.protocol_options(protocol)
     found: list[Plain] = []
     for group in _groups(inputs, one.service):
         within = timeout or group.timeout or _TIMEOUT
@@ -188,10 +190,10 @@ def _external_clusters(
         if hosts:
             port = hosts[0].service.port
             host = hosts[0].service.address or hosts[0].node.address
-            found.append(clusters.named(group.name, within, host, port, **more))
+            found.append(clusters.dns_cluster(group.name, within, host, port, **more))
             continue
-        found.append(clusters.followed(group.name, within, **more))
-        listed = endpoints.listed(instances, only_passing=group.only_passing)
+        found.append(clusters.eds_cluster(group.name, within, **more))
+        listed = endpoints.lb_endpoints(instances, only_passing=group.only_passing)
         found.append(endpoints.assignment(group.name, [listed]))
     return found
 
@@ -214,7 +216,7 @@ def _terminating(
         service = each.one.service
         speaks = inputs.chain(service).protocol
         host = f"upstream.{service}.default.{inputs.settings.datacenter}"
-        socket = tls.serving(inputs, service)
+        socket = tls.downstream_socket(inputs, service)
         for group in _groups(inputs, service):
             name = group.name
             if is_http(speaks):
@@ -237,7 +239,7 @@ def _terminating(
                 f"{name}:{host}:{port}",
                 address(host, port),
                 [*ordered, last],
-                listener_filters=before(TLS_INSPECTOR),
+                listener_filters=listener_filters(TLS_INSPECTOR),
                 traffic_direction="INBOUND",
             )
         )
@@ -269,8 +271,8 @@ def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
     for group in _groups(inputs, service):
         instances = inputs.instances(service, "", group.expression)
         within = timeout or group.timeout or _TIMEOUT
-        found.append(clusters.followed(group.name, within))
-        listed = endpoints.listed(instances, only_passing=group.only_passing)
+        found.append(clusters.eds_cluster(group.name, within))
+        listed = endpoints.lb_endpoints(instances, only_passing=group.only_passing)
         found.append(endpoints.assignment(group.name, [listed]))
     return found
 
@@ -278,9 +280,9 @@ def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
 def _datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
     """Return the cluster of the gateways of another datacenter."""
     cluster = f"{name}.internal.{inputs.trust().domain}"
-    listed = endpoints.listed(inputs.gateways(name), wan=True)
+    listed = endpoints.lb_endpoints(inputs.gateways(name), wan=True)
     return [
-        clusters.followed(cluster, timeout or _TIMEOUT),
+        clusters.eds_cluster(cluster, timeout or _TIMEOUT),
         endpoints.assignment(cluster, [listed]),
     ]
 
@@ -300,7 +302,7 @@ def _mesh(inputs: Inputs, others: tuple[str, ...], bound: Bound) -> list[Plain]:
             )
         chains.append({"filters": by_server_name(f"mesh_gateway_local.{name}")})
         place = address(host, port)
-        filters = before(TLS_INSPECTOR)
+        filters = listener_filters(TLS_INSPECTOR)
         title = f"{name}:{host}:{port}"
         found.append(listener(title, place, chains, listener_filters=filters))
     return found

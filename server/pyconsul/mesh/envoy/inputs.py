@@ -145,7 +145,7 @@ class Inputs:
         """Return the fields of a config entry."""
         return self._get(InputKey("entry", name, "", (kind,), self._token))
 
-    def served(self, gateway: str) -> list[GatewayService]:
+    def gateway_services(self, gateway: str) -> list[GatewayService]:
         """Return the services of an ingress or terminating gateway."""
         return self._get(InputKey("served", gateway, token=self._token))
 

@@ -23,12 +23,12 @@ def listener(name: str, place: Plain, chains: list[Plain], **more: object) -> Pl
     return {**found, "filter_chains": chains, **more}
 
 
-def own_listener(given: Plain) -> Plain:
+def custom_listener(given: Plain) -> Plain:
     """Return a listener resource from a user-supplied definition."""
     return {**given, "@type": _LISTENER}
 
 
-def before(*names: str) -> list[Plain]:
+def listener_filters(*names: str) -> list[Plain]:
     """Return the named listener filters, which run before a filter chain is chosen."""
     return [_typed(name, _TYPES[name]) for name in names]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from urllib.parse import quote
 
 from pyconsul.mesh.envoy.inputs import Inputs, Plain
-from pyconsul.mesh.intentions import Exceptional, Requests, exceptions
+from pyconsul.mesh.intentions import Requests, RuleException, exceptions
 from pyconsul.types.intentions import (
     WILDCARD,
     IntentionHTTPHeaderPermission,
@@ -64,7 +64,7 @@ def _rules(inputs: Inputs, service: str, *, http: bool) -> Plain:
     return {**rules, "policies": policies} if policies else rules
 
 
-def _principal(one: Exceptional) -> Plain:
+def _principal(one: RuleException) -> Plain:
     if not one.but_not:
         return _source(one.source)
     others = [{"not_id": _source(name)} for name in one.but_not]

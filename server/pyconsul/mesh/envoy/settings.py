@@ -64,7 +64,7 @@ def number(config: Plain, name: str, most: int = (1 << 32) - 1) -> int:
     return int(found) if 0 <= found <= most else 0
 
 
-def inner(settings: Plain, name: str) -> Plain:
+def nested(settings: Plain, name: str) -> Plain:
     """Return the nested map under ``name``, or an empty map if there is none."""
     found = settings.get(name)
     return found if table(found) else {}
@@ -88,7 +88,7 @@ def protocol(config: Plain) -> str:
 def upstream(given: Plain, proxy: Plain) -> Upstream:
     """Parse one upstream definition of a proxy registration."""
     config: Plain = given.get("Config") or {}
-    own = text(inner(given, "MeshGateway"), "Mode")
+    own = text(nested(given, "MeshGateway"), "Mode")
     return Upstream(
         name=given["DestinationName"],
         datacenter=given.get("Datacenter") or "",
@@ -98,7 +98,7 @@ def upstream(given: Plain, proxy: Plain) -> Upstream:
         socket=given.get("LocalBindSocketPath") or "",
         protocol=text(config, "protocol").lower(),
         timeout=number(config, "connect_timeout_ms") * MILLISECOND,
-        gateway=own or text(inner(proxy, "MeshGateway"), "Mode"),
+        gateway=own or text(nested(proxy, "MeshGateway"), "Mode"),
         limits=_limits(config.get("limits")),
         outliers=_outliers(config.get("passive_health_check")),
         listener_json=text(config, "envoy_listener_json"),
@@ -156,7 +156,7 @@ def seconds(duration: int) -> str:
     return f"{whole}.{rest:09d}".rstrip("0").rstrip(".") + "s"
 
 
-def own_json(given: str, name: str) -> Plain:
+def parse_custom_json(given: str, name: str) -> Plain:
     """Parse a user-supplied JSON resource (escape hatch); raises ``ValueError``."""
     try:
         found: Any = json.loads(given)

@@ -10,29 +10,29 @@ from pyconsul.mesh.envoy.chains import (
     cluster_name,
     is_direct,
     query_name,
-    question,
     resolvers,
     targets,
+    upstream_chain,
 )
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
 from pyconsul.mesh.envoy.listeners import (
     HTTP_MANAGER,
     ORIGINAL_DST,
-    before,
+    custom_listener,
     http,
     is_http,
     listener,
-    own_listener,
+    listener_filters,
     tcp,
 )
 from pyconsul.mesh.envoy.settings import (
     PORT_MAX,
     Upstream,
-    inner,
     milliseconds,
+    nested,
     number,
-    own_json,
+    parse_custom_json,
     protocol,
     seconds,
     text,
@@ -58,10 +58,10 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
         Fragment(_public, (_ProxyRef(proxy),)),
     ]
     for one in explicit:
-        found += ways_out(name, one)
+        found += explicit_upstream_fragments(name, one)
     if settings.get("Mode") == "transparent":
         central = {one.name: one for one in given if one not in explicit}
-        port = number(inner(settings, "TransparentProxy"), "OutboundListenerPort")
+        port = number(nested(settings, "TransparentProxy"), "OutboundListenerPort")
         named = frozenset(one.name for one in explicit if not one.datacenter)
         implied = tuple(
             central.get(one) or Upstream(one, gateway=_mode(settings))
@@ -78,7 +78,7 @@ def parts(inputs: Inputs, proxy: Proxy) -> list[Fragment]:
 
 
 def _mode(settings: Plain) -> str:
-    return text(inner(settings, "MeshGateway"), "Mode")
+    return text(nested(settings, "MeshGateway"), "Mode")
 
 
 class _ProxyRef:
@@ -114,15 +114,17 @@ def _local(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
     own = text(config, "envoy_local_cluster_json")
     place = pipe(path) if path else address(host, port)
     found = [
-        clusters.own(own, "envoy_local_cluster_json")
+        clusters.custom_cluster(own, "envoy_local_cluster_json")
         if own
-        else clusters.fixed(_LOCAL, timeout, place, app_protocol)
+        else clusters.static_cluster(_LOCAL, timeout, place, app_protocol)
     ]
     for exposed in _exposed(ref.proxy):
         if not _uses_local_cluster(exposed, settings):
             name = f"exposed_cluster_{exposed.local}"
             place = address(host, exposed.local)
-            found.append(clusters.fixed(name, timeout, place, exposed.protocol))
+            found.append(
+                clusters.static_cluster(name, timeout, place, exposed.protocol)
+            )
     return found
 
 
@@ -139,11 +141,11 @@ def _public(inputs: Inputs, ref: _ProxyRef) -> list[Plain]:
     service = settings.get("DestinationServiceName") or ""
     host = _bind_address(proxy)
     port = number(config, "bind_port", PORT_MAX) or proxy.service.port
-    socket = tls.serving(inputs, service)
+    socket = tls.downstream_socket(inputs, service)
     own = text(config, "envoy_public_listener_json")
     if own:
-        given = own_json(own, "envoy_public_listener_json")
-        public = _secure_listener(inputs, own_listener(given), service, socket)
+        given = parse_custom_json(own, "envoy_public_listener_json")
+        public = _secure_listener(inputs, custom_listener(given), service, socket)
     else:
         chain = {
             "filters": _inbound_filters(inputs, config, service),
@@ -223,7 +225,7 @@ def _uses_local_cluster(one: _Path, settings: Plain) -> bool:
     """Return whether an exposed path can use the application's main cluster."""
     if one.local != settings.get("LocalServicePort"):
         return False
-    app_protocol = protocol(inner(settings, "Config"))
+    app_protocol = protocol(nested(settings, "Config"))
     return one.protocol not in clusters.HTTP2 or app_protocol in clusters.HTTP2
 
 
@@ -251,7 +253,7 @@ def _expose(inputs: Inputs, one: _Path, host: str, settings: Plain) -> Plain:
 # -- outbound
 
 
-def ways_out(caller: str, to: Upstream) -> list[Fragment]:
+def explicit_upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
     """Return the fragments of an explicit upstream, including its listener."""
     if to.is_query:
         return [
@@ -276,7 +278,7 @@ def upstream_fragments(caller: str, to: Upstream) -> list[Fragment]:
 
 def route_table(inputs: Inputs, to: Upstream) -> list[Plain]:
     """Return an upstream's RDS route configuration, if it needs one."""
-    chain = question(inputs, to)
+    chain = upstream_chain(inputs, to)
     if not (is_http(chain.protocol) and routes.needs_routes(chain)):
         return []
     return [routes.table(to.id, [routes.of_chain(chain, to.id, ["*"])])]
@@ -286,12 +288,14 @@ def _stat_name(inputs: Inputs, to: Upstream) -> str:
     return f"{to.name}.default.{to.datacenter or inputs.settings.datacenter}"
 
 
-def to_chain(inputs: Inputs, to: Upstream) -> Plain:
+def upstream_filter(inputs: Inputs, to: Upstream) -> Plain:
     """Return the filter that sends requests to an upstream."""
-    chain = question(inputs, to)
+    chain = upstream_chain(inputs, to)
     host = _stat_name(inputs, to)
     if to.cluster_json and is_direct(chain):
-        only = own_json(to.cluster_json, "envoy_cluster_json").get("name") or ""
+        only = (
+            parse_custom_json(to.cluster_json, "envoy_cluster_json").get("name") or ""
+        )
     else:
         only = cluster_name(chain, targets(chain, next(resolvers(chain)))[0])
     if not is_http(chain.protocol):
@@ -304,8 +308,10 @@ def to_chain(inputs: Inputs, to: Upstream) -> Plain:
 
 def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
     if to.listener_json:
-        return [own_listener(own_json(to.listener_json, "envoy_listener_json"))]
-    chain = {"filters": [to_chain(inputs, to)]}
+        return [
+            custom_listener(parse_custom_json(to.listener_json, "envoy_listener_json"))
+        ]
+    chain = {"filters": [upstream_filter(inputs, to)]}
     return [_outgoing(to, chain)]
 
 
@@ -339,23 +345,23 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
         instances = inputs.instances(to.name)
         virtual = sorted({host for one in instances if (host := _virtual(one))})
         if virtual:
-            chains.append(_matching(virtual, to_chain(inputs, to)))
+            chains.append(_matching(virtual, upstream_filter(inputs, to)))
         direct = sorted({_host(one) for one in instances if _is_direct(one)})
         if direct:
             target = f"{to.name}.default.{inputs.settings.datacenter}"
             cluster = f"passthrough~{target}.internal.{inputs.trust().domain}"
             chains.append(_matching(direct, tcp(f"upstream.{target}", cluster)))
     mesh = inputs.entry("mesh", "mesh") or {}
-    if not inner(mesh, "TransparentProxy").get("MeshDestinationsOnly"):
+    if not nested(mesh, "TransparentProxy").get("MeshDestinationsOnly"):
         chains.append({"filters": [tcp(f"upstream.{_ORIGINAL}", _ORIGINAL)]})
-        found.append(clusters.original(_ORIGINAL))
+        found.append(clusters.original_dst_cluster(_ORIGINAL))
     if chains:
         found.append(
             listener(
                 f"outbound_listener:127.0.0.1:{port}",
                 address("127.0.0.1", port),
                 chains,
-                listener_filters=before(ORIGINAL_DST),
+                listener_filters=listener_filters(ORIGINAL_DST),
                 traffic_direction="OUTBOUND",
             )
         )
@@ -368,8 +374,10 @@ def direct_cluster(inputs: Inputs, caller: str, to: Upstream) -> list[Plain]:
         return []
     datacenter = inputs.settings.datacenter
     sni = f"{to.name}.default.{datacenter}.internal.{inputs.trust().domain}"
-    socket = tls.calling(inputs, caller, [inputs.uri(to.name)], sni)
-    return [clusters.original(f"passthrough~{sni}", transport_socket=socket)]
+    socket = tls.upstream_socket(inputs, caller, [inputs.uri(to.name)], sni)
+    return [
+        clusters.original_dst_cluster(f"passthrough~{sni}", transport_socket=socket)
+    ]
 
 
 def _matching(hosts: list[str], then: Plain) -> Plain:
@@ -388,4 +396,4 @@ def _virtual(one: CheckServiceNode) -> str:
 
 def _is_direct(one: CheckServiceNode) -> bool:
     proxy: Plain = one.service.proxy or {}
-    return bool(inner(proxy, "TransparentProxy").get("DialedDirectly"))
+    return bool(nested(proxy, "TransparentProxy").get("DialedDirectly"))

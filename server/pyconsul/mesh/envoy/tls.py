@@ -10,7 +10,7 @@ from pyconsul.types.config_entries import GatewayService
 _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3."
 
 
-def serving(
+def downstream_socket(
     inputs: Inputs,
     service: str,
     dns_names: tuple[str, ...] = (),
@@ -28,7 +28,9 @@ def serving(
     )
 
 
-def calling(inputs: Inputs, service: str, uris: Iterable[str], sni: str) -> Plain:
+def upstream_socket(
+    inputs: Inputs, service: str, uris: Iterable[str], sni: str
+) -> Plain:
     """Return an mTLS client transport socket that accepts only peers in ``uris``."""
     context = {
         "trusted_ca": {"inline_string": inputs.trust().roots},
@@ -41,7 +43,7 @@ def calling(inputs: Inputs, service: str, uris: Iterable[str], sni: str) -> Plai
     return _socket("UpstreamTlsContext", common_tls_context=common, sni=sni)
 
 
-def leaving(service: GatewayService) -> Plain | None:
+def external_socket(service: GatewayService) -> Plain | None:
     """Return the TLS transport socket for an external service, or ``None`` for no
     TLS.
     """

@@ -74,7 +74,7 @@ def encode_records(entries: Sequence[Entry]) -> tuple[bytes, array[int]]:
     return b"".join(parts), offsets
 
 
-class Scan:
+class SegmentScan:
     """The result of scanning a segment up to its first invalid record."""
 
     def __init__(self, first_index: int, at: int) -> None:
@@ -106,9 +106,9 @@ def parse_record(data: bytes | memoryview, at: int) -> tuple[Entry, int, int] | 
     return entry, batch, record_size(size)
 
 
-def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> Scan:
+def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> SegmentScan:
     """Scan the valid records with consecutive indexes, starting at offset ``at``."""
-    scan = Scan(first_index, at)
+    scan = SegmentScan(first_index, at)
     expected = first_index
     view = memoryview(data)
     while True:
@@ -122,7 +122,7 @@ def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> Scan:
         expected += 1
 
 
-def scan_behind(data: bytes, at: int) -> Scan | None:
+def scan_after_damage(data: bytes, at: int) -> SegmentScan | None:
     """Scan the records after a damaged record at ``at``, or return ``None``."""
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
@@ -133,7 +133,7 @@ def scan_behind(data: bytes, at: int) -> Scan | None:
     return None
 
 
-def is_damage(data: bytes, at: int, bad_index: int) -> bool:
+def is_corruption(data: bytes, at: int, bad_index: int) -> bool:
     """Return whether the invalid record at ``at`` is corruption and not a torn write.
 
     It is corruption if a valid record of a later batch follows, or if a valid record of

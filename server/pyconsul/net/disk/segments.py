@@ -18,18 +18,18 @@ from pyconsul.net.disk.records import (
     HEADER,
     HEADER_BYTES,
     HEADER_MAGIC,
-    Scan,
+    SegmentScan,
     encode_records,
     has_records,
-    is_damage,
+    is_corruption,
     parse_record,
-    scan_behind,
+    scan_after_damage,
     scan_segment,
 )
-from pyconsul.net.disk.store import Recovered
+from pyconsul.net.disk.store import RecoveredState
 from pyconsul.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from pyconsul.types.errors import CorruptLogError
-from pyconsul_client.system.atomic_files import sync_folder
+from pyconsul_client.system.atomic_files import sync_directory
 
 _log = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ class LogSegments:
         self._lock = threading.Lock()
         self._next = 1
 
-    def open(self, found: Recovered) -> None:
+    def open(self, found: RecoveredState) -> None:
         """Verify all records, truncate a torn tail, and fill in ``found``.
 
         ``found.snapshot`` must be the newest valid snapshot. Raise ``CorruptLogError``
@@ -204,7 +204,7 @@ class LogSegments:
             "restore the latest backup with 'snapshot restore'."
         )
 
-    def _scan(self, found: Recovered) -> None:
+    def _scan(self, found: RecoveredState) -> None:
         for leftover in self._log_dir.glob("*.tmp"):
             leftover.unlink()
         paths = sorted(self._log_dir.glob("*.seg"))
@@ -216,7 +216,9 @@ class LogSegments:
         for position, path in enumerate(paths):
             self._open_segment(path, paths[position + 1 :], found)
 
-    def _open_segment(self, path: Path, later: list[Path], found: Recovered) -> None:
+    def _open_segment(
+        self, path: Path, later: list[Path], found: RecoveredState
+    ) -> None:
         """Load a segment's records; if it is damaged, only those after the damage."""
         data = path.read_bytes()
         scan = self._valid_records(path, data, later, found)
@@ -250,8 +252,8 @@ class LogSegments:
         found.last_index = segment.last
 
     def _valid_records(
-        self, path: Path, data: bytes, later: list[Path], found: Recovered
-    ) -> Scan | None:
+        self, path: Path, data: bytes, later: list[Path], found: RecoveredState
+    ) -> SegmentScan | None:
         """Return the segment's last contiguous run of records, or ``None``.
 
         Raise ``CorruptLogError`` if the newest snapshot does not cover the entries that
@@ -269,10 +271,10 @@ class LogSegments:
         while True:
             bad = scan.first + len(scan.offsets)
             is_torn = not later or _first_of(later[0]) == bad
-            if is_torn and not is_damage(data, scan.end, bad):
+            if is_torn and not is_corruption(data, scan.end, bad):
                 return scan
             what = f"entry {bad} is damaged or missing, but later entries exist"
-            behind = scan_behind(data, scan.end)
+            behind = scan_after_damage(data, scan.end)
             self._skip_damage(
                 path, scan.end, what, behind.first if behind else later, found
             )
@@ -286,7 +288,7 @@ class LogSegments:
         offset: int,
         what: str,
         resumes_at: int | list[Path],
-        found: Recovered,
+        found: RecoveredState,
     ) -> None:
         """Discard the log before ``resumes_at``; raise if no snapshot has it."""
         if not isinstance(resumes_at, int):
@@ -344,7 +346,7 @@ class LogSegments:
             write_all(spare.fd, HEADER.pack(HEADER_MAGIC, first), 0)
             os.fsync(spare.fd)
             spare.path.rename(path)
-            sync_folder(self._log_dir)
+            sync_directory(self._log_dir)
         except OSError:
             os.close(spare.fd)
             spare.path.unlink(missing_ok=True)
@@ -401,7 +403,7 @@ class LogSegments:
                 segment = self._segments.pop()
             os.close(segment.fd)
             segment.path.unlink()
-            sync_folder(self._log_dir)
+            sync_directory(self._log_dir)
         segment = self._segments[-1]
         keep = index - segment.first
         if keep < 0:
@@ -426,7 +428,7 @@ class LogSegments:
                 segment = self._segments.pop(0)
             os.close(segment.fd)
             segment.path.unlink()
-        sync_folder(self._log_dir)
+        sync_directory(self._log_dir)
 
     def _drop_all(self) -> None:
         with self._lock:
@@ -435,7 +437,7 @@ class LogSegments:
         for segment in reversed(dropped):
             os.close(segment.fd)
             segment.path.unlink()
-        sync_folder(self._log_dir)
+        sync_directory(self._log_dir)
 
 
 def write_all(fd: int, data: bytes, at: int) -> None:
@@ -448,7 +450,7 @@ def write_all(fd: int, data: bytes, at: int) -> None:
         written += more
 
 
-def _matches_snapshot(found: Recovered, snapshot: SnapshotMeta) -> bool:
+def _matches_snapshot(found: RecoveredState, snapshot: SnapshotMeta) -> bool:
     if snapshot.index < found.first_index:
         return True
     terms = [term for first, term in found.terms if first <= snapshot.index]

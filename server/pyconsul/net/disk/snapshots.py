@@ -3,7 +3,8 @@
 A snapshot is written under a ``.tmp`` name, synced and renamed, so a directory without
 that suffix is complete. ``meta.json`` holds the same fields as a snapshot archive's,
 the SHA-256 of ``state.bin``, and its own checksum. If the newest snapshot is damaged,
-the previous snapshot is used; the log is retained from that point (``kept_from``).
+the previous snapshot is used; the log is retained from that point
+(``first_needed_index``).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import msgspec
 
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.raft.messages import Configuration, Peer, SnapshotMeta
-from pyconsul_client.system.atomic_files import sync_folder
+from pyconsul_client.system.atomic_files import sync_directory
 
 _log = logging.getLogger(__name__)
 _RETAINED = 2
@@ -134,7 +135,7 @@ class SnapshotFiles:
         """Return the size of the snapshot's ``state.bin``; can raise ``OSError``."""
         return (self._paths[meta.term, meta.index] / "state.bin").stat().st_size
 
-    def kept_from(self) -> int:
+    def first_needed_index(self) -> int:
         """Return the first log index needed to recover from the older snapshot.
 
         Return 0 (the whole log) if there are fewer than two snapshots.
@@ -206,12 +207,12 @@ class _FileWriter:
             file.write(add_checksum(body) + b"\n")
             file.flush()
             os.fsync(file.fileno())
-        sync_folder(self._path)
+        sync_directory(self._path)
 
     def commit(self) -> None:
         final = self._owner.directory / self._id
         self._path.rename(final)
-        sync_folder(self._owner.directory)
+        sync_directory(self._owner.directory)
         self._owner.committed(self._meta, final)
 
     def abort(self) -> None:

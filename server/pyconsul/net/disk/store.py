@@ -16,10 +16,10 @@ from pyconsul.net.disk.records import record_size
 from pyconsul.net.disk.snapshots import MemorySnapshots, Snapshots
 from pyconsul.raft.messages import Entry, HardState, SnapshotMeta
 
-Done = Callable[[OSError | None], None]
+DoneCallback = Callable[[OSError | None], None]
 
 
-class Recovered(msgspec.Struct, kw_only=True):
+class RecoveredState(msgspec.Struct, kw_only=True):
     """The state loaded by ``open()``; if empty, ``last_index = first_index - 1``."""
 
     hard_state: HardState = HardState()
@@ -39,12 +39,12 @@ class LogStore(Protocol):
     durable: bool
     """Whether writes go to disk. If not, ``submit`` completes before it returns."""
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredState:
         """Verify and load the state; raise ``CorruptLogError`` or ``OSError``."""
         ...
 
     def submit(
-        self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
+        self, hard_state: HardState | None, entries: Sequence[Entry], done: DoneCallback
     ) -> None:
         """Persist the hard state and entries in submission order, then call ``done``.
 
@@ -55,7 +55,7 @@ class LogStore(Protocol):
         """
         ...
 
-    def on_full(self, callback: Done) -> None:
+    def on_full(self, callback: DoneCallback) -> None:
         """Register a callback for when the disk fills up or has space again.
 
         It receives the error, or ``None`` once space is available. It is called from
@@ -63,7 +63,7 @@ class LogStore(Protocol):
         """
         ...
 
-    def reset(self, index: int, done: Done) -> None:
+    def reset(self, index: int, done: DoneCallback) -> None:
         """Delete the whole log; the next entry will have index ``index + 1``."""
         ...
 
@@ -96,12 +96,12 @@ class MemoryStore:
         self._total = 0
         self._first = 1
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredState:
         """Return an empty state, because nothing survives a restart."""
-        return Recovered()
+        return RecoveredState()
 
     def submit(
-        self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
+        self, hard_state: HardState | None, entries: Sequence[Entry], done: DoneCallback
     ) -> None:
         """Append the entries, replacing conflicting entries, and call ``done``."""
         if entries:
@@ -115,10 +115,10 @@ class MemoryStore:
                 self._total += record_size(len(entry.data))
         done(None)
 
-    def on_full(self, callback: Done) -> None:
+    def on_full(self, callback: DoneCallback) -> None:
         """Ignore the callback, because this store has no disk that can fill up."""
 
-    def reset(self, index: int, done: Done) -> None:
+    def reset(self, index: int, done: DoneCallback) -> None:
         """Delete the whole log; the next entry will have index ``index + 1``."""
         self._entries.clear()
         self._sizes = array("Q")

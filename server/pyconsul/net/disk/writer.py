@@ -27,7 +27,7 @@ import msgspec
 
 from pyconsul.net.disk.segments import SEGMENT_BYTES, LogSegments
 from pyconsul.net.disk.snapshots import SnapshotFiles, Snapshots
-from pyconsul.net.disk.store import Done, Recovered
+from pyconsul.net.disk.store import DoneCallback, RecoveredState
 from pyconsul.raft.messages import Entry, HardState
 from pyconsul_client.system.atomic_files import replace_file
 
@@ -55,7 +55,7 @@ def _raise_priority() -> None:
 class _Job(msgspec.Struct):
     hard_state: HardState | None
     entries: Sequence[Entry]
-    done: Done | None
+    done: DoneCallback | None
     reset_to: int | None = None
     compact_to: int | None = None
 
@@ -74,11 +74,11 @@ class DiskStore:
         self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._error: OSError | None = None
-        self._full_callback: Done | None = None
+        self._full_callback: DoneCallback | None = None
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveredState:
         """Verify all records, truncate a torn tail, and start the writer thread."""
-        found = Recovered(hard_state=self._load_state())
+        found = RecoveredState(hard_state=self._load_state())
         found.snapshot = self.snapshots.newest()
         self._files.open(found)
         self._thread = threading.Thread(
@@ -90,16 +90,16 @@ class DiskStore:
     # --- for the event loop -----------------------------------------------------
 
     def submit(
-        self, hard_state: HardState | None, entries: Sequence[Entry], done: Done
+        self, hard_state: HardState | None, entries: Sequence[Entry], done: DoneCallback
     ) -> None:
         """Queue a write; the writer thread calls ``done`` with the outcome."""
         self._jobs.put(_Job(hard_state, entries, done))
 
-    def on_full(self, callback: Done) -> None:
+    def on_full(self, callback: DoneCallback) -> None:
         """Register a callback for when the disk fills up or has space again."""
         self._full_callback = callback
 
-    def reset(self, index: int, done: Done) -> None:
+    def reset(self, index: int, done: DoneCallback) -> None:
         """Queue the deletion of the whole log; the next entry is ``index + 1``."""
         self._jobs.put(_Job(None, (), done, reset_to=index))
 
@@ -225,7 +225,7 @@ class DiskStore:
 
     def _delete_before(self, first_kept: int) -> None:
         """Delete the segments that neither Raft nor the older snapshot needs."""
-        self._files.delete_before(min(first_kept, self._snapshots.kept_from()))
+        self._files.delete_before(min(first_kept, self._snapshots.first_needed_index()))
 
     def _load_state(self) -> HardState:
         try:

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul.types.errors import StartError, os_reason
+from pyconsul.types.errors import StartError, format_os_error
 from pyconsul_client.formats.gobase64 import decode
 from pyconsul_client.system.atomic_files import replace_file
 from pyconsul_client.system.text_file import decoded
@@ -52,7 +52,9 @@ def load_keyring(path: Path) -> list[bytes] | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise StartError(f"Failed to configure keyring: {os_reason(error)}") from error
+        raise StartError(
+            f"Failed to configure keyring: {format_os_error(error)}"
+        ) from error
     try:
         texts = msgspec.json.decode(decoded(data), type=list[str])
     except ValueError as error:
@@ -81,7 +83,7 @@ def open_keyring(path: Path | None, encrypt: str) -> list[bytes]:
             try:
                 save_keyring(path, wanted)
             except OSError as error:
-                text = f"Failed to configure keyring: {os_reason(error)}"
+                text = f"Failed to configure keyring: {format_os_error(error)}"
                 raise StartError(text) from error
         return wanted
     if wanted and wanted[0] not in keys:
@@ -106,7 +108,9 @@ def load_snapshot(path: Path) -> bytes:
     except FileNotFoundError:
         return b""
     except OSError as error:
-        raise StartError(f"Failed to open snapshot: {os_reason(error)}") from error
+        raise StartError(
+            f"Failed to open snapshot: {format_os_error(error)}"
+        ) from error
 
 
 class SnapshotFile:

@@ -88,4 +88,4 @@ class QueryResult:
     """The acknowledgements and responses that a Serf query received."""
 
     acks: list[str] = field(default_factory=list[str])
-    answers: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    responses: dict[str, bytes] = field(default_factory=dict[str, bytes])

@@ -34,9 +34,9 @@ from pyconsul.net.gossip.addresses import (
 )
 from pyconsul.net.gossip.files import open_keyring, save_keyring
 from pyconsul.net.gossip.options import PoolEvent, PoolOptions, QueryResult
-from pyconsul.net.gossip.serf_snapshot import SnapshotKeeper
-from pyconsul.net.gossip.sockets import GossipTransport, OwnPort
-from pyconsul.net.gossip.streams import Streams
+from pyconsul.net.gossip.serf_snapshot import SerfSnapshotWriter
+from pyconsul.net.gossip.sockets import GossipTransport, SocketTransport
+from pyconsul.net.gossip.streams import StreamExchanges
 from pyconsul.serf.core import Serf
 from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, UserEvent
@@ -47,9 +47,9 @@ from pyconsul.serf.outputs import (
     LeaveDone,
     NameConflict,
     QueryAck,
-    QueryAnswer,
     QueryDone,
     QueryEvent,
+    QueryReply,
     SnapshotLine,
 )
 from pyconsul.serf.queries import QueryParams
@@ -72,7 +72,7 @@ class GossipPool:
     ) -> None:
         """Create the pool; ``carrier`` replaces the default UDP and TCP transport."""
         self.options = options
-        self._transport = carrier or OwnPort(
+        self._transport = carrier or SocketTransport(
             options.bind_host, options.port, options.pool_name
         )
         self._on_event = on_event
@@ -82,7 +82,7 @@ class GossipPool:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._streams: Streams | None = None
+        self._streams: StreamExchanges | None = None
         self._processing = False
         self._stopped = False
         self._stream_failure = ""
@@ -91,7 +91,7 @@ class GossipPool:
         self._keys: dict[int, asyncio.Future[KeyResponse]] = {}
         self._left: asyncio.Future[None] | None = None
         self._has_left = False
-        self._snapshot: SnapshotKeeper | None = None
+        self._snapshot: SerfSnapshotWriter | None = None
 
     # -- lifecycle --------------------------------------------------------
 
@@ -102,7 +102,7 @@ class GossipPool:
         self._keyring = Keyring(
             await asyncio.to_thread(open_keyring, options.keyring_file, options.encrypt)
         )
-        streams = self._streams = Streams(
+        streams = self._streams = StreamExchanges(
             options,
             self._keyring,
             self._transport,
@@ -326,7 +326,7 @@ class GossipPool:
         options = self.options
         if options.snapshot_file is None:
             return None
-        self._snapshot = SnapshotKeeper(
+        self._snapshot = SerfSnapshotWriter(
             options.snapshot_file, rejoin_after_leave=options.rejoin_after_leave
         )
         return await self._snapshot.open()
@@ -360,7 +360,7 @@ class GossipPool:
                     _log.exception("serf: event handler failed")
             case SnapshotLine():
                 if self._snapshot is not None:
-                    self._snapshot.note(output.text)
+                    self._snapshot.append(output.text)
             case Joined():
                 done = self._joins.get(output.id)
                 if done is not None and not done.done():
@@ -371,9 +371,9 @@ class GossipPool:
             case QueryAck():
                 if output.id in self._queries:
                     self._queries[output.id][0].acks.append(output.node)
-            case QueryAnswer():
+            case QueryReply():
                 if output.id in self._queries:
-                    self._queries[output.id][0].answers[output.node] = output.payload
+                    self._queries[output.id][0].responses[output.node] = output.payload
             case QueryDone():
                 if output.id in self._queries:
                     succeed(self._queries[output.id][1], None)

@@ -1,10 +1,10 @@
 """Gossip transport for network areas, over TCP on the servers' RPC port.
 
 A connection, with or without TLS, starts with the byte 6 and a ``Hello``, to which the
-server replies with a ``Verdict``. Then either the dialer sends packets, or the two
-sides run one stream exchange. The hello, the verdict and each packet have a four-byte
-length prefix. Only pyconsul implements this protocol, because Consul's network areas
-are proprietary.
+server replies with a ``HelloResponse``. Then either the dialer sends packets, or the
+two sides run one stream exchange. The hello, the verdict and each packet have a
+four-byte length prefix. Only pyconsul implements this protocol, because Consul's
+network areas are proprietary.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _log = logging.getLogger(__name__)
 TAG_GOSSIP = 6
 DIAL_S = 10.0
 HELLO_S = 5.0
-SILENCE_S = 10.0
+TCP_USER_TIMEOUT_S = 10.0
 """Seconds without a TCP acknowledgement after which a connection is closed.
 
 Otherwise, packets for a broken link would wait minutes for TCP to retransmit.
@@ -40,7 +40,7 @@ LINKS_MAX = Limit(1024, "area_connections")
 """Number of servers in a network area that packets are sent to; packets for additional
 servers are dropped.
 """
-WAITING_MAX = 256
+QUEUED_PACKETS_MAX = 256
 """Number of packets queued while a server is dialed; the oldest are dropped first."""
 
 
@@ -55,7 +55,7 @@ class Hello(msgspec.Struct, frozen=True):
     packets: bool = msgspec.field(name="Packets", default=False)
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class HelloResponse(msgspec.Struct, frozen=True):
     """The response to a ``Hello``. If ``error`` is set, the connection is closed."""
 
     error: str = msgspec.field(name="Error", default="")
@@ -83,12 +83,12 @@ async def read_hello(reader: asyncio.StreamReader) -> Hello:
         raise ConnectionAbortedError(f"malformed hello: {error}") from None
 
 
-def refuse(writer: asyncio.StreamWriter, reason: str) -> None:
-    """Reject a ``Hello`` by sending a ``Verdict`` with the reason."""
-    writer.write(framed(msgspec.msgpack.encode(Verdict(reason))))
+def reject_hello(writer: asyncio.StreamWriter, reason: str) -> None:
+    """Reject a ``Hello`` by sending a ``HelloResponse`` with the reason."""
+    writer.write(framed(msgspec.msgpack.encode(HelloResponse(reason))))
 
 
-class RpcPort:
+class RpcPortTransport:
     """The ``GossipTransport`` of a network area, over the servers' RPC port."""
 
     def __init__(
@@ -120,9 +120,9 @@ class RpcPort:
     ) -> None:
         """Serve an inbound connection until it closes."""
         if self._receive is None or self._serve is None:
-            refuse(writer, "the network area is being closed")
+            reject_hello(writer, "the network area is being closed")
             return
-        writer.write(framed(msgspec.msgpack.encode(Verdict())))
+        writer.write(framed(msgspec.msgpack.encode(HelloResponse())))
         if not hello.packets:
             await self._serve(reader, writer)
             return
@@ -159,7 +159,7 @@ class RpcPort:
                 encoded = msgspec.msgpack.encode(hello)
                 writer.write(bytes((TAG_GOSSIP,)) + framed(encoded))
                 response = await read_frame(reader)
-                verdict = msgspec.msgpack.decode(response, type=Verdict)
+                verdict = msgspec.msgpack.decode(response, type=HelloResponse)
                 if verdict.error:
                     raise StreamError(verdict.error)
             except (EOFError, ConnectionResetError, msgspec.MsgspecError):
@@ -182,11 +182,11 @@ class RpcPort:
 class _Link:
     """An outbound connection that sends packets to one server in order."""
 
-    def __init__(self, transport: RpcPort, address: Address) -> None:
+    def __init__(self, transport: RpcPortTransport, address: Address) -> None:
         self.address = address
         self.is_broken = False
         self._transport = transport
-        self._waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
+        self._waiting: deque[bytes] = deque(maxlen=QUEUED_PACKETS_MAX)
         self._more = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._run())
 
@@ -237,4 +237,6 @@ def _set_user_timeout(writer: asyncio.StreamWriter) -> None:
     option = getattr(socket, "TCP_USER_TIMEOUT", None)
     if option is not None:
         connection = writer.get_extra_info("socket")
-        connection.setsockopt(socket.IPPROTO_TCP, option, int(SILENCE_S * 1000))
+        connection.setsockopt(
+            socket.IPPROTO_TCP, option, int(TCP_USER_TIMEOUT_S * 1000)
+        )

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from pyconsul.net.gossip.files import SnapshotFile, load_snapshot
 from pyconsul.serf.snapshot import FLUSH_INTERVAL_S, SnapshotLog, SnapshotState
-from pyconsul.types.errors import StartError, os_reason
+from pyconsul.types.errors import StartError, format_os_error
 
 _log = logging.getLogger(__name__)
 
 
-class SnapshotKeeper:
+class SerfSnapshotWriter:
     """Buffers Serf snapshot lines, appends them to the file and compacts it."""
 
     def __init__(self, path: Path, *, rejoin_after_leave: bool) -> None:
@@ -30,10 +30,12 @@ class SnapshotKeeper:
         try:
             self._file = await asyncio.to_thread(SnapshotFile, self._path)
         except OSError as error:
-            raise StartError(f"Failed to open snapshot: {os_reason(error)}") from error
+            raise StartError(
+                f"Failed to open snapshot: {format_os_error(error)}"
+            ) from error
         return self._log.state()
 
-    def note(self, line: str) -> None:
+    def append(self, line: str) -> None:
         """Buffer a line; it is written to the file after 500 ms."""
         self._pending += self._log.add(line)
         if self._timer is None and self._writing is None:

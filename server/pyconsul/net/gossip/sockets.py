@@ -52,7 +52,7 @@ class GossipTransport(Protocol):
         ...
 
 
-class OwnPort:
+class SocketTransport:
     """A ``GossipTransport`` that listens on a dedicated UDP and TCP port."""
 
     def __init__(self, host: str, port: int, pool: str) -> None:
@@ -71,7 +71,7 @@ class OwnPort:
         udp, tcp = self._sockets
         loop = asyncio.get_running_loop()
         self._udp, _ = await loop.create_datagram_endpoint(
-            lambda: Packets(receive), sock=udp
+            lambda: PacketProtocol(receive), sock=udp
         )
         self._server = await asyncio.start_server(serve, sock=tcp)
 
@@ -97,7 +97,7 @@ class OwnPort:
             one.close()
 
 
-class Packets(asyncio.DatagramProtocol):
+class PacketProtocol(asyncio.DatagramProtocol):
     """Passes received UDP packets to a callback and ignores send errors."""
 
     def __init__(self, receive: Receive) -> None:

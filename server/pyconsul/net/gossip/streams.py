@@ -17,7 +17,7 @@ _log = logging.getLogger("pyconsul.net.gossip.pool")
 _READ_BYTES = 64 << 10
 
 
-class Streams:
+class StreamExchanges:
     """Runs a pool's stream exchanges, with at most ``STREAMS_MAX`` inbound at a time.
 
     ``receive`` is called with each inbound message and returns the reply. ``done`` is

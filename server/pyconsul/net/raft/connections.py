@@ -1,7 +1,7 @@
 """The outbound and inbound connections of the Raft transport.
 
-A ``Link`` dials on demand and queues the requests that await a response. An
-``InboundConnection`` queues the responses to send. Both preserve order, because
+A ``OutboundConnection`` dials on demand and queues the requests that await a response.
+An ``InboundConnection`` queues the responses to send. Both preserve order, because
 responses carry no request ID.
 """
 
@@ -26,14 +26,14 @@ CONNECT_TIMEOUT_S = 2.0
 APPEND_TIMEOUT_S = 10.0
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 1.0
-MAX_ASKED = 512
+MAX_PENDING_REQUESTS = 512
 """Maximum number of outstanding requests per connection; the core stays below it."""
 MAX_BUFFERED = Limit(16 << 20, "raft_unsent_bytes")
 """Bytes buffered for sending to one server; more entries are sent once the buffer
 drains.
 """
 
-UNHEARD_PRE_VOTES = 2
+DROPPED_PRE_VOTES_MAX = 2
 """Consecutive pre-votes that a peer can drop before it counts as not supporting them.
 
 This applies only to a peer that has never responded to a pre-vote.
@@ -65,7 +65,7 @@ class Receiver(Protocol):
         ...
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """The part of the Raft transport that its connections use."""
 
     encoder: wire.Encoder
@@ -79,7 +79,9 @@ class Owner(Protocol):
         """The consumer of incoming Raft messages."""
         ...
 
-    def mark(self, connection: Link | InboundConnection) -> None:
+    def schedule_flush(
+        self, connection: OutboundConnection | InboundConnection
+    ) -> None:
         """Schedule a connection to be flushed after this event loop iteration."""
         ...
 
@@ -92,10 +94,10 @@ class Owner(Protocol):
         ...
 
 
-class Link:
+class OutboundConnection:
     """An outbound connection to one server for appends, heartbeats or votes."""
 
-    def __init__(self, owner: Owner, address: str, kind: str) -> None:
+    def __init__(self, owner: ConnectionOwner, address: str, kind: str) -> None:
         self.owner = owner
         self.address = address
         self.kind = kind
@@ -124,19 +126,19 @@ class Link:
                 self._report_lost(retry=False)
                 return
             self._dial = self._loop.create_task(self._connect())
-        full = len(self._pending) >= MAX_ASKED
+        full = len(self._pending) >= MAX_PENDING_REQUESTS
         if full or (
             connection is not None and MAX_BUFFERED.is_below(connection.buffered())
         ):
             self._report_lost(retry=False)
             return
-        self._pending.append((now, wire.ask(message)))
+        self._pending.append((now, wire.request_context(message)))
         self._out.append(self.owner.encoder.request(message))
         if self._timer is None:
             self._timer = self._loop.call_later(self._timeout, self._check)
         if connection is not None and not self._marked:
             self._marked = True
-            self.owner.mark(self)
+            self.owner.schedule_flush(self)
 
     def flush(self) -> None:
         """Write the queued requests to the connection."""
@@ -146,7 +148,7 @@ class Link:
             self._out.clear()
             self._connection.write(data)
 
-    def answered(self, error: str, plain: object) -> None:
+    def on_response(self, error: str, plain: object) -> None:
         """Handle the response to the oldest request; can raise ``WireError``."""
         if not self._pending:
             raise wire.WireError("received a response without a pending request")
@@ -155,7 +157,7 @@ class Link:
         if error:
             _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
             if context.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
-                self.owner.deliver(wire.granted_unasked(context), self.address)
+                self.owner.deliver(wire.implicit_pre_vote_grant(context), self.address)
             if self.kind == "append":
                 self._report_lost(retry=False)
             return
@@ -172,13 +174,13 @@ class Link:
             self.owner.pre_voters.add(self.address)
         self.owner.deliver(response, self.address)
 
-    def ended(self, connection: _Connection, *, answered: bool) -> None:
+    def on_closed(self, connection: _Connection, *, answered: bool) -> None:
         """Handle the closing of a connection."""
         if connection is self._connection:
             dropped = self._unsupported_pre_vote()
-            self.broken(retry=answered)
+            self.reset(retry=answered)
             if dropped is not None:
-                self.owner.deliver(wire.granted_unasked(dropped), self.address)
+                self.owner.deliver(wire.implicit_pre_vote_grant(dropped), self.address)
 
     def _unsupported_pre_vote(self) -> wire.RequestContext | None:
         """Return the pending pre-vote if the peer seems not to support pre-votes.
@@ -194,12 +196,12 @@ class Link:
         self._dropped_pre_votes += 1
         if (
             self.address in self.owner.pre_voters
-            or self._dropped_pre_votes < UNHEARD_PRE_VOTES
+            or self._dropped_pre_votes < DROPPED_PRE_VOTES_MAX
         ):
             return None
         return context
 
-    def broken(self, *, retry: bool) -> None:
+    def reset(self, *, retry: bool) -> None:
         """Drop the connection and its pending requests; back off unless ``retry``."""
         if self._connection is not None:
             connection, self._connection = self._connection, None
@@ -240,7 +242,7 @@ class Link:
             self._dial = None
             self._dropped_pre_votes = 0
             _log.debug("raft: cannot connect: peer=%s error=%s", self.address, error)
-            self.broken(retry=False)
+            self.reset(retry=False)
             return
         self._dial = None
         self._connection = connection
@@ -262,7 +264,7 @@ class Link:
             _log.debug(
                 "raft: request timed out: peer=%s kind=%s", self.address, self.kind
             )
-            self.broken(retry=False)
+            self.reset(retry=False)
             if self.kind == "heartbeat":
                 self.owner.stalled(self.address)
 
@@ -273,9 +275,9 @@ class Link:
 
 
 class _Connection(asyncio.Protocol):
-    """The asyncio protocol for the current connection of a ``Link``."""
+    """The asyncio protocol for the current connection of a ``OutboundConnection``."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: OutboundConnection) -> None:
         self._link = link
         self._responses = wire_readers.ResponseReader()
         self._answered = False
@@ -302,7 +304,7 @@ class _Connection(asyncio.Protocol):
             self._responses.feed(data)
             while (found := self._responses.next()) is not None:
                 self._answered = True
-                self._link.answered(*found)
+                self._link.on_response(*found)
         except wire.WireError as error:
             _log.warning(
                 "raft: invalid response: peer=%s error=%s", self._link.address, error
@@ -310,39 +312,39 @@ class _Connection(asyncio.Protocol):
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._link.ended(self, answered=self._answered)
+        self._link.on_closed(self, answered=self._answered)
 
 
-class Slot:
+class ResponseSlot:
     """A placeholder that keeps a response in request order on its connection."""
 
-    __slots__ = ("data", "kind", "served", "tag")
+    __slots__ = ("connection", "data", "kind", "tag")
 
     def __init__(self, served: InboundConnection, tag: int, kind: int) -> None:
-        self.served = served
+        self.connection = served
         self.tag = tag
         self.kind = kind
         self.data: bytes | None = None
 
-    def settle(self, data: bytes) -> None:
+    def set_response(self, data: bytes) -> None:
         """Store the encoded response and schedule a flush of the connection."""
         self.data = data
-        self.served.ready()
+        self.connection.ready()
 
 
 class InboundConnection:
     """A connection opened by another server; responses are sent in request order."""
 
-    def __init__(self, owner: Owner, writer: asyncio.StreamWriter) -> None:
-        self.slots: deque[Slot] = deque()
+    def __init__(self, owner: ConnectionOwner, writer: asyncio.StreamWriter) -> None:
+        self.slots: deque[ResponseSlot] = deque()
         self._owner = owner
         self._writer = writer
         self._marked = False
         self._has_capacity = asyncio.Event()
 
-    def add(self, tag: int, kind: int) -> Slot:
+    def add(self, tag: int, kind: int) -> ResponseSlot:
         """Reserve and return the slot for the next request's response."""
-        slot = Slot(self, tag, kind)
+        slot = ResponseSlot(self, tag, kind)
         self.slots.append(slot)
         return slot
 
@@ -350,7 +352,7 @@ class InboundConnection:
         """Schedule a flush because a response has become available."""
         if not self._marked:
             self._marked = True
-            self._owner.mark(self)
+            self._owner.schedule_flush(self)
 
     def flush(self) -> None:
         """Write the available responses, stopping at the first unfilled slot."""
@@ -361,12 +363,12 @@ class InboundConnection:
             self.slots.popleft()
         if parts and not self._writer.transport.is_closing():
             self._writer.write(b"".join(parts))
-        if len(self.slots) < MAX_ASKED:
+        if len(self.slots) < MAX_PENDING_REQUESTS:
             self._has_capacity.set()
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait until the connection has capacity for more requests (backpressure)."""
-        if len(self.slots) >= MAX_ASKED:
+        if len(self.slots) >= MAX_PENDING_REQUESTS:
             self._has_capacity.clear()
             await self._has_capacity.wait()
         await self._writer.drain()
@@ -375,7 +377,7 @@ class InboundConnection:
         """Wait until the write buffer has drained."""
         await self._writer.drain()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Close the connection and wake its reader."""
         self._has_capacity.set()
         self._writer.close()

@@ -106,11 +106,11 @@ class RaftDriver(RaftPump):
         applied once they are committed, which is immediate for a single voter.
         """
         self._loop = asyncio.get_running_loop()
-        self.watch_room()
+        self.watch_disk_space()
         found = await open_store(self.store, self._startup, self.durably)
         if found.snapshot is not None:
             # Gossip is already running, so blocking the loop would raise suspicion.
-            take = await self._snapshots.prepared(found.snapshot)
+            take = await self._snapshots.prepare_restore(found.snapshot)
             self._snapshots.replace_state(take)
         now = self._clock()
         self.core = make_core(self.store, found, self._startup, now)
@@ -169,7 +169,7 @@ class RaftDriver(RaftPump):
             future.set_exception(NoLeaderError())
             return future
         core.tick(self._clock())
-        if core.is_current():
+        if core.can_read_without_quorum():
             future.set_result(None)
             return future
         try:

@@ -14,10 +14,10 @@ from typing import Any
 
 from pyconsul.lib.futures import fail, succeed
 from pyconsul.raft.messages import ReadState
-from pyconsul.state.chunks import Place, encode_place
+from pyconsul.state.chunks import ChunkInfo, encode_chunk_info
 from pyconsul.types.errors import ConsulError
 
-FLUSHED_MAX = 1024
+TIMED_BATCHES_MAX = 1024
 """Number of in-flight batches whose commit time is measured; the oldest are dropped."""
 
 CHUNK_BYTES = 512 << 10
@@ -47,7 +47,7 @@ class Batch:
         self._ends: list[int] = []
         """The position in ``commands`` of each command's last chunk."""
 
-    def cut(self, first: int) -> None:
+    def split_large(self, first: int) -> None:
         """Split large commands into chunks; ``first`` is the first log index."""
         whole: list[bytes] = self.commands
         parts: list[bytes] = []
@@ -59,12 +59,16 @@ class Batch:
                 start = position * CHUNK_BYTES
                 parts.append(command[start : start + CHUNK_BYTES])
                 self.extensions.append(
-                    encode_place(Place(op, position, count)) if count > 1 else b""
+                    encode_chunk_info(ChunkInfo(op, position, count))
+                    if count > 1
+                    else b""
                 )
             self._ends.append(len(parts) - 1)
         self.commands = parts
 
-    def waiting_from(self, first: int) -> Iterable[tuple[int, asyncio.Future[object]]]:
+    def futures_by_index(
+        self, first: int
+    ) -> Iterable[tuple[int, asyncio.Future[object]]]:
         """Return (log index, future) pairs, given the batch's first index ``first``."""
         if not self._ends:
             return enumerate(self.futures, first)
@@ -89,7 +93,7 @@ class PendingFutures:
         """The futures of proposed entries that are not yet applied, by log index."""
         self.on_commit: Callable[[float], None] | None = None
         """Called with the milliseconds that each batch took until it was applied."""
-        self._flushed: deque[tuple[int, float]] = deque(maxlen=FLUSHED_MAX)
+        self._flushed: deque[tuple[int, float]] = deque(maxlen=TIMED_BATCHES_MAX)
         self._reads: dict[int, asyncio.Future[None]] = {}
         self._confirmed: list[tuple[int, asyncio.Future[None]]] = []
         self._read_context = 0
@@ -100,12 +104,12 @@ class PendingFutures:
         self.batch, self.batch_futures = [], []
         largest = max(map(len, batch.commands), default=0)
         if self._in_chunks and largest > CHUNK_BYTES:
-            batch.cut(first)
+            batch.split_large(first)
         return batch
 
     def batch_proposed(self, first: int, batch: Batch) -> None:
         """Register the futures of a batch that was appended at index ``first``."""
-        self.proposed.update(batch.waiting_from(first))
+        self.proposed.update(batch.futures_by_index(first))
         if self.on_commit is not None:
             self._flushed.append((first, time.perf_counter()))
 

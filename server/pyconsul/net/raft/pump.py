@@ -64,7 +64,7 @@ class Transport(SnapshotSender, Protocol):
         """Send a message without blocking; drop it if it cannot be sent."""
         ...
 
-    def refuse_waiting(self, reason: str) -> None:
+    def reject_pending(self, reason: str) -> None:
         """Respond with an error to every pending inbound request."""
         ...
 
@@ -252,7 +252,7 @@ class RaftPump:
         if self.store.durable:
             self._pump()
 
-    def watch_room(self) -> None:
+    def watch_disk_space(self) -> None:
         """Subscribe to the store's notifications about a full disk."""
         self.store.on_full(partial(self._call_on_loop, self._on_full))
 
@@ -370,7 +370,7 @@ class RaftPump:
             except Exception:
                 _log.exception("raft: a leader callback failed")
 
-    def drop_waiting(self, error: ConsulError) -> None:
+    def fail_pending(self, error: ConsulError) -> None:
         """Fail proposals with ``error``, and queued commands as not proposed."""
         self.waiting.fail_all(error, self._failed or NoLeaderError())
 
@@ -385,11 +385,11 @@ class RaftPump:
         self._failed = error
         if self.core is not None:
             self.core.step_down()
-        self.drop_waiting(error)
+        self.fail_pending(error)
         self._notify_leadership(False)
         self._notify_leader_address("")
         if self._transport is not None:
-            self._transport.refuse_waiting(str(error))
+            self._transport.reject_pending(str(error))
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -127,7 +127,7 @@ class Host(Protocol):
         """Return a future that resolves once all earlier proposals are applied."""
         ...
 
-    def drop_waiting(self, error: ConsulError) -> None:
+    def fail_pending(self, error: ConsulError) -> None:
         """Fail all pending proposals with ``error``."""
         ...
 
@@ -337,7 +337,7 @@ class RaftSnapshots:
             if ready.hard_state is not None:
                 await durably(partial(submit, ready.hard_state, ()))
             await asyncio.to_thread(writer.commit)
-            take = await self.prepared(meta)
+            take = await self.prepare_restore(meta)
             await durably(partial(self._store.reset, meta.index))
             if ready.entries:
                 await durably(partial(submit, None, ready.entries))
@@ -355,7 +355,8 @@ class RaftSnapshots:
         return True
 
     def replace_state(self, take: _SwapState) -> None:
-        """Swap in the state from ``prepared`` and free the old state in a thread."""
+        """Swap in the state from ``prepare_restore`` and free the old state in a
+        thread."""
         free = take()
         self._host.state_replaced()
         if free is not None:
@@ -364,7 +365,7 @@ class RaftSnapshots:
             self._freeing.add(freeing)
             freeing.add_done_callback(self._freeing.discard)
 
-    async def prepared(self, meta: SnapshotMeta) -> _SwapState:
+    async def prepare_restore(self, meta: SnapshotMeta) -> _SwapState:
         """Load a stored snapshot; return a function that swaps it in as the state."""
         chunks = self._store.snapshots.read(meta)
         if isinstance(self._fsm, PreparingFsm):
@@ -390,7 +391,7 @@ class RaftSnapshots:
         except NotLeaderError:
             raise NoLeaderError from None
         try:
-            self._host.drop_waiting(ConsulError("aborted by a snapshot restore"))
+            self._host.fail_pending(ConsulError("aborted by a snapshot restore"))
             where, configuration = core.applied_configuration()
             meta = SnapshotMeta(
                 index=max(core.log.last_index, index) + 1,
@@ -402,7 +403,7 @@ class RaftSnapshots:
                 await asyncio.to_thread(self._write, meta, chunks)
             except OSError as error:  # For example a full disk; nothing has changed.
                 raise ConsulError(f"the snapshot was not stored: {error}") from error
-            take = await self.prepared(meta)
+            take = await self.prepare_restore(meta)
             await self._host.durably(partial(self._store.reset, meta.index))
             self.replace_state(take)
             core.restored(meta)

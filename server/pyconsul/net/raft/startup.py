@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from pyconsul.net.disk.store import LogStore, Recovered
+from pyconsul.net.disk.store import LogStore, RecoveredState
 from pyconsul.net.raft.recovery import read_peers_file, write_peers_info
 from pyconsul.raft.codec import decode_configuration, encode_configuration
 from pyconsul.raft.core import Raft
@@ -28,7 +28,7 @@ from pyconsul.raft.messages import (
     Peer,
     Settings,
 )
-from pyconsul.types.errors import StartError, os_reason
+from pyconsul.types.errors import StartError, format_os_error
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class StartupState(msgspec.Struct, kw_only=True):
 
 async def open_store(
     store: LogStore, startup: StartupState, durably: Durably
-) -> Recovered:
+) -> RecoveredState:
     """Open the store, then bootstrap an empty log or apply ``peers.json`` if needed.
 
     Raises ``CorruptLogError`` or ``StartError``.
@@ -91,7 +91,7 @@ async def open_store(
                 store, durably, found, Configuration(servers=(me,))
             )
     except OSError as error:
-        text = f"raft: cannot open the log: {os_reason(error)}"
+        text = f"raft: cannot open the log: {format_os_error(error)}"
         raise StartError(text) from error
     return found
 
@@ -113,7 +113,7 @@ def _reject_consul_log(directory: Path) -> None:
 
 
 def make_core(
-    store: LogStore, found: Recovered, startup: StartupState, now: float
+    store: LogStore, found: RecoveredState, startup: StartupState, now: float
 ) -> Raft:
     """Create the Raft core from the state recovered from the store."""
     meta = found.snapshot
@@ -146,7 +146,7 @@ def make_core(
     )
 
 
-def _members(found: Recovered) -> Configuration:
+def _members(found: RecoveredState) -> Configuration:
     """Return the latest membership in the recovered log or snapshot."""
     if found.configurations:
         return decode_configuration(found.configurations[-1][1])
@@ -171,7 +171,10 @@ def _reject_changed_id(members: Configuration, me: Peer) -> None:
 
 
 async def _write_configuration(
-    store: LogStore, durably: Durably, found: Recovered, configuration: Configuration
+    store: LogStore,
+    durably: Durably,
+    found: RecoveredState,
+    configuration: Configuration,
 ) -> None:
     """Append a configuration entry in a new term."""
     data = encode_configuration(configuration)

@@ -21,9 +21,9 @@ import msgspec
 from pyconsul.net.raft.connections import (
     RAFT_TAG,
     InboundConnection,
-    Link,
+    OutboundConnection,
     Receiver,
-    Slot,
+    ResponseSlot,
 )
 from pyconsul.net.tls import OutgoingTls, connect_streams
 from pyconsul.raft import wire, wire_readers
@@ -74,11 +74,11 @@ class RaftTransport:
         self.pre_voters: set[str] = set()
         """Addresses of the servers that have responded to a pre-vote."""
         self._receiver: Receiver | None = None
-        self._links: dict[tuple[str, str], Link] = {}
+        self._links: dict[tuple[str, str], OutboundConnection] = {}
         self._inbound: set[InboundConnection] = set()
-        self._slots: dict[int, Slot] = {}
+        self._slots: dict[int, ResponseSlot] = {}
         self._tag = 0
-        self._dirty: list[Link | InboundConnection] = []
+        self._dirty: list[OutboundConnection | InboundConnection] = []
         self._closed = False
 
     def attach(self, receiver: Receiver) -> None:
@@ -98,7 +98,7 @@ class RaftTransport:
         if isinstance(message, _RESPONSES):
             slot = self._slots.pop(message.tag, None)
             if slot is not None:
-                slot.settle(self.encoder.response(slot.kind, message))
+                slot.set_response(self.encoder.response(slot.kind, message))
             return
         if isinstance(message, AppendRequest):
             kind = "append"
@@ -109,7 +109,7 @@ class RaftTransport:
         link = self._links.get((address, kind))
         if link is None:
             self._forget_idle()
-            link = self._links[address, kind] = Link(self, address, kind)
+            link = self._links[address, kind] = OutboundConnection(self, address, kind)
         link.send(message)
 
     async def send_snapshot(
@@ -144,7 +144,7 @@ class RaftTransport:
                 error, plain = found
                 if error:
                     raise ConsulError(error)
-                return wire.decode_response(wire.ask(message), plain)
+                return wire.decode_response(wire.request_context(message), plain)
             except wire.WireError as error:
                 raise ConsulError(str(error)) from error
             finally:
@@ -165,13 +165,13 @@ class RaftTransport:
             self._inbound.discard(inbound)
             for slot in inbound.slots:
                 self._slots.pop(slot.tag, None)
-            inbound.end()
+            inbound.close()
 
-    def refuse_waiting(self, reason: str) -> None:
+    def reject_pending(self, reason: str) -> None:
         """Respond with an error to every pending inbound request."""
         slots, self._slots = list(self._slots.values()), {}
         for slot in slots:
-            slot.settle(self.encoder.error(reason))
+            slot.set_response(self.encoder.error(reason))
 
     async def close(self) -> None:
         """Close every connection."""
@@ -180,13 +180,15 @@ class RaftTransport:
             link.close()
         self._links.clear()
         for inbound in list(self._inbound):
-            inbound.end()
+            inbound.close()
         # The transports are freed in the next event loop iteration.
         await asyncio.sleep(0)
 
     # --- used by Link and InboundConnection ---
 
-    def mark(self, connection: Link | InboundConnection) -> None:
+    def schedule_flush(
+        self, connection: OutboundConnection | InboundConnection
+    ) -> None:
         """Schedule a connection to be flushed after this event loop iteration."""
         if not self._dirty:
             asyncio.get_running_loop().call_soon(self._flush)
@@ -207,7 +209,7 @@ class RaftTransport:
     def stalled(self, address: str) -> None:
         """Drop the append connection to a server whose heartbeats have timed out."""
         if (link := self._links.get((address, "append"))) is not None:
-            link.broken(retry=False)
+            link.reset(retry=False)
 
     def _forget_idle(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -241,12 +243,12 @@ class RaftTransport:
                         self.receiver.receive(message, incoming.address)
                 except (wire.WireError, ConsulError) as error:
                     self._slots.pop(slot.tag, None)
-                    slot.settle(self.encoder.error(str(error)))
+                    slot.set_response(self.encoder.error(str(error)))
                     if kind == wire.SNAPSHOT:
                         inbound.flush()
                         await inbound.drain()
                         return
-            await inbound.room()
+            await inbound.wait_for_capacity()
             data = await reader.read(_READ)
             if not data:
                 return

@@ -107,7 +107,7 @@ class ClientCaller:
         """Add or update a live server; ``address`` is its RPC address."""
         old = self.servers.add(name, address)
         if old:
-            self.routed.leave(old)
+            self.routed.abandon_server(old)
         self.routed.wake()
         for callback in list(self.on_server):
             callback()
@@ -116,7 +116,7 @@ class ClientCaller:
         """Remove a server that failed or left, and retry its calls elsewhere."""
         address = self.servers.remove(name)
         if address:
-            self.routed.leave(address)
+            self.routed.abandon_server(address)
 
     # -- rebalancing
 
@@ -155,7 +155,7 @@ class ClientCaller:
                 healthy = address
                 break
         before = self.servers.offline
-        self.servers.settle(order, healthy)
+        self.servers.finish_rebalance(order, healthy)
         if self.servers.offline and not before:
             log.warning("router: no server responded to a ping: servers=%d", len(order))
         if not self._stopped:

@@ -104,7 +104,7 @@ class ServerLink(YamuxLink):
         if self.buffered > self._server.limits.max_buffered:
             self.drop("too many incomplete requests")
 
-    def on_gone(self, reason: str) -> None:
+    def on_closed(self, reason: str) -> None:
         """Cancel the running calls of a client that has disconnected."""
         if reason != "EOF":
             _log.warning("rpc: multiplexed connection dropped: %s", reason)

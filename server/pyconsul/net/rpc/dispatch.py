@@ -13,7 +13,12 @@ from functools import partial
 from typing import Any, Protocol
 
 from pyconsul.lib.timeslice import run_sliced
-from pyconsul.net.rpc.errors import ILL_FORMED, NO_METHOD, NO_SERVICE, UNREADABLE
+from pyconsul.net.rpc.errors import (
+    ILL_FORMED,
+    NO_SERVICE,
+    UNKNOWN_METHOD_PREFIX,
+    UNREADABLE,
+)
 from pyconsul.net.rpc.framing import (
     FramingError,
     Methods,
@@ -21,7 +26,7 @@ from pyconsul.net.rpc.framing import (
     RpcMethod,
     encode_pair,
 )
-from pyconsul.net.rpc.large_replies import encode_long, is_long
+from pyconsul.net.rpc.large_replies import encode_large, is_large
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, Reply
 
@@ -63,7 +68,9 @@ class Service:
         service, dot, _ = name.rpartition(".")
         if not dot:
             return f"{ILL_FORMED}{name}"
-        return f"{NO_METHOD if service in self.services else NO_SERVICE}{name}"
+        return (
+            f"{UNKNOWN_METHOD_PREFIX if service in self.services else NO_SERVICE}{name}"
+        )
 
 
 class RpcDispatcher:
@@ -214,8 +221,8 @@ class RpcDispatcher:
         self, name: str, seq: int, method: RpcMethod, args: Any, reply: Reply
     ) -> bool:
         header = {"Error": "", "Seq": seq, "ServiceMethod": name}
-        if is_long(method, reply.value):
-            chunks = run_sliced(encode_long(header, method, reply, args))
+        if is_large(method, reply.value):
+            chunks = run_sliced(encode_large(header, method, reply, args))
             if isinstance(chunks, asyncio.Future):
                 self._encoding = chunks
                 self._service.running += 1

@@ -12,8 +12,8 @@ import errno
 import os
 
 from pyconsul.types.errors import (
-    NO_METHOD,
-    RELAYED,
+    RELAY_PREFIX,
+    UNKNOWN_METHOD_PREFIX,
     AclDisabledError,
     BadRequestError,
     ConnectDisabledError,
@@ -33,7 +33,7 @@ NO_CONNECTION = "rpc error getting client: failed to get conn: "
 NO_SERVICE = "rpc: can't find service "
 ILL_FORMED = "rpc: service/method request ill-formed: "
 UNREADABLE = "codec.decoder: "
-ENDING = (NO_METHOD, NO_SERVICE, ILL_FORMED, UNREADABLE)
+STREAM_CLOSING_ERRORS = (UNKNOWN_METHOD_PREFIX, NO_SERVICE, ILL_FORMED, UNREADABLE)
 
 # Matched as substrings, as Consul's clients do. The first match wins.
 _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
@@ -75,8 +75,8 @@ class RpcConnectionError(ConsulError):
 def error_from_text(text: str) -> ConsulError:
     """Return the exception for an RPC error message, without forwarding prefixes."""
     relays = 0
-    while text.startswith(RELAYED):
-        text = text[len(RELAYED) :]
+    while text.startswith(RELAY_PREFIX):
+        text = text[len(RELAY_PREFIX) :]
         relays += 1
     error = _classify(text)
     error.relays = relays
@@ -109,4 +109,4 @@ def dial_error(address: str, error: OSError) -> RpcConnectionError:
 
 def broken_call(reason: str = "EOF", *, sent: bool) -> RpcConnectionError:
     """Return the error for a call whose connection or stream broke."""
-    return RpcConnectionError(f"{RELAYED}{reason}", sent=sent)
+    return RpcConnectionError(f"{RELAY_PREFIX}{reason}", sent=sent)

@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.net.rpc.framing import MIB, FramingError, PairReader, encode_pair
-from pyconsul.net.tls import TAG_NEWCOMER, OutgoingTls, connect_streams
+from pyconsul.net.tls import TAG_TLS_INSECURE, OutgoingTls, connect_streams
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Reply
 from pyconsul_client.formats.host_port import split_host_port
@@ -31,7 +31,9 @@ async def call_without_certificate(
     try:
         async with asyncio.timeout(TIMEOUT_S):
             host, port = split_host_port(address)
-            reader, writer = await connect_streams(host, port, tls, tag=TAG_NEWCOMER)
+            reader, writer = await connect_streams(
+                host, port, tls, tag=TAG_TLS_INSECURE
+            )
     except (OSError, ValueError) as error:
         reason = str(error) or "i/o timeout"
         raise ConsulError(

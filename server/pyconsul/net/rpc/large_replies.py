@@ -14,25 +14,25 @@ from pyconsul.net.rpc.framing import RpcMethod, encode_pair
 from pyconsul.types.gomsgpack import msgpack, pack
 from pyconsul.types.messages import Reply
 
-LONG = 500
+LARGE_REPLY_ITEMS = 500
 """Replies with up to this many items are encoded or decoded in one step."""
 
-PIECE = 1 << 20
+CHUNK_BYTES = 1 << 20
 """Approximate size in bytes of each chunk of an encoded reply."""
 
 _BATCH = 100  # Items encoded or decoded between time checks.
 
 
-def is_long(method: RpcMethod, items: object) -> bool:
+def is_large(method: RpcMethod, items: object) -> bool:
     """Return whether a reply has too many items to be processed in one step."""
     return (
         bool(method.many)
         and isinstance(items, list)
-        and len(cast("list[Any]", items)) > LONG
+        and len(cast("list[Any]", items)) > LARGE_REPLY_ITEMS
     )
 
 
-def encode_long(
+def encode_large(
     header: Mapping[str, Any], method: RpcMethod, reply: Reply, args: Any
 ) -> SlicedWork[list[bytes]]:
     """Encode a reply in time slices; the chunks join to ``encode_pair``'s output."""
@@ -54,14 +54,14 @@ def encode_long(
             part = pack(plain)[1 if len(some) < 16 else 3 :]
             parts.append(part)
             size += len(part)
-            if size >= PIECE:
+            if size >= CHUNK_BYTES:
                 pieces.append(b"".join(parts))
                 parts, size = [], 0
             yield
     return [*pieces, b"".join(parts)]
 
 
-def read_long(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
+def decode_large(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
     """Decode a reply in time slices; raise ``ConsulError`` if it is malformed."""
     items: list[Any] = plain[method.many]
     reply = method.reply_from_plain({**plain, method.many: None}, args)

@@ -19,8 +19,8 @@ import msgspec
 from pyconsul.lib.futures import link_futures, succeed
 from pyconsul.lib.timeslice import run_sliced
 from pyconsul.net.rpc.errors import (
-    ENDING,
-    NO_METHOD,
+    STREAM_CLOSING_ERRORS,
+    UNKNOWN_METHOD_PREFIX,
     RpcConnectionError,
     broken_call,
     dial_error,
@@ -35,7 +35,7 @@ from pyconsul.net.rpc.framing import (
     encode_pair,
     known_methods,
 )
-from pyconsul.net.rpc.large_replies import is_long, read_long
+from pyconsul.net.rpc.large_replies import decode_large, is_large
 from pyconsul.net.rpc.yamux import YamuxLink
 from pyconsul.net.tls import OutgoingTls, connect
 from pyconsul.types.errors import ConsulError, NotFoundError
@@ -167,7 +167,7 @@ class RpcPool:
         loop = asyncio.get_running_loop()
         codec = self._methods.get(method)
         if codec is None:
-            return _failed(loop, ConsulError(f"{NO_METHOD}{method}"))
+            return _failed(loop, ConsulError(f"{UNKNOWN_METHOD_PREFIX}{method}"))
         if self._closed:
             return _failed(loop, broken_call("rpc: pool is closed", sent=False))
         if self._datacenter and not args.datacenter:
@@ -202,7 +202,7 @@ class RpcPool:
         await asyncio.gather(*dials, return_exceptions=True)
         await asyncio.gather(*(link.lost for link in links))
 
-    def renew(self) -> None:
+    def retire_connections(self) -> None:
         """Use new connections for future calls, as needed after TLS settings change."""
         self._by_address.clear()
 
@@ -394,13 +394,13 @@ class _ClientLink(YamuxLink):
         if self.transport is None or self.gone:
             return
         self._close_idle()
-        quiet_since = max(self._begun_at, self.session.heard_at)
+        quiet_since = max(self._begun_at, self.session.last_received_at)
         if self._begun_at and now - quiet_since >= self._limits.silence_s:
             if self._running:
                 self.session.ping(now)
             self._begun_at = 0.0
         timeout_limit_s = max(self._limits.doubt_s, 1.5 * self.session.round_trip_s)
-        unresponsive = self.session.unheard_s(now) >= timeout_limit_s
+        unresponsive = self.session.ping_silence_s(now) >= timeout_limit_s
         if unresponsive and not self._unresponsive and self._pool.on_silent is not None:
             self._pool.on_silent(self.address)
         self._unresponsive = unresponsive
@@ -411,7 +411,7 @@ class _ClientLink(YamuxLink):
             if drained or now - self._idle_since >= self._limits.idle_s:
                 self.close()
 
-    def on_gone(self, reason: str) -> None:
+    def on_closed(self, reason: str) -> None:
         if reason != "EOF":
             _log.warning("rpc: connection to %s dropped: %s", self.address, reason)
         self._pool.lost(self)
@@ -480,7 +480,7 @@ class _ClientLink(YamuxLink):
         call.link = None
         self._count(-1)
         text: str = header.get("Error", "")
-        ending = text.startswith(ENDING) or self.session.pending(ident)
+        ending = text.startswith(STREAM_CLOSING_ERRORS) or self.session.pending(ident)
         if ending or stream.reader.buffered:
             self._discard(ident)  # The stream is closing or has extra data.
         else:
@@ -500,10 +500,10 @@ class _ClientLink(YamuxLink):
                 call.set_exception(error)
             return
         try:
-            if isinstance(body, dict) and is_long(
+            if isinstance(body, dict) and is_large(
                 call.method, cast("dict[str, Any]", body).get(call.method.many)
             ):
-                reply = run_sliced(read_long(call.method, body, call.args))
+                reply = run_sliced(decode_large(call.method, body, call.args))
             else:
                 reply = call.method.reply_from_plain(body, call.args)
         except ConsulError as error:

@@ -32,17 +32,12 @@ from pyconsul.net.rpc.framing import (
     Methods,
     known_methods,
 )
-from pyconsul.net.tls import (
-    TAG_NEWCOMER,
-    TAG_TLS,
-    IncomingTls,
-    check_names,
-)
+from pyconsul.net.tls import TAG_TLS, TAG_TLS_INSECURE, IncomingTls, check_names
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
 from pyconsul.yamux import YamuxSettings
 from pyconsul_client.limits import Limit
-from pyconsul_client.system.listen import peer_address, place
+from pyconsul_client.system.listen import listen_arguments, peer_address
 
 _log = logging.getLogger(__name__)
 
@@ -54,12 +49,12 @@ TAG_SNAPSHOT = 5
 TAG_GOSSIP = 6
 TAG_GRPC = 8
 _POLL_S = 0.01  # Polling interval during shutdown.
-NEWCOMERS = frozenset({"AutoEncrypt.Sign", "AutoConfig.InitialConfiguration"})
+INSECURE_METHODS = frozenset({"AutoEncrypt.Sign", "AutoConfig.InitialConfiguration"})
 """The RPC methods that an agent can call before it has a certificate."""
 _REFUSED = {
     TAG_TLS: "TLS is not configured",
     TAG_MULTIPLEX_OLD: "legacy multiplexing is not supported",
-    TAG_NEWCOMER: "TLS is not configured",
+    TAG_TLS_INSECURE: "TLS is not configured",
     0x16: "TLS is not configured",
 }
 
@@ -115,8 +110,8 @@ class RpcServer:
         self.limits = limits or RpcServerLimits()
         methods = known_methods() if methods is None else methods
         self.service = Service(caller, methods, self.limits.max_message)
-        few = {name: methods[name] for name in NEWCOMERS & methods.keys()}
-        self.for_newcomers = Service(caller, few, self.limits.max_message)
+        few = {name: methods[name] for name in INSECURE_METHODS & methods.keys()}
+        self.insecure_service = Service(caller, few, self.limits.max_message)
         self.raft = raft
         self.gossip = gossip
         self.snapshot = snapshot
@@ -136,7 +131,7 @@ class RpcServer:
         return len(self._transports)
 
     @property
-    def most_connections(self) -> int:
+    def max_client_connections(self) -> int:
         """The largest number of open connections from a single IP address."""
         return max(self._by_ip.values(), default=0)
 
@@ -153,7 +148,9 @@ class RpcServer:
         for one in (host, *more_hosts):
             try:
                 server = await self._loop.create_server(
-                    lambda: _FirstByte(self), **place(one, port), backlog=1024
+                    lambda: _FirstByte(self),
+                    **listen_arguments(one, port),
+                    backlog=1024,
                 )
             except OSError as error:
                 for server in self._servers:
@@ -235,8 +232,8 @@ class RpcServer:
             _switch(transport, link, rest)
         elif tag == TAG_SINGLE:
             _switch(transport, SingleLink(self, transport, self.service), rest)
-        elif tag == TAG_NEWCOMER and _is_tls(transport):
-            _switch(transport, SingleLink(self, transport, self.for_newcomers), rest)
+        elif tag == TAG_TLS_INSECURE and _is_tls(transport):
+            _switch(transport, SingleLink(self, transport, self.insecure_service), rest)
         elif tag == TAG_RAFT and self.raft is not None:
             reader, writer = self.open_streams(transport, rest)
             self.run("raft", writer, self.raft.accept(reader, writer))
@@ -246,13 +243,13 @@ class RpcServer:
         elif tag == TAG_SNAPSHOT and self.snapshot is not None:
             _switch(transport, SnapshotStart(self, transport, self.snapshot), rest)
         elif (
-            tag in (TAG_TLS, TAG_NEWCOMER)
+            tag in (TAG_TLS, TAG_TLS_INSECURE)
             and self._tls is not None
             and self._tls.answers
             and not _is_tls(transport)
         ):
             transport.pause_reading()  # The TLS handshake follows.
-            new = tag == TAG_NEWCOMER
+            new = tag == TAG_TLS_INSECURE
             task = self.loop.create_task(self._start_tls(transport, self._tls, new=new))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
@@ -269,7 +266,7 @@ class RpcServer:
         """Return why a connection violates the TLS requirements, or ""."""
         if not _is_tls(transport):
             wanted = self._tls is not None and self._tls.verify_incoming
-            if wanted and tag not in (TAG_TLS, TAG_NEWCOMER):
+            if wanted and tag not in (TAG_TLS, TAG_TLS_INSECURE):
                 return "Non-TLS connection attempted with VerifyIncoming set"
         elif tag == TAG_RAFT and self.raft_names:
             ssl_object = transport.get_extra_info("ssl_object")
@@ -282,7 +279,7 @@ class RpcServer:
         """Upgrade a connection to TLS, after which the client sends another tag.
 
         If ``new`` is set, the client has no certificate: it sends no second tag and can
-        call only the ``NEWCOMERS`` methods.
+        call only the ``INSECURE_METHODS`` methods.
         """
         inside = _TlsWithoutCertificate(self) if new else _TlsTag(self)
         timeout_s = self.limits.handshake_timeout_s
@@ -439,7 +436,7 @@ class _TlsWithoutCertificate(_TlsTag):
     def data_received(self, data: bytes) -> None:
         self._early += data
         if self._transport is not None:
-            self.tagged(TAG_NEWCOMER, self._early)
+            self.tagged(TAG_TLS_INSECURE, self._early)
 
 
 def _is_tls(transport: asyncio.Transport) -> bool:

@@ -82,7 +82,7 @@ class ServerList:
         self._random.shuffle(order)
         return order
 
-    def settle(self, order: list[str], healthy: str) -> None:
+    def finish_rebalance(self, order: list[str], healthy: str) -> None:
         """Finish a rebalance; ``healthy`` is the server that responded, or "" if none.
 
         Servers added or removed during the pings stay added or removed.

@@ -25,17 +25,17 @@ from pyconsul.types.snapshots import (
     RESTORE,
     SAVE,
     SavedSnapshot,
-    SnapshotPort,
     SnapshotReply,
     SnapshotRequest,
+    SnapshotService,
 )
 from pyconsul_client.formats.host_port import split_host_port
 
-PIECE = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 """The chunk size in bytes for transferring an archive."""
 
 CONNECT_S = 10.0
-ANSWER_S = 600.0
+READ_TIMEOUT_S = 600.0
 """The read timeout in seconds; long enough to verify and restore a whole archive."""
 
 _TAG = b"\x05"
@@ -53,7 +53,7 @@ class FileSnapshot:
 
     async def read(self) -> bytes:
         """Return the next chunk of the archive, or ``b""`` at its end."""
-        return await asyncio.to_thread(self._file.read, PIECE)
+        return await asyncio.to_thread(self._file.read, CHUNK_BYTES)
 
     def close(self) -> None:
         """Close and discard the archive file."""
@@ -74,7 +74,9 @@ class _StreamSnapshot:
             piece, self._rest = self._rest, b""
             return piece
         try:
-            return await asyncio.wait_for(self._reader.read(PIECE), ANSWER_S)
+            return await asyncio.wait_for(
+                self._reader.read(CHUNK_BYTES), READ_TIMEOUT_S
+            )
         except (OSError, TimeoutError) as error:
             raise ConsulError(f"snapshot stream broke: {error}") from error
 
@@ -129,7 +131,9 @@ class SnapshotClient:
         try:
             async with asyncio.timeout(CONNECT_S):
                 host, port = split_host_port(address)
-                streams = await connect_streams(host, port, self._tls, limit=PIECE)
+                streams = await connect_streams(
+                    host, port, self._tls, limit=CHUNK_BYTES
+                )
         except (OSError, TimeoutError) as error:
             raise RpcConnectionError(
                 f"rpc error getting client: failed to get conn: {error or 'timeout'}",
@@ -146,7 +150,7 @@ class SnapshotClient:
     @staticmethod
     async def _send(writer: asyncio.StreamWriter, archive: BinaryIO) -> None:
         try:
-            while piece := await asyncio.to_thread(archive.read, PIECE):
+            while piece := await asyncio.to_thread(archive.read, CHUNK_BYTES):
                 writer.write(piece)
                 await writer.drain()
             _half_close(writer)
@@ -162,7 +166,7 @@ class SnapshotClient:
         data = b""
         while True:
             try:
-                more = await asyncio.wait_for(reader.read(PIECE), ANSWER_S)
+                more = await asyncio.wait_for(reader.read(CHUNK_BYTES), READ_TIMEOUT_S)
             except (OSError, TimeoutError) as error:
                 text = f"snapshot stream of {address} broke: {error or 'timeout'}"
                 raise RpcConnectionError(text, sent=True) from error
@@ -170,7 +174,7 @@ class SnapshotClient:
             found = _first_value(data)
             if found is not None:
                 break
-            if not more or len(data) > _MAX_REPLY + PIECE:
+            if not more or len(data) > _MAX_REPLY + CHUNK_BYTES:
                 text = f"failed to decode response of {address}: EOF"
                 raise RpcConnectionError(text, sent=True)
         plain, rest = found
@@ -205,7 +209,7 @@ def _first_value(data: bytes) -> tuple[Any, bytes] | None:
 
 
 async def serve_snapshots(
-    port: SnapshotPort,
+    port: SnapshotService,
     folder: Path | None,
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
@@ -227,7 +231,7 @@ async def serve_snapshots(
 
 
 async def _serve_save(
-    port: SnapshotPort, request: SnapshotRequest, writer: asyncio.StreamWriter
+    port: SnapshotService, request: SnapshotRequest, writer: asyncio.StreamWriter
 ) -> None:
     saved = await port.save(request)
     try:
@@ -245,7 +249,7 @@ async def _serve_save(
 
 
 async def _serve_restore(
-    port: SnapshotPort,
+    port: SnapshotService,
     folder: Path | None,
     request: SnapshotRequest,
     reader: asyncio.StreamReader,
@@ -253,7 +257,7 @@ async def _serve_restore(
     with scratch(folder) as archive:
         size, left = 0, request.size or STATE_LIMIT + 1
         while left > size and (
-            piece := await asyncio.wait_for(reader.read(PIECE), ANSWER_S)
+            piece := await asyncio.wait_for(reader.read(CHUNK_BYTES), READ_TIMEOUT_S)
         ):
             size += len(piece)
             if size > STATE_LIMIT:

@@ -30,11 +30,11 @@ from pyconsul.yamux import YamuxSettings
 log = logging.getLogger("pyconsul.wan")
 
 PING_S = 5.0
-AGAIN_MIN_S, AGAIN_MAX_S = 0.5, 8.0
+PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S = 0.5, 8.0
 """Bounds of the exponential backoff between pings of an unresponsive server."""
-DYING_S = 0.02
+PORT_LINGER_S = 0.02
 """Seconds for which a killed process may keep its port open."""
-JUDGED_S = 0.1
+FIRST_PING_WAIT_S = 0.1
 """Seconds that requests wait for the first ping to show how a server failed."""
 
 WAN_LIMITS = RpcPoolLimits(
@@ -110,7 +110,7 @@ class WanCaller:
         if silent := self._unresponsive.get(address):
             silent.again.set()
 
-    def doubt_server(self, datacenter: str, name: str) -> None:
+    def deprioritize_server(self, datacenter: str, name: str) -> None:
         """Try a server last because gossip says that it failed; it may still work."""
         if servers := self._servers.get(datacenter):
             servers.put_last(name)
@@ -133,14 +133,14 @@ class WanCaller:
         if silent := self._unresponsive.pop(address, None):
             silent.task.cancel()
             succeed(silent.first_ping, None)
-        self._routed.leave(address)
+        self._routed.abandon_server(address)
 
     # -- calls
 
     def _start_read(self, method: str, args: Any) -> Future[Reply]:
         return self._routed.start(method, args, repeats=True)
 
-    def ask(self, call: ForwardedCall) -> Future[Reply]:
+    def send(self, call: ForwardedCall) -> Future[Reply]:
         """Send a call to the best server; raise the last error if all are down."""
         if call.args.datacenter not in self._servers:
             raise NoPathToDatacenterError
@@ -149,14 +149,14 @@ class WanCaller:
         if silent is not None and silent.error is not None:
             if silent.first_ping.done():
                 raise silent.error
-            return then(silent.first_ping, lambda _: self.ask(call))
+            return then(silent.first_ping, lambda _: self.send(call))
         call.address = address
         timeout_s = self.times.timeout_s(call.args, 0.0)
         response = self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
         response.add_done_callback(partial(self._on_call_done, address))
         return response
 
-    def others_answer(self, call: ForwardedCall) -> bool:
+    def can_retry_elsewhere(self, call: ForwardedCall) -> bool:
         """Return whether a failed call can be retried on another responsive server."""
         servers = self._servers.get(call.args.datacenter)
         return (
@@ -186,7 +186,7 @@ class WanCaller:
                     None, self._ping_until_responsive(address)
                 )
                 if any(map(self._is_responsive, servers.addresses)):
-                    self._routed.turn_from(address)
+                    self._routed.retry_elsewhere(address)
                 return
 
     def _on_call_done(self, address: str, response: Future[Reply]) -> None:
@@ -206,7 +206,7 @@ class WanCaller:
 
     async def _ping_until_responsive(self, address: str) -> None:
         """Ping a server, with backoff, until it responds."""
-        pause, dying = AGAIN_MIN_S, True
+        pause, dying = PING_BACKOFF_MIN_S, True
         loop = asyncio.get_running_loop()
         while True:
             silent = self._unresponsive[address]
@@ -217,9 +217,9 @@ class WanCaller:
                     address, PING_METHOD, EmptyRequest(), timeout_s=PING_S
                 )
             except ConsulError as error:
-                if dying and loop.time() - sent_at < DYING_S:
+                if dying and loop.time() - sent_at < PORT_LINGER_S:
                     dying = False
-                    await asyncio.sleep(DYING_S)
+                    await asyncio.sleep(PORT_LINGER_S)
                     continue
                 if _is_broken(error):
                     silent.lose(address, error)
@@ -228,7 +228,7 @@ class WanCaller:
                         async with asyncio.timeout(pause):
                             await silent.again.wait()
                     except TimeoutError:
-                        pause = min(pause * 2, AGAIN_MAX_S)
+                        pause = min(pause * 2, PING_BACKOFF_MAX_S)
                     continue
             if silent.error is not None:
                 log.info("wan: server is responding again: server=%s", address)
@@ -247,8 +247,9 @@ class _UnresponsiveServer:
         self.error = error
         """The last connection error, or ``None`` while the connection is open."""
         self.first_ping: Future[None] = loop.create_future()
-        """Resolves after the first ping, or after ``JUDGED_S`` at the latest."""
-        loop.call_later(JUDGED_S, succeed, self.first_ping, None)
+        """Resolves after the first ping, or after ``FIRST_PING_WAIT_S`` at the
+        latest."""
+        loop.call_later(FIRST_PING_WAIT_S, succeed, self.first_ping, None)
         self.again = asyncio.Event()
         """Set to trigger an immediate ping when gossip reports the server alive."""
         self.task: Task[None] = loop.create_task(reviving)
@@ -274,8 +275,8 @@ class _RemoteTarget:
 
     def send(self, call: ForwardedCall) -> Future[Reply]:
         """Send the call to a server in its datacenter."""
-        return self._wan.ask(call)
+        return self._wan.send(call)
 
     def lost(self, call: ForwardedCall) -> bool:
         """Return whether the call can be retried on another server."""
-        return self._wan.others_answer(call)
+        return self._wan.can_retry_elsewhere(call)

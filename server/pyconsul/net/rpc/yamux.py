@@ -33,7 +33,7 @@ class YamuxLink(asyncio.Protocol, ABC):
         self.loop = loop
         self.session = Session(client=client, now=loop.time(), settings=settings)
         self.transport: asyncio.Transport | None = None
-        self.gone = False
+        self.closed = False
         """Whether the connection is closed or closing."""
         self._scheduled = False
         self._paused = False
@@ -45,15 +45,15 @@ class YamuxLink(asyncio.Protocol, ABC):
         self.transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Clear the transport and call ``on_gone`` if it was not called yet."""
+        """Clear the transport and call ``on_closed`` if it was not called yet."""
         self.transport = None
-        if not self.gone:
-            self.gone = True
-            self.on_gone("EOF")
+        if not self.closed:
+            self.closed = True
+            self.on_closed("EOF")
 
     def data_received(self, data: bytes) -> None:
         """Feed received bytes to the session and send its output in one write."""
-        if self.gone:
+        if self.closed:
             return
         self._scheduled = True  # The flush below sends all output.
         try:
@@ -79,7 +79,7 @@ class YamuxLink(asyncio.Protocol, ABC):
 
     def tick(self, now: float) -> None:
         """Send keepalives and check timeouts; the owner calls this periodically."""
-        if self.gone:
+        if self.closed:
             return
         self.handle(self.session.tick(now))
         self.flush()
@@ -117,17 +117,17 @@ class YamuxLink(asyncio.Protocol, ABC):
         self.flush()
 
     def drop(self, reason: str) -> None:
-        """Close the connection and pass ``reason`` to ``on_gone``."""
-        if self.gone:
+        """Close the connection and pass ``reason`` to ``on_closed``."""
+        if self.closed:
             return
-        self.gone = True
+        self.closed = True
         self.flush()
         if self.transport is not None:
             if self._paused:
                 self.transport.abort()
             else:
                 self.transport.close()
-        self.on_gone(reason)
+        self.on_closed(reason)
 
     @abstractmethod
     def on_event(self, event: Event) -> None:
@@ -137,5 +137,5 @@ class YamuxLink(asyncio.Protocol, ABC):
         """Run follow-up work after a batch of events; subclasses can override this."""
 
     @abstractmethod
-    def on_gone(self, reason: str) -> None:
+    def on_closed(self, reason: str) -> None:
         """Handle the end of the connection; called exactly once."""

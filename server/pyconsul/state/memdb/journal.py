@@ -15,21 +15,29 @@ from pyconsul.types.messages import Row
 from pyconsul.types.records import Session
 
 Undo = Callable[[], object]
-News = tuple[str, Any, Any]
+RecordChange = tuple[str, Any, Any]
 """A change: its node name (or an empty string), the old record and the new one."""
 
 
 class Journal:
     """Tracks table indexes, table watch cells and the current command's undo steps."""
 
-    __slots__ = ("cells", "discarded", "ended", "indexes", "news", "undo", "watch")
+    __slots__ = (
+        "cells",
+        "changes",
+        "discarded",
+        "ended_sessions",
+        "indexes",
+        "undo",
+        "watch",
+    )
 
     def __init__(self, watch: WatchSet) -> None:
         self.watch = watch
         self.indexes: dict[str, int] = {}
         self.undo: list[Undo] | None = None
-        self.ended: list[tuple[Session, Sequence[str]]] = []
-        self.news: list[News] = []
+        self.ended_sessions: list[tuple[Session, Sequence[str]]] = []
+        self.changes: list[RecordChange] = []
         """The records that the current command changed, for the change history."""
         self.cells: dict[str, Cell] = {}
         self.discarded: list[list[Row] | dict[str, Any]] = []
@@ -55,7 +63,7 @@ class Journal:
         self.set_index(table, index)
         self.watch.touch(self.watch.tables, table)
 
-    def saw(self, name: str, index: int) -> None:
+    def raise_index(self, name: str, index: int) -> None:
         """Raise an index table entry to at least ``index`` during a restore."""
         if index > self.indexes.get(name, 0):
             self.indexes[name] = index
@@ -88,8 +96,8 @@ class Journal:
         self.undo = None
         for step in reversed(steps):
             step()
-        self.ended.clear()
-        self.news.clear()
+        self.ended_sessions.clear()
+        self.changes.clear()
         self.discarded.clear()
         self.watch.rollback()
 

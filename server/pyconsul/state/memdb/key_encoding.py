@@ -14,25 +14,25 @@ from pyconsul.lib.timeslice import SlicedWork
 _BATCH = 1000  # keys converted per slice
 
 
-def by_bytes(key: str) -> str:
+def to_byte_key(key: str) -> str:
     """Return the byte form of a key, with one character per UTF-8 byte."""
     if key.isascii():
         return key
     return key.encode("utf-8", "surrogateescape").decode("latin-1")
 
 
-def as_text(name: str) -> str:
-    """Convert a key from its byte form back to text; the inverse of ``by_bytes``."""
+def from_byte_key(name: str) -> str:
+    """Convert a key from its byte form back to text; the inverse of ``to_byte_key``."""
     if name.isascii():
         return name
     return name.encode("latin-1").decode("utf-8", "surrogateescape")
 
 
-def as_texts(names: Sequence[str]) -> SlicedWork[list[str]]:
+def from_byte_keys(names: Sequence[str]) -> SlicedWork[list[str]]:
     """Convert many keys from their byte form, yielding between batches."""
     found: list[str] = []
     for at in range(0, len(names), _BATCH):
         batch = names[at : at + _BATCH]
-        found += batch if "".join(batch).isascii() else map(as_text, batch)
+        found += batch if "".join(batch).isascii() else map(from_byte_key, batch)
         yield
     return found

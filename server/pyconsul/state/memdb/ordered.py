@@ -21,12 +21,12 @@ _LAST = chr(0x10FFFF)
 class Chunk(Generic[V]):
     """A run of consecutive keys and their values."""
 
-    __slots__ = ("keys", "newest", "values")
+    __slots__ = ("keys", "max_index", "values")
 
     def __init__(self, keys: list[str], values: list[V], newest: int | None) -> None:
         self.keys = keys
         self.values = values
-        self.newest = newest
+        self.max_index = newest
         """The highest Raft index of the values, or ``None`` if it must be
         recomputed.
         """
@@ -69,8 +69,8 @@ class OrderedTable(Generic[V]):
         keys.insert(offset, key)
         chunk.values.insert(offset, value)
         self._first_keys[at] = keys[0]
-        if chunk.newest is not None:
-            chunk.newest = max(chunk.newest, index)
+        if chunk.max_index is not None:
+            chunk.max_index = max(chunk.max_index, index)
         if len(keys) > CHUNK:
             self._split(at, len(keys) // 2)
 
@@ -85,8 +85,8 @@ class OrderedTable(Generic[V]):
             self._count += 1
             last.keys.append(key)
             last.values.append(value)
-            if last.newest is not None:
-                last.newest = max(last.newest, self._index_of(value))
+            if last.max_index is not None:
+                last.max_index = max(last.max_index, self._index_of(value))
 
     def _append(self, key: str, value: V) -> None:
         self._count += 1
@@ -112,24 +112,24 @@ class OrderedTable(Generic[V]):
 
     def _replaced(self, chunk: Chunk[V], old: V, index: int) -> None:
         """Update a chunk's highest index after ``old`` was replaced at ``index``."""
-        newest = chunk.newest
+        newest = chunk.max_index
         if newest is None:
             return
         if index >= newest:
-            chunk.newest = index
+            chunk.max_index = index
         elif self._index_of(old) == newest:
             # Keep at most one invalidated chunk, so that reads stay fast.
             if self._invalidated is not None:
                 self._newest_of(self._invalidated)
             self._invalidated = chunk
-            chunk.newest = None
+            chunk.max_index = None
 
     def _split(self, at: int, offset: int) -> None:
         """Split the chunk at position ``at`` in two, before the key at ``offset``."""
         chunk = self._chunks[at]
         rest = Chunk(chunk.keys[offset:], chunk.values[offset:], None)
         del chunk.keys[offset:], chunk.values[offset:]
-        chunk.newest = None
+        chunk.max_index = None
         self._newest_of(chunk)
         self._newest_of(rest)
         self._chunks.insert(at + 1, rest)
@@ -137,7 +137,7 @@ class OrderedTable(Generic[V]):
 
     # -- bulk operations
 
-    def take(self, prefix: str) -> list[Chunk[V]]:
+    def pop_prefix(self, prefix: str) -> list[Chunk[V]]:
         """Remove all keys that start with ``prefix`` and return them as chunks.
 
         The removal is cheap, but freeing a million returned values is slow.
@@ -154,7 +154,7 @@ class OrderedTable(Generic[V]):
                 continue
             taken.append(Chunk(chunk.keys[low:high], chunk.values[low:high], None))
             del chunk.keys[low:high], chunk.values[low:high]
-            chunk.newest = None
+            chunk.max_index = None
             self._newest_of(chunk)
             left.append(chunk)
         self._chunks[first : first + len(found)] = left
@@ -162,8 +162,9 @@ class OrderedTable(Generic[V]):
         self._count -= sum(len(chunk.keys) for chunk in taken)
         return taken
 
-    def put_back(self, taken: list[Chunk[V]]) -> None:
-        """Reinsert the chunks from ``take``; no key with that prefix may exist."""
+    def reinsert(self, taken: list[Chunk[V]]) -> None:
+        """Reinsert the chunks from ``pop_prefix``; no key with that prefix may
+        exist."""
         if len(taken) < 3:
             for chunk in taken:
                 for key, value in zip(chunk.keys, chunk.values, strict=True):
@@ -227,7 +228,7 @@ class OrderedTable(Generic[V]):
             found += chunk.values[low:high]
         return found
 
-    def newest(self, prefix: str = "") -> int:
+    def max_index(self, prefix: str = "") -> int:
         """Return the highest index of the values under ``prefix``, or 0 if none
         exist.
         """
@@ -241,18 +242,18 @@ class OrderedTable(Generic[V]):
         return found
 
     def _newest_of(self, chunk: Chunk[V]) -> int:
-        if chunk.newest is None:
-            chunk.newest = max(map(self._index_of, chunk.values), default=0)
-        return chunk.newest
+        if chunk.max_index is None:
+            chunk.max_index = max(map(self._index_of, chunk.values), default=0)
+        return chunk.max_index
 
-    def cut_keys(
+    def list_truncated(
         self, prefix: str, separator: str, limit: int
     ) -> tuple[list[str], list[str]]:
         """List the keys under a prefix, truncated after the next separator.
 
         Keys that truncate to the same name are skipped in bulk. The scan stops after
         about ``limit`` results. The second list holds the remaining keys, for
-        ``cut_on``.
+        ``finish_truncated_list``.
         """
         found: list[str] = []
         known, start, last_prefix = prefix.count(separator), len(prefix), ""
@@ -289,10 +290,11 @@ class OrderedTable(Generic[V]):
                 yield chunk, low, high
 
 
-def cut_on(
+def finish_truncated_list(
     found: list[str], left: list[str], prefix: str, separator: str
 ) -> Generator[None, None, list[str]]:
-    """Finish a ``cut_keys`` listing from its remaining keys, yielding periodically."""
+    """Finish a ``list_truncated`` listing from its remaining keys, yielding
+    periodically."""
     yield from _truncate_keys(found, left, len(prefix), separator)
     return found
 

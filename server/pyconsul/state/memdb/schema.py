@@ -21,7 +21,7 @@ from pyconsul.types.messages import Row
 R = TypeVar("R")
 S = TypeVar("S", bound=Struct)
 
-IN_MEMORY = "\0"
+TRANSIENT_INDEX_PREFIX = "\0"
 """Index table entries whose name has this prefix are left out of snapshots."""
 
 
@@ -47,7 +47,7 @@ class Schema(Generic[R]):
         default_factory=dict[str, Callable[[R], Iterable[Any]]]
     )
     """The secondary indexes by name; each function returns a record's index values."""
-    moves: Callable[[R], Iterable[str]] = lambda _: ()
+    also_bumps: Callable[[R], Iterable[str]] = lambda _: ()
     """Returns the other tables whose index and watch cell a write also updates."""
     commands: Mapping[int, Callable[[Any, int, Any], object]] = field(
         default_factory=dict[int, Callable[[Any, int, Any], object]]
@@ -56,14 +56,14 @@ class Schema(Generic[R]):
 
     If a handler raises ``CommandError``, its writes are rolled back.
     """
-    foreign: bool = False
+    keep_verbatim: bool = False
     """Whether restored records are preserved verbatim for the next snapshot.
 
     They keep their original order, including unknown fields and undecodable records.
     """
 
 
-def reads(kind: type[S]) -> Callable[[Any], S]:
+def struct_reader(kind: type[S]) -> Callable[[Any], S]:
     """Return a ``Schema.read`` function that decodes records as ``kind``."""
     return lambda body: from_plain(body, kind)
 
@@ -114,13 +114,13 @@ class Table(Generic[R]):
 
     def list(self) -> Read:
         """Return a ``Read`` of all records, sorted by key."""
-        return self.answer(self.all())
+        return self.as_read(self.all())
 
     def get(self, key: Any) -> Read:
         """Return a ``Read`` of the record with this key; its value may be ``None``."""
-        return self.answer(self.find(key))
+        return self.as_read(self.find(key))
 
-    def answer(self, value: Any) -> Read:
+    def as_read(self, value: Any) -> Read:
         """Wrap ``value`` in a ``Read`` that watches the whole table."""
         if self._decode_error is not None:
             raise self._decode_error
@@ -171,7 +171,7 @@ class Table(Generic[R]):
         if key in self._verbatim:
             self.journal.remove(self._verbatim, key)
         self.journal.bump(self.schema.name, index)
-        for name in self.schema.moves(record):
+        for name in self.schema.also_bumps(record):
             self.journal.bump(name, index)
 
     # -- snapshots
@@ -181,12 +181,12 @@ class Table(Generic[R]):
         try:
             record = self.schema.read(body)
         except MsgpackError as error:
-            if not self.schema.foreign:
+            if not self.schema.keep_verbatim:
                 raise
             self._decode_error = error
             self._unparsed.append(pack(body))
             return
-        if self.schema.foreign:
+        if self.schema.keep_verbatim:
             key = self.schema.key(record)
             if key in self.rows:
                 self._unparsed.append(pack(body))
@@ -196,18 +196,18 @@ class Table(Generic[R]):
 
     def insert(self, record: R, last_index: int) -> None:
         """Insert a restored record, keeping its own Raft indexes if it has any."""
-        if not self.schema.foreign:
-            record = dated(record, last_index)
+        if not self.schema.keep_verbatim:
+            record = with_default_indexes(record, last_index)
         index = getattr(record, "modify_index", last_index)
         key = self.schema.key(record)
         self.rows[key] = Row(record)
         for name, values in self.schema.indexes.items():
             for value in values(record):
                 self._secondary[name].setdefault(value, {})[key] = None
-        for name in (self.schema.name, *self.schema.moves(record)):
-            self.journal.saw(name, index)
+        for name in (self.schema.name, *self.schema.also_bumps(record)):
+            self.journal.raise_index(name, index)
 
-    def view(self) -> Callable[[], Iterator[bytes]]:
+    def snapshot_records(self) -> Callable[[], Iterator[bytes]]:
         """Capture the table and return a function that yields its snapshot records."""
         rows, verbatim, unparsed = (
             self.rows.copy(),
@@ -217,7 +217,7 @@ class Table(Generic[R]):
         write, number = self.schema.write, bytes((self.schema.number,))
 
         def records() -> Iterator[bytes]:
-            for key in rows if self.schema.foreign else sorted(rows):
+            for key in rows if self.schema.keep_verbatim else sorted(rows):
                 yield number + (verbatim.get(key) or pack(write(rows[key].record)))
             for body in unparsed:
                 yield number + body
@@ -231,7 +231,7 @@ class Table(Generic[R]):
                 rows.popitem()
 
 
-def dated(record: R, index: int) -> R:
+def with_default_indexes(record: R, index: int) -> R:
     """Return a restored record with missing Raft indexes set to ``index``."""
     found = cast(Any, record)
     if getattr(found, "modify_index", True):

@@ -24,11 +24,11 @@ class Waiter(Protocol):
 class Read:
     """The result of a state read: its value, index (at least 1) and watch cells.
 
-    ``keeps`` means that the index cannot change until a cell fires. It is false for
+    ``cacheable`` means that the index cannot change until a cell fires. It is false for
     many missing objects, which report a table's index without watching that table.
     """
 
-    __slots__ = ("cells", "index", "keeps", "value")
+    __slots__ = ("cacheable", "cells", "index", "value")
 
     def __init__(
         self, value: Any, index: int, cells: tuple[Cell, ...], *, cacheable: bool = True
@@ -36,7 +36,7 @@ class Read:
         self.value = value
         self.index = index
         self.cells = cells
-        self.keeps = cacheable
+        self.cacheable = cacheable
 
     def __repr__(self) -> str:
         return f"Read({self.value!r}, index={self.index})"
@@ -60,18 +60,18 @@ class CellIndex:
         if waiters is not None:
             waiters.pop(waiter, None)
             if not waiters:
-                self.take(name)
+                self.pop_waiters(name)
 
-    def take(self, name: str) -> Iterable[Waiter]:
+    def pop_waiters(self, name: str) -> Iterable[Waiter]:
         """Remove the cell ``name`` and return its waiters."""
         return self.waiting.pop(name, ())
 
-    def concerns(self, name: str, key: str) -> bool:
+    def matches(self, name: str, key: str) -> bool:
         """Return whether a change to ``key`` affects the cell ``name``."""
         return name == key
 
 
-class PrefixSpace(CellIndex):
+class PrefixCellIndex(CellIndex):
     """Watch cells for key prefixes; a write does one lookup per watched length."""
 
     __slots__ = ("lengths",)
@@ -87,11 +87,11 @@ class PrefixSpace(CellIndex):
             self.lengths[size] = self.lengths.get(size, 0) + 1
         super().add(name, waiter)
 
-    def concerns(self, name: str, key: str) -> bool:
+    def matches(self, name: str, key: str) -> bool:
         """Return whether ``key`` is under the watched prefix ``name``."""
         return key.startswith(name)
 
-    def take(self, name: str) -> Iterable[Waiter]:
+    def pop_waiters(self, name: str) -> Iterable[Waiter]:
         """Remove the cell ``name`` and return its waiters."""
         if name in self.waiting:
             size = len(name)
@@ -100,7 +100,7 @@ class PrefixSpace(CellIndex):
                 self.lengths[size] = left
             else:
                 del self.lengths[size]
-        return super().take(name)
+        return super().pop_waiters(name)
 
 
 class Cell:
@@ -131,7 +131,7 @@ class WatchSet:
 
     def __init__(self) -> None:
         self.keys = CellIndex()
-        self.prefixes = PrefixSpace()
+        self.prefixes = PrefixCellIndex()
         self.services = CellIndex()
         self.connect = CellIndex()
         self.tables = CellIndex()
@@ -167,7 +167,7 @@ class WatchSet:
         for space in (self.keys, self.prefixes):
             for name in space.waiting:
                 at = bisect_left(keys, name)
-                if at < len(keys) and space.concerns(name, keys[at]):
+                if at < len(keys) and space.matches(name, keys[at]):
                     self.touched.append((space, name))
 
     def touch(self, space: CellIndex, name: str) -> None:
@@ -183,7 +183,7 @@ class WatchSet:
         self.touched = []
         waiters: dict[Waiter, None] = {}
         for space, name in touched:
-            waiters.update(dict.fromkeys(space.take(name)))
+            waiters.update(dict.fromkeys(space.pop_waiters(name)))
         for waiter in waiters:
             waiter.fire()
 

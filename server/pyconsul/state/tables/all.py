@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from pyconsul.state.chunks import Chunks
+from pyconsul.state.chunks import ChunkAssembler
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import Schema, Table
 from pyconsul.state.memdb.watch import WatchSet
@@ -15,8 +15,8 @@ from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.catalog_reads import CatalogReads
 from pyconsul.state.tables.config_entries import ConfigEntryTable
 from pyconsul.state.tables.coordinates import CoordinateTable
-from pyconsul.state.tables.declared import INTENTIONS, KINDS
-from pyconsul.state.tables.intention_reads import KnownIntentions
+from pyconsul.state.tables.declared import INTENTIONS, SCHEMAS
+from pyconsul.state.tables.intention_reads import IntentionReads
 from pyconsul.state.tables.intentions import change_intention
 from pyconsul.state.tables.kv import KVTable
 from pyconsul.state.tables.prepared_queries import PreparedQueryTable
@@ -48,7 +48,7 @@ class Tables:
         "txn",
     )
 
-    def __init__(self, watch: WatchSet, kinds: Iterable[Schema[Any]] = KINDS) -> None:
+    def __init__(self, watch: WatchSet, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
         self.journal = Journal(watch)
         self.catalog = Catalog(self.journal)
         self.reads = CatalogReads(self.catalog)
@@ -59,7 +59,7 @@ class Tables:
         self.catalog.sessions = self.sessions
         self.coordinates = CoordinateTable(self.journal, self.catalog.has_node)
         self.catalog.coordinates = self.coordinates
-        self.chunks = Chunks()
+        self.chunks = ChunkAssembler()
         declared: list[Table[Any]] = [
             self.sessions,
             self.coordinates,
@@ -69,7 +69,7 @@ class Tables:
         ]
         self.declared = {table.schema.number: table for table in declared}
         self.intentions = self.declared[INTENTIONS.number]
-        self.known_intentions = KnownIntentions(self.config, self.intentions)
+        self.known_intentions = IntentionReads(self.config, self.intentions)
         self.txn = Transactions(
             self.kv,
             self.catalog,
@@ -87,7 +87,7 @@ class Tables:
         """
         catalog, kv = self.catalog, self.kv
         for entry in catalog.nodes.values():
-            for part in entry.parts():
+            for part in entry.containers():
                 part.clear()
         catalog.sessions = catalog.coordinates = None
         tables: tuple[dict[Any, Any], ...] = (
@@ -95,12 +95,12 @@ class Tables:
             catalog.by_id,
             catalog.groups,
             catalog.connect,
-            catalog.callers,
+            catalog.downstreams,
         )
         for rows in tables:
             while rows:
                 rows.popitem()
-        keys = kv.rows.take("")
+        keys = kv.rows.pop_prefix("")
         while keys:
             keys.pop()
         for table in self.declared.values():
@@ -112,7 +112,7 @@ class Tables:
         return session_id in self.sessions.rows
 
     def _end_session(self, index: int, session: Session) -> list[str]:
-        self.queries.session_gone(index, session.id)
+        self.queries.on_session_invalidated(index, session.id)
         return self.kv.end_session(index, session)
 
     def _find_session(self, session_id: str) -> Session | None:

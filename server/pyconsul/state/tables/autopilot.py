@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul.state.commands import AUTOPILOT
-from pyconsul.state.memdb.schema import IN_MEMORY, Schema, Table, reads
+from pyconsul.state.memdb.schema import (
+    TRANSIENT_INDEX_PREFIX,
+    Schema,
+    Table,
+    struct_reader,
+)
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.operator import AutopilotConfig, AutopilotSetConfigRequest
 
@@ -21,9 +26,9 @@ def _apply(table: Table[AutopilotConfig], index: int, body: Any) -> bool:
 
 
 SCHEMA = Schema(
-    name=IN_MEMORY + "autopilot-config",
+    name=TRANSIENT_INDEX_PREFIX + "autopilot-config",
     number=AUTOPILOT,
     key=lambda _: "",
-    read=reads(AutopilotConfig),
+    read=struct_reader(AutopilotConfig),
     commands={AUTOPILOT: _apply},
 )

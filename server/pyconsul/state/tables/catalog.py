@@ -15,10 +15,10 @@ from typing import Protocol
 import msgspec
 
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.schema import IN_MEMORY
+from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
 from pyconsul.state.tables.catalog_rows import (
-    Group,
     Instance,
+    InstanceGroup,
     NodeEntry,
     connect_names,
     upstream_names,
@@ -30,22 +30,22 @@ from pyconsul.types.records import HealthCheck, Node, NodeService, Weights
 
 EXTINCTION = "service_last_extinction"
 SERF_CHECK = "serfHealth"
-CONNECT = IN_MEMORY + "connect."
-CALLERS = IN_MEMORY + "callers "
+CONNECT = TRANSIENT_INDEX_PREFIX + "connect."
+DOWNSTREAMS_CELL_PREFIX = TRANSIENT_INDEX_PREFIX + "callers "
 """The cell name prefix for watching the proxies that have a given upstream."""
 
 _META_KEY = re.compile(r"[a-zA-Z0-9_-]+")
 _META_PAIRS = 64
-BETWEEN_DATACENTERS = "consul-wan-federation"
+WAN_FEDERATION_META_KEY = "consul-wan-federation"
 """The service meta key that marks a mesh gateway for WAN federation."""
 _META_KEY_SIZE = 128
 _META_VALUE_SIZE = 512
 
 
-class SessionEnder(Protocol):
+class SessionInvalidator(Protocol):
     """The callbacks through which the catalog invalidates sessions."""
 
-    def node_gone(self, index: int, node: str) -> None:
+    def on_node_deleted(self, index: int, node: str) -> None:
         """Invalidate the sessions of a deregistered node."""
         ...
 
@@ -59,9 +59,9 @@ class Catalog:
 
     __slots__ = (
         "by_id",
-        "callers",
         "connect",
         "coordinates",
+        "downstreams",
         "groups",
         "journal",
         "nodes",
@@ -70,13 +70,13 @@ class Catalog:
 
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
-        self.sessions: SessionEnder | None = None
+        self.sessions: SessionInvalidator | None = None
         self.coordinates: CoordinateTable | None = None
         self.nodes: dict[str, NodeEntry] = {}
         self.by_id: dict[str, NodeEntry] = {}
-        self.groups: dict[str, Group] = {}
-        self.connect: dict[str, Group] = {}
-        self.callers: dict[str, Group] = {}
+        self.groups: dict[str, InstanceGroup] = {}
+        self.connect: dict[str, InstanceGroup] = {}
+        self.downstreams: dict[str, InstanceGroup] = {}
         """The proxy instances, grouped by the name of each registered upstream."""
 
     # -- lookups ---------------------------------------------------------
@@ -178,7 +178,7 @@ class Catalog:
         stored = msgspec.structs.replace(node, create_index=created, modify_index=index)
         journal = self.journal
         if entry is None:
-            journal.news.append(("", None, stored))
+            journal.changes.append(("", None, stored))
             entry = NodeEntry(stored)
             journal.put(self.nodes, key, entry)
         else:
@@ -201,7 +201,7 @@ class Catalog:
 
     def _install_node_row(self, entry: NodeEntry, row: Row) -> None:
         entry.row = row
-        entry.stale()
+        entry.invalidate_rows()
 
     def _check_name(self, node: Node, known: NodeEntry | None) -> None:
         """Reject a node name that belongs to a live node with a different ID."""
@@ -251,14 +251,14 @@ class Catalog:
         if entry.checks:
             journal.bump("checks", index)
         journal.bump("nodes", index)
-        changes = journal.news
+        changes = journal.changes
         changes += [("", row.record, None) for row in entry.checks.values()]
         changes.append(("", entry.node, None))
-        journal.discarded += entry.parts()
+        journal.discarded += entry.containers()
         if self.sessions is not None:
-            self.sessions.node_gone(index, name)
+            self.sessions.on_node_deleted(index, name)
         if self.coordinates is not None:
-            self.coordinates.node_gone(index, name)
+            self.coordinates.on_node_deleted(index, name)
 
     # -- services --------------------------------------------------------
 
@@ -275,7 +275,7 @@ class Catalog:
             )
         meta = dict(service.meta or {})
         if service.kind == "mesh-gateway":
-            meta.pop(BETWEEN_DATACENTERS, None)
+            meta.pop(WAN_FEDERATION_META_KEY, None)
         problem = metadata_problem(meta)
         if problem:
             raise CommandError(
@@ -295,7 +295,7 @@ class Catalog:
         journal = self.journal
         journal.put(entry.instances, stored.id.lower(), instance)
         if old is None:
-            journal.news.append((entry.node.node, None, stored))
+            journal.changes.append((entry.node.node, None, stored))
         else:
             self._unlink_instance(index, old, stored)
         self._with_undo(self._add_to_groups, self._remove_from_groups, instance)
@@ -311,7 +311,7 @@ class Catalog:
             return
         for check in entry.checks_of(service_id):
             self.delete_check(index, node, check.check_id)
-        self.journal.news.append((entry.node.node, instance.svc, None))
+        self.journal.changes.append((entry.node.node, instance.svc, None))
         self.journal.remove(entry.instances, service_id.lower())
         self._unlink_instance(index, instance, None)
         self._bump_kind(index, instance.svc)
@@ -356,17 +356,17 @@ class Catalog:
         name = service.service.lower()
         group = self.groups.get(name)
         if group is None:
-            group = self.groups[name] = Group(service.service)
+            group = self.groups[name] = InstanceGroup(service.service)
         group.add(instance)
         for dest in connect_names(service):
             group = self.connect.get(dest)
             if group is None:
-                group = self.connect[dest] = Group(dest)
+                group = self.connect[dest] = InstanceGroup(dest)
             group.add(instance)
         for upstream in upstream_names(service):
-            if upstream not in self.callers:
-                self.callers[upstream] = Group(upstream)
-            self.callers[upstream].add(instance)
+            if upstream not in self.downstreams:
+                self.downstreams[upstream] = InstanceGroup(upstream)
+            self.downstreams[upstream].add(instance)
             self._touch_callers(upstream)
 
     def _remove_from_groups(self, instance: Instance) -> None:
@@ -376,15 +376,15 @@ class Catalog:
         for dest in connect_names(service):
             self._remove_from_group(self.connect, dest, instance)
         for upstream in upstream_names(service):
-            self._remove_from_group(self.callers, upstream, instance)
+            self._remove_from_group(self.downstreams, upstream, instance)
             self._touch_callers(upstream)
 
     def _touch_callers(self, upstream: str) -> None:
         watch = self.journal.watch
-        watch.touch(watch.tables, CALLERS + upstream)
+        watch.touch(watch.tables, DOWNSTREAMS_CELL_PREFIX + upstream)
 
     def _remove_from_group(
-        self, groups: dict[str, Group], name: str, instance: Instance
+        self, groups: dict[str, InstanceGroup], name: str, instance: Instance
     ) -> None:
         group = groups[name]
         group.remove(instance)
@@ -411,7 +411,7 @@ class Catalog:
             check, create_index=created, modify_index=index
         )
         if old is None or old.status != stored.status:
-            self.journal.news.append(("", old, stored))
+            self.journal.changes.append(("", old, stored))
         self._put_check(entry, stored.check_id, Row(stored))
         self.journal.bump("checks", index)
         self._check_changed(index, entry, stored)
@@ -447,7 +447,7 @@ class Catalog:
         check = entry.check(check_id) if entry is not None else None
         if entry is None or check is None:
             return
-        self.journal.news.append(("", check, None))
+        self.journal.changes.append(("", check, None))
         self._put_check(entry, check_id, None)
         self.journal.bump("checks", index)
         self._check_changed(index, entry, check)

@@ -9,11 +9,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 
 from pyconsul.state.memdb.watch import Cell, Read
-from pyconsul.state.tables.catalog import CALLERS, CONNECT, EXTINCTION, Catalog
+from pyconsul.state.tables.catalog import (
+    CONNECT,
+    DOWNSTREAMS_CELL_PREFIX,
+    EXTINCTION,
+    Catalog,
+)
 from pyconsul.state.tables.catalog_rows import (
     TRANSPARENT,
-    Group,
     Instance,
+    InstanceGroup,
     NodeEntry,
     distinct_tags,
 )
@@ -35,7 +40,7 @@ class CatalogReads:
         self._names: dict[str, list[str]] = {}
         self._names_at = 0
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Invalidate the cached service list, after the state was replaced."""
         self._names_at = 0
 
@@ -58,7 +63,9 @@ class CatalogReads:
         names: dict[str, list[str]] = {}
         for group in sorted(self._catalog.groups.values(), key=_group_name):
             if meta:
-                chosen = [i for i in group.ordered() if _matches(i.home.node, meta)]
+                chosen = [
+                    i for i in group.ordered() if _matches(i.node_entry.node, meta)
+                ]
                 names |= distinct_tags(chosen)
             else:
                 names |= group.tags()
@@ -86,16 +93,16 @@ class CatalogReads:
         rows = [instance.check_row() for instance in chosen]
         return self._service_read(rows, name, connect)
 
-    def callers(self, service: str) -> Read:
+    def downstream_proxies(self, service: str) -> Read:
         """Return the proxies that have this service as an upstream, by node and ID.
 
         An empty name selects the transparent proxies, which have no fixed upstreams.
         """
         name = service.lower() or TRANSPARENT
-        group = self._catalog.callers.get(name)
+        group = self._catalog.downstreams.get(name)
         rows = [one.service_row() for one in group.ordered()] if group else []
         journal = self._catalog.journal
-        cell = Cell(journal.watch.tables, CALLERS + name)
+        cell = Cell(journal.watch.tables, DOWNSTREAMS_CELL_PREFIX + name)
         return Read(rows, journal.index("services"), (cell,), cacheable=False)
 
     def mesh_services(self) -> Read:
@@ -131,7 +138,7 @@ class CatalogReads:
             return []
         chosen = group.ordered()
         if meta:
-            chosen = [i for i in chosen if _matches(i.home.node, meta)]
+            chosen = [i for i in chosen if _matches(i.node_entry.node, meta)]
         if tags:
             wanted = {tag.lower() for tag in tags}
             chosen = [i for i in chosen if wanted <= _lower_tags(i)]
@@ -229,7 +236,7 @@ class CatalogReads:
 
     def _entries_of(self, name: str) -> list[NodeEntry]:
         group = self._catalog.groups.get(name)
-        return [instance.home for instance in group.ordered()] if group else []
+        return [instance.node_entry for instance in group.ordered()] if group else []
 
     def _read(self, value: object, *tables: str) -> Read:
         journal = self._catalog.journal
@@ -262,7 +269,7 @@ def _lower_tags(instance: Instance) -> set[str]:
     return {tag.lower() for tag in instance.svc.tags or ()}
 
 
-def _group_name(group: Group) -> str:
+def _group_name(group: InstanceGroup) -> str:
     return group.name
 
 

@@ -54,7 +54,7 @@ class NodeEntry:
         row = self.checks.get(check_id.lower())
         return row.record if row is not None else None
 
-    def stale(self) -> None:
+    def invalidate_rows(self) -> None:
         """Drop the cached rows of all instances, after the node record changed."""
         for instance in self.instances.values():
             instance.catalog_row = instance.health_row = None
@@ -93,7 +93,7 @@ class NodeEntry:
             own = self._own_checks = self.checks_of("")
         return own + self.checks_of(service_id)
 
-    def parts(self) -> list[dict[str, Any]]:
+    def containers(self) -> list[dict[str, Any]]:
         """Return the dicts to clear after deleting the node, to break reference
         cycles.
         """
@@ -111,10 +111,10 @@ class NodeEntry:
 class Instance:
     """A service instance on its node."""
 
-    __slots__ = ("_passing", "catalog_row", "health_row", "home", "key", "svc")
+    __slots__ = ("_passing", "catalog_row", "health_row", "key", "node_entry", "svc")
 
     def __init__(self, home: NodeEntry, service: NodeService) -> None:
-        self.home = home
+        self.node_entry = home
         self.svc = service
         self.key = (home.key, service.id.lower())
         """The instance's unique key, which is also its sort key in results."""
@@ -126,7 +126,7 @@ class Instance:
         """Return the ``ServiceInstance`` row, building and caching it if needed."""
         row = self.catalog_row
         if row is None:
-            record = ServiceInstance(node=self.home.node, service=self.svc)
+            record = ServiceInstance(node=self.node_entry.node, service=self.svc)
             row = self.catalog_row = Row(record)
         return row
 
@@ -134,7 +134,7 @@ class Instance:
         """Return the ``CheckServiceNode`` row, building and caching it if needed."""
         row = self.health_row
         if row is None:
-            home, service = self.home, self.svc
+            home, service = self.node_entry, self.svc
             checks = home.checks_with(service.id)
             record = CheckServiceNode(
                 node=home.row.record, service=service, checks=checks
@@ -152,7 +152,7 @@ class Instance:
         return self._passing
 
 
-class Group:
+class InstanceGroup:
     """The service instances that share a name, with their sort order cached."""
 
     __slots__ = ("_ordered", "_tags", "members", "name")

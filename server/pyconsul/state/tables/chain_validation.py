@@ -22,7 +22,7 @@ from pyconsul.types.config_entries import ConfigEntry, entry_key
 from pyconsul.types.errors import CommandError
 
 Plain = dict[str, Any]
-MENTIONS = "mentions"
+ROUTES_TO_INDEX = "mentions"
 """The secondary index of config entries by the services that they route to."""
 _INGRESS = "ingress-gateway"
 _INTENTIONS = "service-intentions"
@@ -32,7 +32,7 @@ _VALIDATED_KINDS = _ROUTING | {_INGRESS, _INTENTIONS, _PROXIES, "service-default
 _WILDCARD = "*"
 
 
-def mentioned(entry: ConfigEntry) -> Iterable[str]:
+def routed_services(entry: ConfigEntry) -> Iterable[str]:
     """Return the lowercase names of the services that a config entry routes to."""
     fields: Plain = entry.fields
     found: set[str] = set()
@@ -115,11 +115,11 @@ def _affected_names(
             return ()
     # A router affects only requests that start at its service.
     elif kind == "service-router":
-        found = table.where(MENTIONS, name.lower())
+        found = table.where(ROUTES_TO_INDEX, name.lower())
         return (name, *(one.name for one in found if one.kind == _INGRESS))
     elif kind == "service-resolver" and _same_routing(old, new):
         return (name,)
-    return reaching(table, name)
+    return find_services_routing_to(table, name)
 
 
 def _shared_protocol(proxies: ConfigEntry | None) -> Any:
@@ -149,12 +149,12 @@ def _same_routing(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
     )
 
 
-def reaching(table: Table[ConfigEntry], name: str) -> Iterable[str]:
+def find_services_routing_to(table: Table[ConfigEntry], name: str) -> Iterable[str]:
     """Return a service, followed by all services that route to it transitively."""
     found = {name.lower(): name}
     todo = [*found]
     while todo:
-        for entry in table.where(MENTIONS, todo.pop()):
+        for entry in table.where(ROUTES_TO_INDEX, todo.pop()):
             key = entry.name.lower()
             if key not in found:
                 found[key] = entry.name

@@ -16,15 +16,15 @@ from msgspec.structs import replace
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.mesh.chain_cache import ChainCache
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.schema import IN_MEMORY, Schema, Table
+from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX, Schema, Table
 from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.chain_validation import (
-    MENTIONS,
+    ROUTES_TO_INDEX,
     check_chains,
     check_change,
-    mentioned,
-    reaching,
+    find_services_routing_to,
+    routed_services,
 )
 from pyconsul.types.config_entries import (
     FIXED_NAMES,
@@ -32,8 +32,8 @@ from pyconsul.types.config_entries import (
     ConfigEntry,
     ConfigEntryRequest,
     GatewayService,
-    complete,
     entry_key,
+    fill_zero_values,
 )
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import (
@@ -45,13 +45,13 @@ from pyconsul.types.gomsgpack import (
     unpack_stream,
 )
 from pyconsul.types.messages import Row
-from pyconsul.types.proxy_config import BlockError, checked
+from pyconsul.types.proxy_config import BlockError, validate_free_form
 
 CONFIG_ENTRY = 22
 GATEWAYS = "gateway-services"
 WILDCARD = "*"
 
-_ROUTING_OF = IN_MEMORY + "routing "
+_ROUTING_OF = TRANSIENT_INDEX_PREFIX + "routing "
 """The cell name prefix for watching all routing config entries of one name."""
 _ROUTING_KINDS = frozenset(
     (
@@ -151,7 +151,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
     def list(self, kind: str = "") -> Read:
         """Read the rows of one kind, or of all kinds, sorted by kind and name."""
-        return self.answer(
+        return self.as_read(
             [self.rows[k] for k in sorted(self.rows) if kind in ("", k[0])]
         )
 
@@ -160,10 +160,10 @@ class ConfigEntryTable(Table[ConfigEntry]):
 
         Raises ``ChainError``.
         """
-        chain = self._chains.ask(compile_request)
-        return self.of_names(chain, {name for _, name in chain.seen})
+        chain = self._chains.get(compile_request)
+        return self.routing_read(chain, {name for _, name in chain.seen})
 
-    def of_names(self, value: Any, names: Iterable[str]) -> Read:
+    def routing_read(self, value: Any, names: Iterable[str]) -> Read:
         """Wrap ``value`` in a ``Read`` that watches these names' routing entries.
 
         This covers routing and proxy configuration kinds. As in Consul, the index is
@@ -224,10 +224,12 @@ class ConfigEntryTable(Table[ConfigEntry]):
                     names.append(entry.name)
         return Read(names, journal.index(GATEWAYS), tuple(cells))
 
-    def routed_to(self, service: str) -> Read:
+    def services_routing_to(self, service: str) -> Read:
         """Read the names of the services that route to a service transitively."""
-        found = [name for name in reaching(self, service) if name != service]
-        return self.answer(found)
+        found = [
+            name for name in find_services_routing_to(self, service) if name != service
+        ]
+        return self.as_read(found)
 
     def terminating_gateways(self, service: str) -> Read:
         """Read the names of the terminating gateways that are linked to a service.
@@ -304,10 +306,10 @@ def _key(entry: ConfigEntry) -> tuple[str, str]:
     return entry_key(entry.kind, entry.name)
 
 
-def entry_of(kind: str, plain: Plain) -> ConfigEntry:
+def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
     """Build a ``ConfigEntry`` from a wire map, filling in missing fields with zeros."""
     try:
-        fields = cast(Plain, checked(plain, "Entry"))
+        fields = cast(Plain, validate_free_form(plain, "Entry"))
     except BlockError as error:
         raise MsgpackError(f"msgpack decode error: {error}") from None
     created, modified = fields.pop("CreateIndex", 0), fields.pop("ModifyIndex", 0)
@@ -315,7 +317,7 @@ def entry_of(kind: str, plain: Plain) -> ConfigEntry:
     if not isinstance(name, str) or not (type(created) is type(modified) is int):
         raise MsgpackError("msgpack decode error: config entry is malformed")
     if kind in KINDS:
-        fields = complete(KINDS[kind], fields)
+        fields = fill_zero_values(KINDS[kind], fields)
     return ConfigEntry(
         kind=kind,
         name=name,
@@ -376,7 +378,7 @@ def decode_record(body: Any) -> ConfigEntryRequest:
         op=str(plain.get("Op") or ""),
         datacenter=str(plain.get("Datacenter") or ""),
         token=str(plain.get("Token") or ""),
-        entry=entry_of(values[0], _map(entry)),
+        entry=entry_from_wire(values[0], _map(entry)),
     )
 
 
@@ -398,7 +400,7 @@ SCHEMA = Schema(
     key=_key,
     read=lambda body: decode_record(body).entry,
     write=lambda entry: _raw(ConfigEntryRequest(op="", entry=entry)),
-    indexes={MENTIONS: mentioned, _LINKS: _linked},
-    moves=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
+    indexes={ROUTES_TO_INDEX: routed_services, _LINKS: _linked},
+    also_bumps=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
     commands={CONFIG_ENTRY: ConfigEntryTable.apply},
 )

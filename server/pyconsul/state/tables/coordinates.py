@@ -7,7 +7,7 @@ from typing import Any
 
 from pyconsul.state.commands import COORDINATES, decode_coordinates
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.schema import Schema, Table, reads
+from pyconsul.state.memdb.schema import Schema, Table, struct_reader
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.gomsgpack import to_plain
 
@@ -28,7 +28,7 @@ class CoordinateTable(Table[Coordinate]):
                 self.put(index, found)
         self.journal.bump(SCHEMA.name, index)
 
-    def node_gone(self, index: int, node: str) -> None:
+    def on_node_deleted(self, index: int, node: str) -> None:
         """Delete the coordinates of a deregistered node."""
         for found in self.of_node(node):
             self.delete(index, _key(found))
@@ -51,7 +51,7 @@ SCHEMA = Schema(
     name="coordinates",
     number=COORDINATES,
     key=_key,
-    read=reads(Coordinate),
+    read=struct_reader(Coordinate),
     write=lambda found: [to_plain(found)],
     indexes={"node": lambda found: (found.node.lower(),)},
     commands={COORDINATES: CoordinateTable.update},

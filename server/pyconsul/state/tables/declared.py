@@ -9,7 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from pyconsul.state.memdb.schema import IN_MEMORY, Schema, plain_map, reads
+from pyconsul.state.memdb.schema import (
+    TRANSIENT_INDEX_PREFIX,
+    Schema,
+    plain_map,
+    struct_reader,
+)
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
 from pyconsul.types.intentions import Intention
 from pyconsul.types.mesh import FederationState
@@ -37,7 +42,7 @@ def _wire_map_schema(
         read=plain_map,
         write=dict[str, Any],
         indexes={field: index_values(field) for field in indexes},
-        foreign=True,
+        keep_verbatim=True,
     )
 
 
@@ -51,15 +56,15 @@ BINDING_RULES = _wire_map_schema("acl-binding-rules", 25, "ID", indexes=("AuthMe
 AUTH_METHODS = _wire_map_schema("acl-auth-methods", 27, "Name")
 CA_ROOTS = _wire_map_schema("connect-ca-roots", 13, "ID")
 CA_PROVIDER_STATES = _wire_map_schema("connect-ca-builtin", 14, "ID")
-CA_CONFIG = _wire_map_schema(IN_MEMORY + "connect-ca-config", 15)
+CA_CONFIG = _wire_map_schema(TRANSIENT_INDEX_PREFIX + "connect-ca-config", 15)
 SYSTEM_METADATA = _wire_map_schema("system-metadata", 31, "Key")
 
 INTENTIONS = Schema(
     name="connect-intentions",
     number=12,
     key=lambda intention: intention.id,
-    read=reads(Intention),
-    foreign=True,
+    read=struct_reader(Intention),
+    keep_verbatim=True,
 )
 """Legacy (pre-1.9) intentions; newer intentions are config entries."""
 
@@ -74,20 +79,20 @@ FEDERATION_STATES = Schema(
         "State": to_plain(state),
         "Token": "",
     },
-    foreign=True,
+    keep_verbatim=True,
 )
 
-OF_LATER = range(32, 44)
+NEWER_RECORD_TYPES = range(32, 44)
 """The record types of Consul 1.11 and later, which are stored but not interpreted."""
 
-KINDS: tuple[Schema[Any], ...] = (
+SCHEMAS: tuple[Schema[Any], ...] = (
     TOKENS,
     POLICIES,
     ROLES,
     BINDING_RULES,
     AUTH_METHODS,
-    _wire_map_schema(IN_MEMORY + "acl", 4, "ID"),
-    _wire_map_schema(IN_MEMORY + "areas", 10, "ID"),
+    _wire_map_schema(TRANSIENT_INDEX_PREFIX + "acl", 4, "ID"),
+    _wire_map_schema(TRANSIENT_INDEX_PREFIX + "areas", 10, "ID"),
     _wire_map_schema("acl-token-bootstrap", 11),
     INTENTIONS,
     CA_ROOTS,
@@ -95,5 +100,8 @@ KINDS: tuple[Schema[Any], ...] = (
     CA_CONFIG,
     FEDERATION_STATES,
     SYSTEM_METADATA,
-    *(_wire_map_schema(f"{IN_MEMORY}{number}", number) for number in OF_LATER),
+    *(
+        _wire_map_schema(f"{TRANSIENT_INDEX_PREFIX}{number}", number)
+        for number in NEWER_RECORD_TYPES
+    ),
 )

@@ -22,7 +22,7 @@ from pyconsul.types.intentions import (
 )
 
 
-class KnownIntentions:
+class IntentionReads:
     """Reads intentions, caching each config entry's intentions until it changes."""
 
     __slots__ = ("_cache", "_config", "_legacy")
@@ -50,7 +50,7 @@ class KnownIntentions:
                 and (not wanted or one.destination_name.lower() in wanted)
             ]
         found.sort(key=precedence_key)
-        current, legacy = self._config.answer(found), self._legacy.answer(found)
+        current, legacy = self._config.as_read(found), self._legacy.as_read(found)
         index = max(current.index, legacy.index)
         return Read(found, index, (*current.cells, *legacy.cells))
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from pyconsul.state.memdb.schema import Table, maps, plain_map
 from pyconsul.state.tables.chain_validation import check_chains
-from pyconsul.state.tables.config_entries import ConfigEntryTable, entry_of
+from pyconsul.state.tables.config_entries import ConfigEntryTable, entry_from_wire
 from pyconsul.types.config_entries import entry_key
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import Plain, from_plain
@@ -70,9 +70,9 @@ def _change_source(
     if not sources:
         config.delete(index, entry_key(KIND, destination))
         return
-    refuse_repeated(sources)
+    check_unique_sources(sources)
     sources.sort(key=lambda source: -int(source["Precedence"] or 0))
-    entry = entry_of(KIND, fields | {"Sources": sources})
+    entry = entry_from_wire(KIND, fields | {"Sources": sources})
     config.put(index, entry)
     check_chains(config, entry, old, datacenter)
 
@@ -87,7 +87,7 @@ def find_source(sources: Sequence[Plain], intention_id: str, name: str) -> int:
     return next(places, len(sources))
 
 
-def refuse_repeated(sources: Iterable[Plain]) -> None:
+def check_unique_sources(sources: Iterable[Plain]) -> None:
     """Raise ``CommandError`` if two sources have the same name."""
     seen: set[str] = set()
     for at, source in enumerate(sources):

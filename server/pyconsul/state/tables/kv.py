@@ -8,21 +8,21 @@ from typing import Protocol
 
 from pyconsul.lib.timeslice import LazyValue, SlicedWork
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.key_encoding import as_text, as_texts, by_bytes
-from pyconsul.state.memdb.ordered import Chunk, OrderedTable, cut_on
+from pyconsul.state.memdb.key_encoding import from_byte_key, from_byte_keys, to_byte_key
+from pyconsul.state.memdb.ordered import Chunk, OrderedTable, finish_truncated_list
 from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
 
-HIDDEN = ".pyconsul/"
+HIDDEN_PREFIX = ".pyconsul/"
 """The prefix of pyconsul's internal keys, for data that Consul has no record for.
 
 Only a listing that starts at this prefix shows them. Consul's servers treat them as
 ordinary keys.
 """
 
-CUT_AT_ONCE = 5000
+LIST_SLICE_SIZE = 5000
 """The number of names that a key listing finds before it continues in slices."""
 
 
@@ -44,7 +44,7 @@ class KVTable:
         "_reaped",
         "_session",
         "_tombstones",
-        "held",
+        "locks_by_session",
         "rows",
     )
 
@@ -60,7 +60,7 @@ class KVTable:
         self._tombstones: OrderedTable[int] = OrderedTable(int)
         self._reaped = 0
         """Tombstones up to this index are reaped and must be ignored."""
-        self.held: dict[str, dict[str, None]] = {}
+        self.locks_by_session: dict[str, dict[str, None]] = {}
         """The keys that each session has locked, by session ID."""
         self._lock_count = 0
 
@@ -68,27 +68,27 @@ class KVTable:
 
     def find(self, key: str) -> Row | None:
         """Return one key's row."""
-        return self.rows.get(by_bytes(key))
+        return self.rows.get(to_byte_key(key))
 
     def get(self, key: str) -> Read:
         """Read a key's row, or ``None`` with the table's index if it does not exist."""
-        name = by_bytes(key)
+        name = to_byte_key(key)
         row = self.rows.get(name)
         cells = (Cell(self._journal.watch.keys, name),)
         if row is None:
             return Read(None, self._table_index(), cells, cacheable=False)
         return Read(row, row.record.modify_index, cells)
 
-    def everything(self) -> Sequence[Row]:
+    def all_rows(self) -> Sequence[Row]:
         """Return all rows in key order, for snapshots."""
         return self.rows.values()
 
     def list(self, prefix: str) -> Read:
         """Return the rows below a prefix, in key order."""
-        prefix = by_bytes(prefix)
+        prefix = to_byte_key(prefix)
         below = self.rows.values(prefix)
         if hidden := self.hidden_below(prefix):
-            start = bisect_left(below, HIDDEN, key=lambda row: row.record.key)
+            start = bisect_left(below, HIDDEN_PREFIX, key=lambda row: row.record.key)
             del below[start : start + len(hidden)]
         return self._prefix_read(below, prefix)
 
@@ -97,47 +97,47 @@ class KVTable:
 
         The value is a ``LazyValue`` if there are very many names.
         """
-        prefix = by_bytes(prefix)
+        prefix = to_byte_key(prefix)
         if separator:
-            separator = by_bytes(separator)
-            keys, left = self.rows.cut_keys(prefix, separator, CUT_AT_ONCE)
+            separator = to_byte_key(separator)
+            keys, left = self.rows.list_truncated(prefix, separator, LIST_SLICE_SIZE)
         else:
             keys, left = self.rows.keys(prefix), []
-        if left or (len(keys) > CUT_AT_ONCE and not self._all_ascii):
+        if left or (len(keys) > LIST_SLICE_SIZE and not self._all_ascii):
             value = LazyValue(self._finish_listing(keys, left, prefix, separator))
             return self._prefix_read(value, prefix)
         if self.hidden_below(prefix):
             self._remove_hidden(keys)
         return self._prefix_read(
-            keys if self._all_ascii else [*map(as_text, keys)], prefix
+            keys if self._all_ascii else [*map(from_byte_key, keys)], prefix
         )
 
     def _finish_listing(
         self, keys: list[str], left: list[str], prefix: str, separator: str
     ) -> SlicedWork[list[str]]:
         if left:
-            yield from cut_on(keys, left, prefix, separator)
+            yield from finish_truncated_list(keys, left, prefix, separator)
         if self.hidden_below(prefix):
             self._remove_hidden(keys)
-        return keys if self._all_ascii else (yield from as_texts(keys))
+        return keys if self._all_ascii else (yield from from_byte_keys(keys))
 
     def hidden_below(self, prefix: str) -> Sequence[DirEntry]:
         """Return the entries that a listing of ``prefix`` leaves out."""
-        if prefix == HIDDEN or not HIDDEN.startswith(prefix):
+        if prefix == HIDDEN_PREFIX or not HIDDEN_PREFIX.startswith(prefix):
             return ()
-        return [row.record for row in self.rows.values(HIDDEN)]
+        return [row.record for row in self.rows.values(HIDDEN_PREFIX)]
 
     def _remove_hidden(self, keys: list[str]) -> None:
         """Remove the hidden keys, and truncated names that cover only hidden keys."""
-        at = end = bisect_left(keys, HIDDEN)
-        while end < len(keys) and keys[end].startswith(HIDDEN):
+        at = end = bisect_left(keys, HIDDEN_PREFIX)
+        while end < len(keys) and keys[end].startswith(HIDDEN_PREFIX):
             end += 1
         del keys[at:end]
-        for size in range(len(HIDDEN)):
-            cut = HIDDEN[:size]
+        for size in range(len(HIDDEN_PREFIX)):
+            cut = HIDDEN_PREFIX[:size]
             at = bisect_left(keys, cut)
             if keys[at : at + 1] == [cut] and all(
-                key.startswith(HIDDEN) for key in self.rows.keys(cut)
+                key.startswith(HIDDEN_PREFIX) for key in self.rows.keys(cut)
             ):
                 del keys[at]
 
@@ -146,11 +146,13 @@ class KVTable:
         tombstones = zip(
             self._tombstones.keys(), self._tombstones.values(), strict=True
         )
-        return [(as_text(name), at) for name, at in tombstones if at > self._reaped]
+        return [
+            (from_byte_key(name), at) for name, at in tombstones if at > self._reaped
+        ]
 
     def newest_tombstone(self, prefix: str = "") -> int:
         """Return the index of the last deletion under a byte-form prefix, or 0."""
-        newest = self._tombstones.newest(prefix)
+        newest = self._tombstones.max_index(prefix)
         return newest if newest > self._reaped else 0
 
     def _table_index(self) -> int:
@@ -161,7 +163,7 @@ class KVTable:
         cells = (Cell(self._journal.watch.prefixes, prefix),)
         if not prefix:
             return Read(value, self._table_index(), cells)
-        index, deleted_at = self.rows.newest(prefix), self.newest_tombstone(prefix)
+        index, deleted_at = self.rows.max_index(prefix), self.newest_tombstone(prefix)
         # Reaping a tombstone or changing the table's index fires no prefix cell, so
         # such an index is not cacheable.
         cacheable = index > deleted_at
@@ -228,16 +230,16 @@ class KVTable:
 
     def delete_tree(self, index: int, prefix: str) -> None:
         """Delete all keys under a prefix, leaving one tombstone for the prefix."""
-        taken = self.rows.take(by_bytes(prefix))
+        taken = self.rows.pop_prefix(to_byte_key(prefix))
         if not taken:
             return
         journal = self._journal
         if journal.undo is not None:
-            journal.undo.append(lambda: self.rows.put_back(taken))
+            journal.undo.append(lambda: self.rows.reinsert(taken))
         for session, key in self._locks_in(taken):
             self._track_lock(session, key, False)
         journal.watch.touch_keys(chunk.keys for chunk in taken)
-        journal.news.append(("", DirEntry(key=prefix), None))
+        journal.changes.append(("", DirEntry(key=prefix), None))
         journal.discarded += [chunk.values for chunk in taken]
         if prefix:
             self._add_tombstone(index, prefix)
@@ -250,8 +252,12 @@ class KVTable:
         """
         if self._lock_count < sum(len(chunk.keys) for chunk in taken):
             first, last = taken[0].keys[0], taken[-1].keys[-1]
-            every = [(one, key) for one, keys in self.held.items() for key in keys]
-            return [lock for lock in every if first <= by_bytes(lock[1]) <= last]
+            every = [
+                (one, key)
+                for one, keys in self.locks_by_session.items()
+                for key in keys
+            ]
+            return [lock for lock in every if first <= to_byte_key(lock[1]) <= last]
         records = [row.record for chunk in taken for row in chunk.values]
         return [(one.session, one.key) for one in records if one.session]
 
@@ -265,7 +271,7 @@ class KVTable:
 
     def end_session(self, index: int, session: Session) -> list[str]:
         """Release or delete the keys of an invalidated session, and return them."""
-        keys = list(self.held.get(session.id, ()))
+        keys = list(self.locks_by_session.get(session.id, ()))
         for key in keys:
             if session.behavior == "delete":
                 self.delete(index, key)
@@ -278,7 +284,7 @@ class KVTable:
 
     def load(self, entry: DirEntry) -> None:
         """Insert a KV entry from a snapshot."""
-        name = by_bytes(entry.key)
+        name = to_byte_key(entry.key)
         self._all_ascii = self._all_ascii and name.isascii()
         self.rows.load(name, Row(entry))
         if entry.session:
@@ -286,7 +292,7 @@ class KVTable:
 
     def load_tombstone(self, key: str, index: int) -> None:
         """Insert a tombstone from a snapshot."""
-        self._tombstones.load(by_bytes(key), index)
+        self._tombstones.load(to_byte_key(key), index)
 
     # -- primitives ------------------------------------------------------
 
@@ -303,7 +309,7 @@ class KVTable:
         ``row`` is the key's current row.
         """
         key = entry.key
-        name = by_bytes(key)
+        name = to_byte_key(key)
         if lock_index is None:
             lock_index = entry.lock_index
         created = index
@@ -338,14 +344,14 @@ class KVTable:
             journal.indexes["kvs"] = index
         self._all_ascii = self._all_ascii and name.isascii()
         self.rows.put(name, Row(stored))
-        journal.news.append(("", row and row.record, stored))
+        journal.changes.append(("", row and row.record, stored))
         journal.watch.touch_key(name)
         return stored
 
     def _remove(self, index: int, key: str) -> None:
-        name = by_bytes(key)
+        name = to_byte_key(key)
         row = self.rows.remove(name)
-        self._journal.news.append(("", row.record, None))
+        self._journal.changes.append(("", row.record, None))
         if row.record.session:
             self._track_lock(row.record.session, key, False)
         if self._journal.undo is not None:
@@ -368,15 +374,15 @@ class KVTable:
     def _set_held(self, session: str, key: str, locked: bool) -> None:
         self._lock_count += 1 if locked else -1
         if locked:
-            self.held.setdefault(session, {})[key] = None
+            self.locks_by_session.setdefault(session, {})[key] = None
             return
-        keys = self.held[session]
+        keys = self.locks_by_session[session]
         del keys[key]
         if not keys:
-            del self.held[session]
+            del self.locks_by_session[session]
 
     def _add_tombstone(self, index: int, key: str) -> None:
-        name = by_bytes(key)
+        name = to_byte_key(key)
         old = self._tombstones.get(name)
         if self._journal.undo is not None:
             self._journal.undo.append(lambda: self._restore_tombstone(name, old))

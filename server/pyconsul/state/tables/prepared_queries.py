@@ -7,10 +7,10 @@ from typing import Any
 
 from pyconsul.state.commands import PREPARED_QUERY
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.schema import Schema, Table, reads
+from pyconsul.state.memdb.schema import Schema, Table, struct_reader
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables import query_templates
-from pyconsul.state.tables.sessions import malformed
+from pyconsul.state.tables.sessions import uuid_problem
 from pyconsul.types.errors import CommandError, ConsulError
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.prepared_queries import PreparedQuery, PreparedQueryRequest
@@ -43,7 +43,7 @@ class PreparedQueryTable(Table[PreparedQuery]):
             raise CommandError("missing query ID")
         self._check_name(query)
         if query.session and not self._has_session(query.session):
-            if reason := malformed(query.session):
+            if reason := uuid_problem(query.session):
                 raise CommandError(f"invalid session: index error: {reason}")
             raise CommandError(f'invalid session "{query.session}"')
         if query.template.type:
@@ -64,21 +64,21 @@ class PreparedQueryTable(Table[PreparedQuery]):
     def _is_taken(self, index: str, value: str, query: PreparedQuery) -> bool:
         return any(other.id != query.id for other in self.where(index, value))
 
-    def session_gone(self, index: int, session_id: str) -> None:
+    def on_session_invalidated(self, index: int, session_id: str) -> None:
         """Delete the queries that are bound to an invalidated session."""
         for query in self.where("session", session_id):
             self.delete(index, query.id)
 
     def get(self, key: str) -> Read:
         """Read a query as a list of at most one; a malformed ID is an error."""
-        if reason := malformed(key):
+        if reason := uuid_problem(key):
             raise ConsulError(f"failed prepared query lookup: index error: {reason}")
         found = self.find(key)
-        return self.answer([found] if found is not None else [])
+        return self.as_read([found] if found is not None else [])
 
     def resolve(self, wanted: str, segment: str = "") -> PreparedQuery | None:
         """Find a query by ID or name and render a template; raises ``ConsulError``."""
-        found = None if malformed(wanted) else self.find(wanted)
+        found = None if uuid_problem(wanted) else self.find(wanted)
         if found is not None:
             if found.template.type:
                 raise ConsulError(
@@ -100,7 +100,7 @@ SCHEMA = Schema(
     name="prepared-queries",
     number=PREPARED_QUERY,
     key=lambda query: query.id,
-    read=reads(PreparedQuery),
+    read=struct_reader(PreparedQuery),
     indexes={
         "name": lambda query: (query.name.lower(),) if query.name else (),
         "template": lambda query: (query.name.lower(),) if query.template.type else (),

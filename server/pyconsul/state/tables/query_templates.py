@@ -70,7 +70,7 @@ def check(query: PreparedQuery) -> None:
             pass
         except RegexError as error:
             raise _compile_error(f"Bad Regexp: {error}") from None
-    map_texts(query.service, _checked)
+    map_strings(query.service, _checked)
 
 
 def _checked(where: str, text: str) -> str:
@@ -115,7 +115,7 @@ def render(query: PreparedQuery, name: str, segment: str = "") -> PreparedQuery:
                 value(part) if variable else part for variable, part in parse(text)
             )
 
-        service = map_texts(query.service, fill)
+        service = map_strings(query.service, fill)
     except (TemplateError, RegexError) as error:
         raise ConsulError(f"failed compiling template: {error}") from None
     if query.template.remove_empty_tags:
@@ -127,7 +127,9 @@ def _groups(pattern: str, name: str) -> list[str]:
     return (compile_regex(pattern).groups(name) or []) if pattern else []
 
 
-def map_texts(service: ServiceQuery, change: Callable[[str, str], str]) -> ServiceQuery:
+def map_strings(
+    service: ServiceQuery, change: Callable[[str, str], str]
+) -> ServiceQuery:
     """Return a copy with ``change(where, text)`` applied to each templated string."""
 
     def listed(where: str, texts: list[str] | None) -> list[str] | None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul.state.commands import SESSION
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.schema import Schema, Table, reads
+from pyconsul.state.memdb.schema import Schema, Table, struct_reader
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import from_plain
@@ -50,14 +50,14 @@ class SessionTable(Table[Session]):
     def look_up(self, session_id: str) -> Session | None:
         """Return a session; raises ``CommandError`` for a malformed id."""
         session = self.find(session_id)
-        if session is None and (reason := malformed(session_id)):
+        if session is None and (reason := uuid_problem(session_id)):
             raise CommandError(f"failed session lookup: index error: {reason}")
         return session
 
     def get(self, key: str) -> Read:
         """Read a session as a list of at most one; a malformed ID is an error."""
         found = self.look_up(key)
-        return self.answer([found] if found is not None else [])
+        return self.as_read([found] if found is not None else [])
 
     def apply(self, index: int, body: Any) -> object:
         """Apply a session command; return the new ID for a create, otherwise
@@ -93,7 +93,7 @@ class SessionTable(Table[Session]):
                 raise CommandError(f"Check '{check_id}' is in critical state")
         return self.put(index, replace(session, behavior=behavior)).id
 
-    def node_gone(self, index: int, node: str) -> None:
+    def on_node_deleted(self, index: int, node: str) -> None:
         """Invalidate all sessions of a deregistered node."""
         for session in self.of_node(node):
             self._invalidate(index, session)
@@ -111,7 +111,7 @@ class SessionTable(Table[Session]):
 
     def _invalidate(self, index: int, session: Session) -> None:
         self.delete(index, session.id)
-        self.journal.ended.append((session, self._release(index, session)))
+        self.journal.ended_sessions.append((session, self._release(index, session)))
 
 
 def check_ids(session: Session) -> list[str]:
@@ -121,7 +121,7 @@ def check_ids(session: Session) -> list[str]:
     return ids
 
 
-def malformed(uuid: str) -> str:
+def uuid_problem(uuid: str) -> str:
     """Return the reason why a string is not a UUID, or ``""`` if it is valid."""
     if _UUID.fullmatch(uuid):
         return ""
@@ -134,7 +134,7 @@ SCHEMA = Schema(
     name="sessions",
     number=SESSION,
     key=lambda session: session.id,
-    read=reads(Session),
+    read=struct_reader(Session),
     indexes={"node": lambda session: (session.node.lower(),)},
     commands={SESSION: SessionTable.apply},
 )

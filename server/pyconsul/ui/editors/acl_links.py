@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from pyconsul.acl.explanations import written
+from pyconsul.acl.explanations import format_rule
 from pyconsul.acl.identities import node_rules, service_rules
 from pyconsul.acl.rules import Rule, parse
 from pyconsul.types.acl import (
@@ -16,12 +16,12 @@ from pyconsul.types.acl import (
     ACLToken,
 )
 from pyconsul.types.errors import AclDisabledError, ConsulError
-from pyconsul.ui.editors.common import words
+from pyconsul.ui.editors.common import split_names
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 
 READ, WRITE = 'acl = "read"', 'acl = "write"'
-BOXES = 40
+MAX_CHECKBOXES = 40
 """Maximum number of checkboxes. With more names, only the selected ones get one."""
 
 
@@ -43,7 +43,7 @@ def needs_acls(
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class NameSelector:
     """A form field for selecting policies or roles by name."""
 
     name: str
@@ -54,22 +54,27 @@ class Choice:
     """Names to suggest in an input field if there are too many for checkboxes."""
 
 
-def choice(
+def name_selector(
     name: str, title: str, chosen: Iterable[str], known: Iterable[str]
-) -> Choice:
-    """Build the field that offers the ``known`` names, with ``chosen`` selected."""
+) -> NameSelector:
+    """Build the field that offers the ``known`` names, with ``selected_names``
+    selected."""
     held, every = list(chosen), sorted(known)
-    if len(every) > BOXES:
-        return Choice(name, title, held, (), every[:500])
-    return Choice(name, title, held, [one for one in every if one not in held], ())
+    if len(every) > MAX_CHECKBOXES:
+        return NameSelector(name, title, held, (), every[:500])
+    return NameSelector(
+        name, title, held, [one for one in every if one not in held], ()
+    )
 
 
-def chosen(form: Form, name: str) -> list[str]:
+def selected_names(form: Form, name: str) -> list[str]:
     """Return the names selected by checkbox or typed into the text input."""
-    return list(dict.fromkeys([*form.all(name), *words(form.get(f"{name}-more"))]))
+    return list(
+        dict.fromkeys([*form.all(name), *split_names(form.get(f"{name}-more"))])
+    )
 
 
-def services_text(some: Iterable[ACLServiceIdentity] | None) -> str:
+def format_service_identities(some: Iterable[ACLServiceIdentity] | None) -> str:
     """Format service identities for an input field: ``web api@dc1+dc2``."""
     return " ".join(
         one.service_name + (f"@{'+'.join(one.datacenters)}" if one.datacenters else "")
@@ -77,10 +82,10 @@ def services_text(some: Iterable[ACLServiceIdentity] | None) -> str:
     )
 
 
-def read_services(text: str) -> list[ACLServiceIdentity]:
+def parse_service_identities(text: str) -> list[ACLServiceIdentity]:
     """Parse service identities from an input field."""
     found: list[ACLServiceIdentity] = []
-    for word in words(text):
+    for word in split_names(text):
         name, _, datacenters = word.partition("@")
         found.append(
             ACLServiceIdentity(
@@ -91,15 +96,15 @@ def read_services(text: str) -> list[ACLServiceIdentity]:
     return found
 
 
-def nodes_text(some: Iterable[ACLNodeIdentity] | None) -> str:
+def format_node_identities(some: Iterable[ACLNodeIdentity] | None) -> str:
     """Format node identities for an input field: ``app-1@dc1``."""
     return " ".join(f"{one.node_name}@{one.datacenter}" for one in some or ())
 
 
-def read_nodes(text: str, datacenter: str) -> list[ACLNodeIdentity]:
+def parse_node_identities(text: str, datacenter: str) -> list[ACLNodeIdentity]:
     """Parse node identities from an input field; ``@dc`` defaults to ``datacenter``."""
     found: list[ACLNodeIdentity] = []
-    for word in words(text):
+    for word in split_names(text):
         name, _, of = word.partition("@")
         found.append(ACLNodeIdentity(node_name=name, datacenter=of or datacenter))
     return found
@@ -120,27 +125,29 @@ class Grant:
     role: str = ""
 
 
-def of_policy(policy: ACLPolicy, role: str = "") -> list[Grant]:
+def policy_grants(policy: ACLPolicy, role: str = "") -> list[Grant]:
     """Return a policy's rules, or one grant with the error if they do not parse."""
     try:
         rules = parse(policy.rules)
     except ConsulError as error:
         return [Grant(str(error), None, "policies", policy.id, policy.name, role)]
     return [
-        Grant(written(one), one, "policies", policy.id, policy.name, role)
+        Grant(format_rule(one), one, "policies", policy.id, policy.name, role)
         for one in rules
     ]
 
 
-def of_identities(holder: ACLToken | ACLRole, here: str, role: str = "") -> list[Grant]:
+def identity_grants(
+    holder: ACLToken | ACLRole, here: str, role: str = ""
+) -> list[Grant]:
     """Return the rules that a token's or role's identities grant in a datacenter."""
     found: list[Grant] = []
     for service in holder.service_identities or ():
         name = f"service {service.service_name}"
         rules = service_rules(service, here)
-        found += [Grant(written(one), one, "", "", name, role) for one in rules]
+        found += [Grant(format_rule(one), one, "", "", name, role) for one in rules]
     for node in holder.node_identities or ():
         name = f"node {node.node_name}"
         rules = node_rules(node, here)
-        found += [Grant(written(one), one, "", "", name, role) for one in rules]
+        found += [Grant(format_rule(one), one, "", "", name, role) for one in rules]
     return found

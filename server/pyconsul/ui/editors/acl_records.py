@@ -15,17 +15,17 @@ from pyconsul.types.acl import (
 )
 from pyconsul.types.errors import NotFoundError
 from pyconsul.ui.editors.acl_links import READ
-from pyconsul.ui.editors.common import attempt_if, mark
+from pyconsul.ui.editors.common import attempt_if_unchanged, fingerprint_of
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, PageRequest, Redirect, TemplateResponse
 
 
-def called(token: ACLToken | ACLTokenListStub) -> str:
+def token_label(token: ACLToken | ACLTokenListStub) -> str:
     """Return a token's display name: its description or its accessor ID prefix."""
     return token.description or f"Token {token.accessor_id[:8]}"
 
 
-async def tokens_with(
+async def list_tokens(
     visit: PageRequest, *, policy: str = "", role: str = "", auth_method: str = ""
 ) -> Sequence[ACLTokenListStub]:
     """Return the tokens, optionally filtered by policy, role or auth method."""
@@ -42,7 +42,7 @@ async def tokens_with(
     return found
 
 
-async def named(
+async def read_record(
     visit: PageRequest, what: str, method: str, args: Any, field: str
 ) -> Any:
     """Read the ACL record named in the URL; return ``None`` on a create page."""
@@ -55,9 +55,9 @@ async def named(
     return found
 
 
-def began(one: ACLPolicy | ACLRole | ACLToken | None) -> str:
+def record_fingerprint(one: ACLPolicy | ACLRole | ACLToken | None) -> str:
     """Return a record's fingerprint, to detect edits made while a form is open."""
-    return mark(one.hash, one.modify_index) if one else ""
+    return fingerprint_of(one.hash, one.modify_index) if one else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,20 +67,20 @@ class DeleteConfirmation:
     what: str
     back: tuple[str, str, str]
     """Path segments of the record's page. The first two are the path of its list."""
-    began: str
+    fingerprint: str
     lines: Sequence[str]
-    going: Sequence[str] = ()
+    affected: Sequence[str] = ()
 
-    def ask(self, wrong: str = "") -> TemplateResponse:
+    def render(self, wrong: str = "") -> TemplateResponse:
         """Return the confirmation page, with the error of a failed deletion if
         given.
         """
         context = {
             "what": self.what,
             "back": self.back,
-            "began": self.began,
+            "began": self.fingerprint,
             "lines": self.lines,
-            "going": self.going,
+            "going": self.affected,
             "wrong": wrong,
         }
         return TemplateResponse(
@@ -94,7 +94,9 @@ class DeleteConfirmation:
         conflict_message = (
             "This record was changed by another client. Review it and try again."
         )
-        done = await attempt_if(form, self.began, write, conflict_message)
-        if done.refused:
-            return self.ask(done.refused)
+        done = await attempt_if_unchanged(
+            form, self.fingerprint, write, conflict_message
+        )
+        if done.error:
+            return self.render(done.error)
         return Redirect(visit.link(*self.back[:2]))

@@ -11,15 +11,15 @@ from pyconsul.types.errors import ConsulError
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import DeniedError
 
-CHANGED = (
+SAVE_CONFLICT = (
     "Not saved: another client changed this record. The current version is shown "
     "below the form. Save again to overwrite it."
 )
-CHANGED_MEANWHILE = "Another client changed this record. This is the current version."
+DELETE_CONFLICT = "Another client changed this record. This is the current version."
 """Shown on a delete confirmation page if the record changed in the meantime."""
 
 
-def mark(*parts: object) -> str:
+def fingerprint_of(*parts: object) -> str:
     """Return a fingerprint of a record's state.
 
     Where the API has no check-and-set, a form carries the fingerprint so that saving
@@ -29,38 +29,41 @@ def mark(*parts: object) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """The result of a write: its return value, or an error message in ``refused``."""
+class WriteResult:
+    """The result of a write: its return value, or an error message in ``error``."""
 
     value: Any = None
-    refused: str = ""
+    error: str = ""
 
 
-async def attempt(write: Awaitable[Any]) -> Outcome:
+async def attempt(write: Awaitable[Any]) -> WriteResult:
     """Await a write and return any error as a message to show with the form."""
     try:
-        return Outcome(await write)
+        return WriteResult(await write)
     except DeniedError as error:
-        return Outcome(refused=f"Your token needs this rule: {error.rule}")
+        return WriteResult(error=f"Your token needs this rule: {error.rule}")
     except ConsulError as error:
         text = str(error)
-        return Outcome(refused=text[:1].upper() + text[1:])
+        return WriteResult(error=text[:1].upper() + text[1:])
 
 
-async def attempt_if(
-    form: Form, began: str, write: Callable[[], Awaitable[Any]], changed: str = CHANGED
-) -> Outcome:
+async def attempt_if_unchanged(
+    form: Form,
+    began: str,
+    write: Callable[[], Awaitable[Any]],
+    changed: str = SAVE_CONFLICT,
+) -> WriteResult:
     """Run a write only if the form's fingerprint still equals ``began``."""
     if form.get("began") != began:
-        return Outcome(refused=changed)
+        return WriteResult(error=changed)
     return await attempt(write())
 
 
-def words(text: str) -> list[str]:
+def split_names(text: str) -> list[str]:
     """Split text at commas and whitespace, and remove duplicates."""
     return list(dict.fromkeys(text.replace(",", " ").split()))
 
 
-def some(names: Iterable[str], most: int = 500) -> list[str]:
+def suggestions(names: Iterable[str], most: int = 500) -> list[str]:
     """Return sorted names for autocompletion, truncated to keep browsers fast."""
     return sorted(names)[:most]

@@ -17,7 +17,7 @@ from pyconsul.types.intentions import (
     IntentionHTTPPermission,
     IntentionPermission,
 )
-from pyconsul.ui.editors.common import words
+from pyconsul.ui.editors.common import split_names
 from pyconsul.ui.forms import Form
 
 PATHS = {"prefix": "starts with", "exact": "is", "regex": "matches"}
@@ -26,7 +26,7 @@ _OPERATORS = {"": "exact", "^": "prefix", "$": "suffix", "~": "regex"}
 
 
 @dataclass(frozen=True, slots=True)
-class Fields:
+class PermissionRow:
     """One HTTP permission of an intention, as a row of form fields."""
 
     action: str = "allow"
@@ -41,11 +41,11 @@ class Fields:
         return not (self.at or self.methods or self.headers)
 
 
-def fields_of(one: IntentionPermission) -> Fields:
+def to_row(one: IntentionPermission) -> PermissionRow:
     """Convert an intention permission to form fields."""
     http = one.http or IntentionHTTPPermission()
     path = "exact" if http.path_exact else "regex" if http.path_regex else "prefix"
-    return Fields(
+    return PermissionRow(
         one.action,
         path,
         http.path_exact or http.path_regex or http.path_prefix,
@@ -64,9 +64,9 @@ def header_text(one: IntentionHTTPHeaderPermission) -> str:
     return text
 
 
-def requests(one: IntentionPermission) -> str:
+def describe_match(one: IntentionPermission) -> str:
     """Summarize the requests that a permission matches: ``POST /v1/charges…``."""
-    fields = fields_of(one)
+    fields = to_row(one)
     parts = [fields.methods.replace(" ", ", ")] if fields.methods else []
     if fields.at:
         ends = {"prefix": "…", "exact": "", "regex": ""}[fields.path]
@@ -75,21 +75,21 @@ def requests(one: IntentionPermission) -> str:
     return " ".join(parts) or "every request"
 
 
-def read_rows(form: Form) -> list[Fields]:
+def read_rows(form: Form) -> list[PermissionRow]:
     """Return the permission rows of a submitted form, without validation."""
     names = ("p-action", "p-path", "p-at", "p-methods", "p-headers")
     columns = [form.all(name) for name in names]
-    return [Fields(*row) for row in zip(*columns, strict=False)]
+    return [PermissionRow(*row) for row in zip(*columns, strict=False)]
 
 
-def permissions(rows: Iterable[Fields]) -> list[IntentionPermission]:
+def permissions(rows: Iterable[PermissionRow]) -> list[IntentionPermission]:
     """Convert the non-empty rows to permissions; raise ``BadRequestError`` if
     invalid.
     """
     return [_permission(row) for row in rows if not row.is_empty]
 
 
-def _permission(row: Fields) -> IntentionPermission:
+def _permission(row: PermissionRow) -> IntentionPermission:
     path = row.path if row.path in PATHS and row.at else ""
     return IntentionPermission(
         action="deny" if row.action == "deny" else "allow",
@@ -99,7 +99,7 @@ def _permission(row: Fields) -> IntentionPermission:
             path_regex=row.at if path == "regex" else "",
             header=[_header(line) for line in row.headers.splitlines() if line.strip()]
             or None,
-            methods=[one.upper() for one in words(row.methods)] or None,
+            methods=[one.upper() for one in split_names(row.methods)] or None,
         ),
     )
 
@@ -125,10 +125,10 @@ def _header(line: str) -> IntentionHTTPHeaderPermission:
     )
 
 
-def can_show(entries: Sequence[IntentionPermission]) -> bool:
+def fits_in_form(entries: Sequence[IntentionPermission]) -> bool:
     """Return whether the form can represent these permissions without loss."""
     try:
-        again = permissions(map(fields_of, entries))
+        again = permissions(map(to_row, entries))
     except BadRequestError:
         return False
     return _normalize(again) == _normalize(entries)

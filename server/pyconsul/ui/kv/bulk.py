@@ -20,18 +20,18 @@ from pyconsul.ui.filters import counted
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.edits import (
     Edit,
-    RefusedError,
     StaleError,
-    carry_out,
+    WriteDeniedError,
+    apply_edits,
     delete_tree,
-    steps,
+    split_into_transactions,
 )
-from pyconsul.ui.kv.reads import below, frame, get, holders, in_thread
-from pyconsul.ui.kv.undo import ROOM, SHELF
+from pyconsul.ui.kv.reads import entries_under, get, holders, in_thread, layout_context
+from pyconsul.ui.kv.undo import UNDO_BYTES, UNDO_STORE
 from pyconsul.ui.page import Download, Outcome, PageRequest, Redirect, TemplateResponse
 from pyconsul_client.limits import Limit
 
-TREE = Limit(20_000, "ui_tree_keys")
+MAX_BULK_KEYS = Limit(20_000, "ui_tree_keys")
 """Keys that the UI copies, moves or imports in one operation; use `pyconsul kv` for
 more.
 """
@@ -39,12 +39,12 @@ _MAX_LISTED = 200
 """Maximum number of keys listed on a confirmation page."""
 
 
-async def concerned(visit: PageRequest, name: str) -> list[DirEntry]:
+async def affected_entries(visit: PageRequest, name: str) -> list[DirEntry]:
     """Return a key's entry or all entries under a prefix, or raise
     ``NotFoundError``.
     """
     if name.endswith("/") or not name:
-        found = await below(visit, name)
+        found = await entries_under(visit, name)
     else:
         one = await get(visit, name, follow=False)
         found = [one] if one is not None else []
@@ -53,12 +53,12 @@ async def concerned(visit: PageRequest, name: str) -> list[DirEntry]:
     return found
 
 
-def state_of(entries: Sequence[DirEntry]) -> str:
+def entries_fingerprint(entries: Sequence[DirEntry]) -> str:
     """Return a fingerprint that changes when any entry is written or deleted."""
     return f"{len(entries)}.{max((one.modify_index for one in entries), default=0)}"
 
 
-def back_to(visit: PageRequest, name: str, **values: object) -> Redirect:
+def redirect_to(visit: PageRequest, name: str, **values: object) -> Redirect:
     """Redirect to the page of a key or prefix."""
     is_key = name and not name.endswith("/")
     return Redirect(visit.link("kv", rest=f"{name}/edit" if is_key else name, **values))
@@ -69,10 +69,10 @@ async def _confirmation_context(
 ) -> dict[str, Any]:
     locked = await in_thread(lambda: [one for one in entries if one.session])
     return {
-        **await frame(visit, name),
+        **await layout_context(visit, name),
         "entries": entries[:_MAX_LISTED],
         "total": len(entries),
-        "state": await in_thread(lambda: state_of(entries)),
+        "state": await in_thread(lambda: entries_fingerprint(entries)),
         "locked": locked[:10],
         "locks": len(locked),
         "holders": await holders(visit, locked),
@@ -85,47 +85,47 @@ async def _confirmation_context(
 # -- delete
 
 
-async def deletes(visit: PageRequest, name: str, problem: str = "") -> Outcome:
+async def confirm_delete(visit: PageRequest, name: str, problem: str = "") -> Outcome:
     """Show the confirmation page that lists the keys to delete."""
-    entries = await concerned(visit, name)
+    entries = await affected_entries(visit, name)
     context = await _confirmation_context(visit, name, entries, problem=problem)
     size = await in_thread(lambda: sum(100 + len(one.value) for one in entries))
-    context["returns"] = size <= ROOM
+    context["returns"] = size <= UNDO_BYTES
     context["word"] = name[:-1].rpartition("/")[2] if len(entries) > 1 else ""
     return TemplateResponse("key_delete.html", lambda: context, 409 if problem else 200)
 
 
 async def delete(visit: PageRequest, name: str, form: Form) -> Outcome:
     """Delete a key or prefix unless it changed after the confirmation was shown."""
-    entries = await concerned(visit, name)
-    if form.get("state") != await in_thread(lambda: state_of(entries)):
-        return await deletes(
+    entries = await affected_entries(visit, name)
+    if form.get("state") != await in_thread(lambda: entries_fingerprint(entries)):
+        return await confirm_delete(
             visit,
             name,
             "Another client changed these keys. Review the list and try again.",
         )
     word = name[:-1].rpartition("/")[2]
     if len(entries) > 1 and form.get("sure").strip().rstrip("/") != word.strip():
-        return await deletes(visit, name, f"To delete all keys, type “{word}”.")
+        return await confirm_delete(visit, name, f"To delete all keys, type “{word}”.")
     undo_edits = await in_thread(lambda: [Edit(one.key, None, one) for one in entries])
     try:
         undo_edits = await delete_tree(visit, name, undo_edits)
-    except (StaleError, RefusedError) as error:
-        return await deletes(visit, name, f"{error}.")
+    except (StaleError, WriteDeniedError) as error:
+        return await confirm_delete(visit, name, f"{error}.")
     what = name if len(entries) == 1 else f"{counted(len(entries), 'key')} in {name}"
-    done = SHELF.put(visit, f"Deleted {what}.", undo_edits)
+    done = UNDO_STORE.put(visit, f"Deleted {what}.", undo_edits)
     above = name.rstrip("/").rpartition("/")
-    return back_to(visit, above[0] + above[1], done=done)
+    return redirect_to(visit, above[0] + above[1], done=done)
 
 
 # -- copy and move
 
 
-async def moves(
+async def move_form(
     visit: PageRequest, name: str, to: str = "", problem: str = "", there: int = 0
 ) -> Outcome:
     """Show the form that asks for the destination of a copy or move."""
-    entries = await concerned(visit, name)
+    entries = await affected_entries(visit, name)
     context = await _confirmation_context(visit, name, entries, problem=problem)
     context |= {"to": to or name, "there": there}
     return TemplateResponse(
@@ -140,21 +140,22 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
     if is_folder and to and not to.endswith("/"):
         to += "/"
     if not to or to.startswith("/") or to == name:
-        return await moves(
+        return await move_form(
             visit, name, to, "Enter a different name that does not start with a slash."
         )
     if is_folder and to.startswith(name):
-        return await moves(
+        return await move_form(
             visit, name, to, "A prefix cannot be copied or moved into itself."
         )
-    entries = await concerned(visit, name)
-    if TREE.is_below(len(entries)):
+    entries = await affected_entries(visit, name)
+    if MAX_BULK_KEYS.is_below(len(entries)):
         raise ConsulError(
-            f"{len(entries):,} keys exceed the UI's limit (ui_tree_keys: {TREE:,}). "
+            f"{len(entries):,} keys exceed the UI's limit "
+            f"(ui_tree_keys: {MAX_BULK_KEYS:,}). "
             "Use pyconsul kv export and kv import"
         )
     if is_folder:
-        known = {one.key: one for one in await below(visit, to)}
+        known = {one.key: one for one in await entries_under(visit, to)}
     else:
         one = await get(visit, to, follow=False)
         known = {to: one} if one is not None else {}
@@ -164,29 +165,29 @@ async def move(visit: PageRequest, name: str, form: Form) -> Outcome:
         writes.append(Edit(key, known.get(key), replace(entry, key=key, session="")))
     there = sum(edit.before is not None for edit in writes)
     if there and form.get("over") != str(there):
-        return await moves(visit, name, to, there=there)
+        return await move_form(visit, name, to, there=there)
     gone = [Edit(entry.key, entry, None) for entry in entries] if is_move else []
     try:
-        undo_edits = await carry_out(visit, [*writes, *gone])
-    except (StaleError, RefusedError) as error:
-        return await moves(visit, name, to, f"{error}.")
+        undo_edits = await apply_edits(visit, [*writes, *gone])
+    except (StaleError, WriteDeniedError) as error:
+        return await move_form(visit, name, to, f"{error}.")
     what = f"{counted(len(entries), 'key')} in {name}" if is_folder else name
-    done = SHELF.put(
+    done = UNDO_STORE.put(
         visit, f"{'Moved' if is_move else 'Copied'} {what} to {to}.", undo_edits
     )
-    return back_to(visit, to, done=done)
+    return redirect_to(visit, to, done=done)
 
 
 # -- undo and confirmed imports
 
 
-async def carry(visit: PageRequest, name: str, form: Form) -> Outcome:
+async def apply_stored_edits(visit: PageRequest, name: str, form: Form) -> Outcome:
     """Apply edits saved in the undo store: an undo or a confirmed import."""
-    done = SHELF.look(visit, form.get("id"))
+    done = UNDO_STORE.get(visit, form.get("id"))
     if done is None or not done.back:
         raise ConsulError("This operation has expired and is no longer available")
-    undo_edits = await carry_out(visit, done.back)
-    SHELF.drop(form.get("id"))
+    undo_edits = await apply_edits(visit, done.back)
+    UNDO_STORE.drop(form.get("id"))
     if form.get("what") == "import":
         message = f"Imported {counted(len(undo_edits), 'key')}."
     else:
@@ -194,7 +195,7 @@ async def carry(visit: PageRequest, name: str, form: Form) -> Outcome:
     here = name
     if name and not name.endswith("/") and await get(visit, name, follow=False) is None:
         here = name.rpartition("/")[0] + name.rpartition("/")[1]
-    return back_to(visit, here, done=SHELF.put(visit, message, undo_edits))
+    return redirect_to(visit, here, done=UNDO_STORE.put(visit, message, undo_edits))
 
 
 # -- files
@@ -203,13 +204,13 @@ async def carry(visit: PageRequest, name: str, form: Form) -> Outcome:
 async def export(visit: PageRequest) -> Outcome:
     """Download the keys under a prefix in the format of ``pyconsul kv export``."""
     folder = visit.names[0]
-    entries = await below(visit, folder)
-    data = await in_thread(lambda: exported(entries))
+    entries = await entries_under(visit, folder)
+    data = await in_thread(lambda: encode_export(entries))
     name = folder.strip("/").replace("/", "-") or visit.datacenter
     return Download(f"{name}.json", data)
 
 
-def exported(entries: Sequence[DirEntry]) -> bytes:
+def encode_export(entries: Sequence[DirEntry]) -> bytes:
     """Encode KV entries in the JSON format of ``pyconsul kv export``."""
     items: list[str] = []
     for one in entries:
@@ -229,14 +230,14 @@ async def download(visit: PageRequest) -> Outcome:
     return Download(key.rstrip("/").rpartition("/")[2], entry.value)
 
 
-async def imports(visit: PageRequest, folder: str, problem: str = "") -> Outcome:
+async def import_form(visit: PageRequest, folder: str, problem: str = "") -> Outcome:
     """Show the form for uploading a file of keys to import."""
-    context = await frame(visit, folder)
+    context = await layout_context(visit, folder)
     context |= {"plan": None, "problem": problem}
     return TemplateResponse("key_import.html", lambda: context, 400 if problem else 200)
 
 
-async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
+async def preview_import(visit: PageRequest, folder: str, form: Form) -> Outcome:
     """Preview an import, and save its edits in the undo store until confirmed."""
     data, first = form.files.get("file", b""), form.get("below").strip()
     if first and not first.endswith("/"):
@@ -244,22 +245,22 @@ async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
     try:
         given = await in_thread(lambda: read_file(data))
     except ValueError as error:
-        return await imports(visit, folder, f"{error}.")
+        return await import_form(visit, folder, f"{error}.")
     if not given:
-        return await imports(visit, folder, "There are no keys in this file.")
-    if TREE.is_below(len(given)):
-        return await imports(
+        return await import_form(visit, folder, "There are no keys in this file.")
+    if MAX_BULK_KEYS.is_below(len(given)):
+        return await import_form(
             visit,
             folder,
-            f"The file has more than {TREE:,} keys. Use pyconsul kv import.",
+            f"The file has more than {MAX_BULK_KEYS:,} keys. Use pyconsul kv import.",
         )
     wanted = {first + one.key: one for one in given}
     if any(not key or key.startswith("/") for key in wanted):
-        return await imports(
+        return await import_form(
             visit, folder, "Key names must not be empty or start with a slash."
         )
     common = _common_prefix(list(wanted))
-    known = {one.key: one for one in await below(visit, common)}
+    known = {one.key: one for one in await entries_under(visit, common)}
     edits = [
         Edit(key, known.get(key), DirEntry(key=key, value=one.value, flags=one.flags))
         for key, one in wanted.items()
@@ -272,16 +273,18 @@ async def take_file(visit: PageRequest, folder: str, form: Form) -> Outcome:
         or (one.before.value, one.before.flags) != (one.after.value, one.after.flags)
     ]
     locked = [one.before for one in changed if one.before and one.before.session]
-    context = await frame(visit, folder)
+    context = await layout_context(visit, folder)
     context |= {
         "problem": "",
         "plan": changed[:_MAX_LISTED],
         "same": len(edits) - len(changed),
         "new": sum(one.before is None for one in changed),
         "total": len(changed),
-        "steps": sum(1 for _ in steps(changed, visit.options.txn_max_req_len)),
+        "steps": sum(
+            1 for _ in split_into_transactions(changed, visit.options.txn_max_req_len)
+        ),
         "locked": len(locked),
-        "id": SHELF.put(visit, "", changed),
+        "id": UNDO_STORE.put(visit, "", changed),
     }
     return TemplateResponse("key_import.html", lambda: context)
 

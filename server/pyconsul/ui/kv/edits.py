@@ -51,7 +51,7 @@ class StaleError(ConsulError):
         self.keys = keys
 
 
-class RefusedError(DeniedError):
+class WriteDeniedError(DeniedError):
     """The user's token lacks permission to write the keys; nothing was written."""
 
     def __str__(self) -> str:
@@ -65,7 +65,9 @@ def rule(key: str, policy: str = "write") -> str:
     return f'{kind} "{name}" {{ policy = "{policy}" }}'
 
 
-def steps(edits: Sequence[Edit], most_bytes: int) -> Iterator[Sequence[Edit]]:
+def split_into_transactions(
+    edits: Sequence[Edit], most_bytes: int
+) -> Iterator[Sequence[Edit]]:
     """Split edits into batches that each fit in one transaction."""
     start = size = 0
     for at, edit in enumerate(edits):
@@ -80,14 +82,14 @@ def steps(edits: Sequence[Edit], most_bytes: int) -> Iterator[Sequence[Edit]]:
         yield edits[start:]
 
 
-async def carry_out(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
+async def apply_edits(visit: PageRequest, edits: Sequence[Edit]) -> Sequence[Edit]:
     """Apply all edits or none, and return the edits that undo them.
 
     Raise ``StaleError`` if another client changed a key first. If the rollback also
     fails, raise a ``ConsulError`` that reports how many edits remain applied.
     """
     back: list[Edit] = []
-    for batch in steps(edits, visit.options.txn_max_req_len):
+    for batch in split_into_transactions(edits, visit.options.txn_max_req_len):
         try:
             back[:0] = await _apply_transaction(visit, batch)
         except ConsulError as error:
@@ -102,7 +104,7 @@ async def _roll_back(
 ) -> None:
     left = len(back)
     try:
-        for batch in steps(back, visit.options.txn_max_req_len):
+        for batch in split_into_transactions(back, visit.options.txn_max_req_len):
             await _apply_transaction(visit, batch)
             left -= len(batch)
     except ConsulError:
@@ -123,7 +125,7 @@ async def _apply_transaction(
         stale = [edits[one.op_index].key for one in response.errors]
         for one in response.errors:
             if one.what == "Permission denied":
-                raise RefusedError(rule(edits[one.op_index].key))
+                raise WriteDeniedError(rule(edits[one.op_index].key))
             if "index is stale" not in one.what:
                 raise ConsulError(f"{one.what}. Nothing was changed")
         raise StaleError(stale)
@@ -141,9 +143,11 @@ async def delete_tree(
     also deletes keys written in the short time since it was read.
     """
     if len(back) <= MAX_OPERATIONS:
-        return await carry_out(visit, [Edit(one.key, one.after, None) for one in back])
+        return await apply_edits(
+            visit, [Edit(one.key, one.after, None) for one in back]
+        )
     tree = TxnOp(kv=TxnKVOp(verb="delete-tree", dir_ent=DirEntry(key=folder)))
     response: TxnResponse = await visit.write("Txn.Apply", TxnRequest, ops=[tree])
     if response.errors:
-        raise RefusedError(rule(folder))
+        raise WriteDeniedError(rule(folder))
     return back

@@ -8,26 +8,26 @@ from dataclasses import dataclass
 from time import thread_time
 from typing import NamedTuple
 
-from pyconsul.state.memdb.key_encoding import by_bytes
+from pyconsul.state.memdb.key_encoding import to_byte_key
 from pyconsul.types.records import DirEntry
 
-HITS = 100
+MAX_RESULTS = 100
 SEARCH_S = 0.2
 """CPU time limit of a search in seconds. Waiting for a busy CPU does not count."""
 _CHECK_INTERVAL = 64
-BESIDE = 12
+MAX_SIBLINGS = 12
 """Maximum number of prefixes that the sidebar tree shows per level."""
 
 
 class Entry(NamedTuple):
-    """A key, or a prefix (ending in a slash) that contains ``inside`` keys."""
+    """A key, or a prefix (ending in a slash) that contains ``key_count`` keys."""
 
     key: str
-    inside: int = 0
+    key_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Branch:
+class TreeRow:
     """A row of the sidebar tree: a prefix, or a count of ``more`` omitted ones."""
 
     key: str
@@ -41,7 +41,7 @@ class Branch:
         return self.key[:-1].rpartition("/")[2] + "/"
 
 
-class Names:
+class KeyIndex:
     """The keys that a user can list, sorted bytewise, with lookups by prefix."""
 
     def __init__(self, keys: Sequence[str]) -> None:
@@ -49,7 +49,7 @@ class Names:
 
     def span(self, folder: str) -> tuple[int, int]:
         """Return the start and end index of the keys under a prefix."""
-        start = bisect_left(self.keys, by_bytes(folder), key=by_bytes)
+        start = bisect_left(self.keys, to_byte_key(folder), key=to_byte_key)
         return start, self._end(folder, start)
 
     def _end(self, folder: str, start: int) -> int:
@@ -93,31 +93,31 @@ class Names:
             yield Entry(name, stop - at)
             at = stop
 
-    def tree(self, folder: str) -> Iterator[Branch]:
+    def tree(self, folder: str) -> Iterator[TreeRow]:
         """Yield the sidebar rows: the path to ``folder``, with some siblings per
         level.
         """
         yield from self._branches("", folder, 0)
 
-    def _branches(self, above: str, folder: str, depth: int) -> Iterator[Branch]:
-        inner = [entry for entry in self.level(above) if entry.inside]
+    def _branches(self, above: str, folder: str, depth: int) -> Iterator[TreeRow]:
+        inner = [entry for entry in self.level(above) if entry.key_count]
         rest = folder[len(above) :]
         chosen = above + rest[: rest.find("/") + 1] if rest else ""
-        shown, more = inner[:BESIDE], len(inner) - BESIDE
+        shown, more = inner[:MAX_SIBLINGS], len(inner) - MAX_SIBLINGS
         if chosen and chosen not in {entry.key for entry in shown}:
             open_one = Entry(chosen, self.count(chosen))
-            shown = [*inner[: BESIDE - 1], open_one]
-            more = len(inner) - len(shown) + (not open_one.inside)
+            shown = [*inner[: MAX_SIBLINGS - 1], open_one]
+            more = len(inner) - len(shown) + (not open_one.key_count)
         for entry in shown:
-            yield Branch(entry.key, depth, entry.inside)
+            yield TreeRow(entry.key, depth, entry.key_count)
             if entry.key == chosen:
                 yield from self._branches(chosen, folder, depth + 1)
         if more > 0:
-            yield Branch(above, depth, 0, more)
+            yield TreeRow(above, depth, 0, more)
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """A search result. The values of ``seen`` out of ``total`` keys were searched."""
 
     entries: Sequence[DirEntry]
@@ -127,23 +127,27 @@ class Found:
     @property
     def is_full(self) -> bool:
         """Whether the search stopped because it reached the result limit."""
-        return len(self.entries) >= HITS
+        return len(self.entries) >= MAX_RESULTS
 
 
-def search(entries: Sequence[DirEntry], text: str, below: int) -> Found:
+def search(entries: Sequence[DirEntry], text: str, below: int) -> SearchResult:
     """Search key names (from character offset ``below``), then values, for ``text``."""
     until = thread_time() + SEARCH_S
     wanted = text.casefold()
     hits: dict[str, DirEntry] = {}
     for at, entry in enumerate(entries):
-        if at % _CHECK_INTERVAL == 0 and (len(hits) >= HITS or thread_time() > until):
-            return Found([*hits.values()][:HITS], 0, len(entries))
+        if at % _CHECK_INTERVAL == 0 and (
+            len(hits) >= MAX_RESULTS or thread_time() > until
+        ):
+            return SearchResult([*hits.values()][:MAX_RESULTS], 0, len(entries))
         if wanted in entry.key[below:].casefold():
             hits[entry.key] = entry
     raw = text.encode("utf-8", "surrogateescape").lower()
     for at, entry in enumerate(entries):
-        if len(hits) >= HITS or (at % _CHECK_INTERVAL == 0 and thread_time() > until):
-            return Found([*hits.values()][:HITS], at, len(entries))
+        if len(hits) >= MAX_RESULTS or (
+            at % _CHECK_INTERVAL == 0 and thread_time() > until
+        ):
+            return SearchResult([*hits.values()][:MAX_RESULTS], at, len(entries))
         if raw in entry.value.lower() and entry.key not in hits:
             hits[entry.key] = entry
-    return Found([*hits.values()][:HITS], len(entries), len(entries))
+    return SearchResult([*hits.values()][:MAX_RESULTS], len(entries), len(entries))

@@ -9,22 +9,22 @@ from typing import Any
 
 from pyconsul.types.records import DirEntry, Session
 from pyconsul.ui.kv.edits import rule
-from pyconsul.ui.kv.folders import Entry, Names, search
+from pyconsul.ui.kv.folders import Entry, KeyIndex, search
 from pyconsul.ui.kv.reads import (
     KeyAges,
-    below,
-    frame,
+    entries_under,
     get,
     holders,
     in_thread,
     key_ages,
+    layout_context,
     names,
 )
-from pyconsul.ui.kv.text_diff import around, is_secret
+from pyconsul.ui.kv.text_diff import is_secret, preview_match
 from pyconsul.ui.page import Outcome, PageRequest, TemplateResponse
 from pyconsul.ui.tables import ROWS, Table
 
-FEW = 50
+RECURSIVE_THRESHOLD = 50
 """A prefix with at most this many keys is listed recursively by default."""
 
 
@@ -48,7 +48,11 @@ class Row:
         """A preview of the value, around the search match if any; ``None`` if
         binary.
         """
-        return around(self.entry.value, self.wanted) if self.entry is not None else None
+        return (
+            preview_match(self.entry.value, self.wanted)
+            if self.entry is not None
+            else None
+        )
 
 
 async def show(visit: PageRequest, folder: str) -> Outcome:
@@ -59,7 +63,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
     known = await names(visit, folder)
     start, end = known.span(folder)
     deep = visit.query.get("deep")
-    is_deep = deep == "yes" or (deep != "no" and end - start <= FEW)
+    is_deep = deep == "yes" or (deep != "no" and end - start <= RECURSIVE_THRESHOLD)
     digits = visit.query.get("page")
     page = int(digits) if digits.isascii() and digits.isdigit() else 1
 
@@ -74,7 +78,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
         return level[first : first + ROWS], found, at
 
     entries, found, page = await in_thread(select_page)
-    keys = [one.key for one in entries if not one.inside]
+    keys = [one.key for one in entries if not one.key_count]
     values = dict(
         zip(
             keys,
@@ -83,9 +87,9 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
         )
     )
     rows = [
-        Row(one.key, one.inside, values.get(one.key))
+        Row(one.key, one.key_count, values.get(one.key))
         for one in entries
-        if one.inside or values[one.key] is not None  # deleted after it was listed
+        if one.key_count or values[one.key] is not None  # deleted after it was listed
     ]
     pages = max((found + ROWS - 1) // ROWS, 1)
     table = Table(rows, found, end - start, {}, "", "", "", page, pages)
@@ -96,7 +100,7 @@ async def show(visit: PageRequest, folder: str) -> Outcome:
 
 async def _search(visit: PageRequest, folder: str, text: str) -> Outcome:
     """Show search results, without live updates, which would repeat the search."""
-    entries = await below(visit, folder)
+    entries = await entries_under(visit, folder)
     found = await in_thread(lambda: search(entries, text, len(folder)))
     rows = [Row(one.key, 0, one, text) for one in found.entries]
     table = Table(rows, len(rows), len(entries), {}, "", text, "", 1, 1)
@@ -106,14 +110,14 @@ async def _search(visit: PageRequest, folder: str, text: str) -> Outcome:
 
 
 async def _context(
-    visit: PageRequest, folder: str, known: Names | None, table: Table[Row]
+    visit: PageRequest, folder: str, known: KeyIndex | None, table: Table[Row]
 ) -> dict[str, Any]:
     locks: Mapping[str, Session] = await holders(
         visit, (one.entry for one in table.rows)
     )
     ages: KeyAges = await key_ages(visit)
     return {
-        **await frame(visit, folder, known),
+        **await layout_context(visit, folder, known),
         "table": table,
         "holders": locks,
         "locked": sum(1 for one in table.rows if one.entry and one.entry.session),

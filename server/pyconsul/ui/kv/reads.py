@@ -13,10 +13,10 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.internal import Changes
 from pyconsul.types.messages import KeyListRequest, KeyRequest, Row
 from pyconsul.types.records import DirEntry, Session
-from pyconsul.ui.filters import ago, span
+from pyconsul.ui.filters import ago, format_span
 from pyconsul.ui.kv.edits import rule
-from pyconsul.ui.kv.folders import Names
-from pyconsul.ui.kv.undo import SHELF
+from pyconsul.ui.kv.folders import KeyIndex
+from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.models.check_ages import S
 from pyconsul.ui.page import PageRequest
 from pyconsul.ui.rendering import THREAD
@@ -29,7 +29,7 @@ async def in_thread(job: Callable[[], T]) -> T:
     return await asyncio.get_running_loop().run_in_executor(THREAD, job)
 
 
-async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> Names:
+async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyIndex:
     """Return all keys that the user can list, or just ``folder``'s if that is
     denied.
     """
@@ -45,7 +45,7 @@ async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> Name
             follow=follow,
             rule=rule(folder, "list"),
         )
-    return Names(keys)
+    return KeyIndex(keys)
 
 
 async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry | None:
@@ -56,7 +56,7 @@ async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry 
     return row.record if row is not None else None
 
 
-async def below(visit: PageRequest, folder: str) -> list[DirEntry]:
+async def entries_under(visit: PageRequest, folder: str) -> list[DirEntry]:
     """Return all entries under a prefix, recursively."""
     rows: Sequence[Row] = await visit.read(
         "KVS.List", KeyRequest, key=folder, follow=False, rule=rule(folder, "list")
@@ -102,7 +102,7 @@ class KeyAges:
         text = (
             '<span title="older than the change history of this server">&gt; {}</span>'
         )
-        return Markup(text).format(span((self._now - self._oldest) / S))
+        return Markup(text).format(format_span((self._now - self._oldest) / S))
 
     def locked(self, key: str) -> Markup:
         """Return HTML for the time since the key was locked; empty if unknown."""
@@ -118,8 +118,8 @@ async def key_ages(visit: PageRequest) -> KeyAges:
     return KeyAges(await visit.read_or(nothing, "Internal.Changes", follow=False))
 
 
-async def frame(
-    visit: PageRequest, name: str, known: Names | None = None
+async def layout_context(
+    visit: PageRequest, name: str, known: KeyIndex | None = None
 ) -> dict[str, Any]:
     """Return the template context for the sidebar tree, breadcrumbs and undo notice."""
     folder = name[: name.rstrip("/").rfind("/") + 1] if name[-1:] != "/" else name
@@ -127,7 +127,7 @@ async def frame(
         try:
             known = await names(visit, folder, follow=False)
         except ConsulError:  # the page is usable without the tree
-            known = Names(())
+            known = KeyIndex(())
     tree = await in_thread(lambda: list(known.tree(folder)))
     above = name.rstrip("/").split("/")[:-1]
     crumbs = [(part, "/".join(above[: at + 1]) + "/") for at, part in enumerate(above)]
@@ -137,7 +137,7 @@ async def frame(
         "folder": folder,
         "tree": tree,
         "parts": crumbs,
-        "done": SHELF.look(visit, done) if done else None,
+        "done": UNDO_STORE.get(visit, done) if done else None,
         "done_id": done,
         "live": False,
     }

@@ -11,20 +11,20 @@ from typing import Any
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
 from pyconsul.types.records import DirEntry
 from pyconsul.ui.forms import Form
-from pyconsul.ui.kv.edits import Edit, StaleError, carry_out, rule
-from pyconsul.ui.kv.reads import frame, get, holders, in_thread, key_ages
+from pyconsul.ui.kv.edits import Edit, StaleError, apply_edits, rule
+from pyconsul.ui.kv.reads import get, holders, in_thread, key_ages, layout_context
 from pyconsul.ui.kv.text_diff import (
     diff,
-    formatted,
+    format_json,
     hex_dump,
     is_json,
     is_secret,
-    join,
     json_problem,
-    sent,
+    merge,
+    restore_newlines,
     text_of,
 )
-from pyconsul.ui.kv.undo import SHELF
+from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import (
     DeniedError,
     Outcome,
@@ -33,7 +33,7 @@ from pyconsul.ui.page import (
     TemplateResponse,
 )
 
-SHOWN = 64_000
+MAX_SHOWN_CHARS = 64_000
 """Characters of a value shown by default. A hex dump shows ``SHOWN // 100`` lines."""
 
 
@@ -49,12 +49,16 @@ async def show(visit: PageRequest, key: str) -> Outcome:
         return await _form(visit, draft)
     locks = await holders(visit, (entry,))
     ages = await key_ages(visit)
-    context = await frame(visit, key)
+    context = await layout_context(visit, key)
     whole = bool(visit.query.get("all"))
 
     def make() -> dict[str, Any]:
-        value = text if text is None or whole else text[:SHOWN]
-        dump = () if text is not None else islice(hex_dump(entry.value), SHOWN // 100)
+        value = text if text is None or whole else text[:MAX_SHOWN_CHARS]
+        dump = (
+            ()
+            if text is not None
+            else islice(hex_dump(entry.value), MAX_SHOWN_CHARS // 100)
+        )
         return context | {
             "entry": entry,
             "kind": _kind(key, text, entry.value),
@@ -75,7 +79,7 @@ def _kind(key: str, text: str | None, value: bytes) -> str:
         return "empty"
     if text is None:
         return "binary"
-    return "JSON" if len(text) <= SHOWN and is_json(key, text) else "text"
+    return "JSON" if len(text) <= MAX_SHOWN_CHARS and is_json(key, text) else "text"
 
 
 @dataclass(slots=True)
@@ -108,13 +112,13 @@ async def _form(
     """Render the edit form, with the reason why the value was not saved, if any."""
     locks = await holders(visit, (draft.entry,))
     ages = await key_ages(visit)
-    context = await frame(visit, draft.key)
+    context = await layout_context(visit, draft.key)
 
     def make() -> dict[str, Any]:
         now = text_of(draft.entry.value) if draft.entry else ""
         merged = None
         if stale and draft.entry and now is not None:
-            merged = join(draft.base, draft.text, now)
+            merged = merge(draft.base, draft.text, now)
         changed = draft.text != draft.base
         return context | {
             "draft": draft,
@@ -130,7 +134,8 @@ async def _form(
             "mine": diff(draft.base, draft.text) if changed or review else None,
             "theirs": diff(draft.base, now) if stale and now is not None else None,
             "rows": min(max(draft.text.count("\n") + 2, 6), 28),
-            "json": len(draft.text) <= SHOWN * 8 and is_json(draft.key, draft.text),
+            "json": len(draft.text) <= MAX_SHOWN_CHARS * 8
+            and is_json(draft.key, draft.text),
         }
 
     return TemplateResponse("key_edit.html", make, status)
@@ -145,7 +150,7 @@ async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
         index = int(form.get("index"))
     except ValueError:
         raise BadRequestError("The form lacks a valid base value or index") from None
-    text = sent(form.get("value"), base)
+    text = restore_newlines(form.get("value"), base)
     draft = Draft(key, None, base, text, index, form.all("agreed"))
     try:
         entry = draft.entry = await get(visit, key, follow=False)
@@ -155,7 +160,7 @@ async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
     if do == "format":
         problem = json_problem(text)
         if not problem:
-            draft.text = await in_thread(lambda: formatted(text))
+            draft.text = await in_thread(lambda: format_json(text))
         message = problem and f"The value is not valid JSON: {problem}."
         return await _form(visit, draft, problem=message, review=True)
     if do == "review":
@@ -163,7 +168,7 @@ async def act(visit: PageRequest, key: str, form: Form) -> Outcome:
     now = entry.modify_index if entry else 0
     if do == "join" and entry is not None:
         theirs = text_of(entry.value)
-        merged = theirs and await in_thread(lambda: join(base, text, theirs))
+        merged = theirs and await in_thread(lambda: merge(base, text, theirs))
         if not merged:
             return await _form(visit, draft, stale=True, status=409)
         draft = Draft(key, entry, theirs or "", merged, now, draft.agreed)
@@ -212,12 +217,12 @@ async def write(
             f"The value has {len(value):,} bytes; kv_max_value_size allows {limit:,}"
         )
     if entry is not None and entry.value == value:
-        return SHELF.put(visit, "Nothing to save: the value is the same.")
+        return UNDO_STORE.put(visit, "Nothing to save: the value is the same.")
     after = DirEntry(key=key, value=value, flags=entry.flags if entry else 0)
-    back = await carry_out(visit, [Edit(key, entry, after)])
+    back = await apply_edits(visit, [Edit(key, entry, after)])
     if entry is None:
-        return SHELF.put(visit, "Created.")
-    return SHELF.put(visit, "Saved. You can undo this change.", back)
+        return UNDO_STORE.put(visit, "Created.")
+    return UNDO_STORE.put(visit, "Saved. You can undo this change.", back)
 
 
 async def _replace(visit: PageRequest, key: str, form: Form) -> Outcome:
@@ -250,14 +255,14 @@ async def _new(
     problem: str = "",
     status: int = 200,
 ) -> Outcome:
-    context = await frame(visit, folder)
+    context = await layout_context(visit, folder)
     context |= {"key": key, "text": text, "problem": problem}
     return TemplateResponse("key_new.html", lambda: context, status)
 
 
 async def create(visit: PageRequest, folder: str, form: Form) -> Outcome:
     """Create a key unless it already exists."""
-    key, text = form.get("key"), sent(form.get("value"), "")
+    key, text = form.get("key"), restore_newlines(form.get("value"), "")
     value = text.encode()
     if not key or key.startswith("/"):
         problem = "The name must not be empty or start with a slash."

@@ -20,7 +20,7 @@ _SPLIT_THRESHOLD = 1000
 """A region with more lines is first split at lines that are unique in both texts."""
 _CONTEXT_LINES = 2
 """Context lines shown around a change."""
-DIFF = 400
+MAX_DIFF_LINES = 400
 """Maximum number of diff lines shown."""
 
 _SECRET = re.compile(r"passw|secret|token|private|credential|api[-_]?key", re.I)
@@ -50,7 +50,7 @@ def text_of(value: bytes) -> str | None:
     return None if newline(text) is None else text
 
 
-def sent(text: str, base: str) -> str:
+def restore_newlines(text: str, base: str) -> str:
     """Convert the newlines of submitted text to the style used in ``base``."""
     return text.replace("\r\n", newline(base) or "\n")
 
@@ -76,7 +76,7 @@ def preview(value: bytes, length: int = 200) -> str | None:
     return line if len(line) <= length else line[:length] + "…"
 
 
-def around(value: bytes, text: str) -> str | None:
+def preview_match(value: bytes, text: str) -> str | None:
     """Return a preview of a value that starts shortly before the match of ``text``."""
     at = value.lower().find(text.encode("utf-8", "surrogateescape").lower())
     if at < 60:
@@ -164,7 +164,7 @@ def _unique_anchors(left: Sequence[str], right: Sequence[str]) -> list[tuple[int
     return row[::-1]
 
 
-def join(base: str, mine: str, theirs: str) -> str | None:
+def merge(base: str, mine: str, theirs: str) -> str | None:
     """Merge two edits of ``base`` by line; return ``None`` if they overlap or
     adjoin.
     """
@@ -214,14 +214,17 @@ def diff(old: str, new: str) -> Diff:
     shown: list[Line] = []
     at = moved = more = 0
     for place, (start, end, lines) in enumerate(found):
-        if len(shown) >= DIFF:
+        if len(shown) >= MAX_DIFF_LINES:
             more += end - start + len(lines)
             continue
         top = max(at, start - _CONTEXT_LINES)
         if top > at:
             shown.append(Line("…", 0, 0, ""))
         shown += _context_lines(before, top, start, moved)
-        gone, came = before[start : min(end, start + DIFF)], lines[:DIFF]
+        gone, came = (
+            before[start : min(end, start + MAX_DIFF_LINES)],
+            lines[:MAX_DIFF_LINES],
+        )
         first = start + 1
         shown += [
             Line("-", n, 0, _strip_newline(one)) for n, one in enumerate(gone, first)
@@ -235,7 +238,7 @@ def diff(old: str, new: str) -> Diff:
         following = found[place + 1][0] if place + 1 < len(found) else len(before)
         at = min(end + _CONTEXT_LINES, following)
         shown += _context_lines(before, end, at, moved)
-    if found and at < len(before) and len(shown) < DIFF:
+    if found and at < len(before) and len(shown) < MAX_DIFF_LINES:
         shown.append(Line("…", 0, 0, ""))
     if old.endswith("\n") != new.endswith("\n"):
         shown = [
@@ -286,7 +289,7 @@ def is_json(key: str, text: str) -> bool:
     return text.lstrip()[:1] in ("{", "[") and not json_problem(text)
 
 
-def formatted(text: str) -> str:
+def format_json(text: str) -> str:
     """Indent JSON, preserving key order and the spelling of numbers and strings."""
     out: list[str] = []
     depth, last = 0, ""

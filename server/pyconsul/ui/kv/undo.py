@@ -11,9 +11,9 @@ from pyconsul.ui.kv.edits import Edit
 from pyconsul.ui.page import PageRequest
 from pyconsul_client.limits import Limit
 
-KEEP_S = 600.0
+UNDO_TTL_S = 600.0
 
-ROOM = Limit(64 << 20, "ui_put_back_bytes")
+UNDO_BYTES = Limit(64 << 20, "ui_put_back_bytes")
 """Old values that the UI stores for undo, for ten minutes; the oldest are evicted
 first.
 """
@@ -41,18 +41,20 @@ class UndoStore:
         """Store an operation's message and undo edits, and return the entry's ID."""
         self._expire()
         size = sum(100 + len(one.after.value) for one in back if one.after)
-        if ROOM.is_below(size):
+        if UNDO_BYTES.is_below(size):
             back, size = (), 0
-        while ROOM.is_below(size + sum(one.size for one in self._entries.values())):
+        while UNDO_BYTES.is_below(
+            size + sum(one.size for one in self._entries.values())
+        ):
             del self._entries[next(iter(self._entries))]
         name = token_urlsafe(12)
-        until = monotonic() + KEEP_S
+        until = monotonic() + UNDO_TTL_S
         self._entries[name] = UndoEntry(
             said, back, visit.token, visit.datacenter, size, until
         )
         return name
 
-    def look(self, visit: PageRequest, name: str) -> UndoEntry | None:
+    def get(self, visit: PageRequest, name: str) -> UndoEntry | None:
         """Return an entry, unless it expired or has another token or datacenter."""
         self._expire()
         done = self._entries.get(name)
@@ -73,4 +75,4 @@ class UndoStore:
             del self._entries[name]
 
 
-SHELF = UndoStore()
+UNDO_STORE = UndoStore()

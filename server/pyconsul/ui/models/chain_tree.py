@@ -15,7 +15,7 @@ from pyconsul.types.discovery_chain import (
 )
 from pyconsul.types.durations import format_duration
 
-MOST = 200
+MAX_STEPS = 200
 """Maximum number of steps drawn. Chains with many splitters can have more."""
 
 
@@ -56,7 +56,7 @@ class _Builder:
     chain: CompiledDiscoveryChain
     entries: frozenset[str]
     used: set[str] = field(default_factory=set[str])
-    left: int = MOST
+    left: int = MAX_STEPS
 
     def entry(self, kind: str, name: str) -> str:
         found = f"{kind}/{name}"
@@ -95,14 +95,23 @@ class _Builder:
         notes = [f"load balancing: {balancer.replace('_', ' ')}"] if balancer else []
         entry = self.entry("service-resolver", target.service)
         return "", [
-            Step("target", named(target), notes, entry, target=target, others=others)
+            Step(
+                "target",
+                target_label(target),
+                notes,
+                entry,
+                target=target,
+                others=others,
+            )
         ]
 
     def _route(self, one: DiscoveryRoute) -> Step:
         match = one.definition and one.definition.match
-        text = matched(match.http if match else None)
+        text = describe_match(match.http if match else None)
         to = one.definition and one.definition.destination
-        return self._step("route", text, one.next_node, changes(to) if to else ())
+        return self._step(
+            "route", text, one.next_node, describe_destination(to) if to else ()
+        )
 
     def _step(
         self, kind: str, text: str, next_node: str, notes: Sequence[str] = ()
@@ -111,7 +120,7 @@ class _Builder:
         return Step(kind, text, notes, entry, then=then)
 
 
-def journey(found: DiscoveryChain) -> ChainTree:
+def build_chain_tree(found: DiscoveryChain) -> ChainTree:
     """Build the display tree of a discovery chain."""
     chain = found.chain or CompiledDiscoveryChain()
     builder = _Builder(chain, frozenset(found.entries or ()))
@@ -122,12 +131,12 @@ def journey(found: DiscoveryChain) -> ChainTree:
     return ChainTree(start, chain.protocol, targets, others, builder.left < 0)
 
 
-def named(target: DiscoveryTarget) -> str:
+def target_label(target: DiscoveryTarget) -> str:
     """Return a target's display name: its service and subset, as in ``payments v2``."""
     return f"{target.service} {target.service_subset}".rstrip()
 
 
-def matched(http: ServiceRouteHTTPMatch | None) -> str:
+def describe_match(http: ServiceRouteHTTPMatch | None) -> str:
     """Summarize the requests that a route matches: ``POST /v1/charges…``."""
     if http is None:
         return "all others"
@@ -154,7 +163,7 @@ def _compared(name: str, values: Mapping[str, str]) -> str:
     )
 
 
-def changes(to: ServiceRouteDestination) -> list[str]:
+def describe_destination(to: ServiceRouteDestination) -> list[str]:
     """Describe a route's path rewrite, timeout and retry settings."""
     notes: list[str] = []
     if to.prefix_rewrite:

@@ -9,13 +9,13 @@ from markupsafe import Markup
 
 from pyconsul.types.internal import Changes
 from pyconsul.types.records import HealthCheck
-from pyconsul.ui.filters import ago, span
+from pyconsul.ui.filters import ago, format_span
 from pyconsul.ui.page import PageRequest
 
 S = 1_000_000_000
 
 
-class Ages:
+class CheckAges:
     """Looks up when checks changed state. Empty if the server keeps no history."""
 
     def __init__(self, known: Changes | None) -> None:
@@ -50,10 +50,10 @@ class Ages:
         ran = (self._now - self.known.started) / S
         return Markup(
             '<span class="soft" title="before this server started">&gt; {}</span>'
-        ).format(span(ran))
+        ).format(format_span(ran))
 
 
-async def ages(visit: PageRequest) -> Ages:
+async def ages(visit: PageRequest) -> CheckAges:
     """Fetch the times of check state changes. A Consul server provides none."""
     nothing: Changes | None = None
-    return Ages(await visit.read_or(nothing, "Internal.Changes", follow=False))
+    return CheckAges(await visit.read_or(nothing, "Internal.Changes", follow=False))

@@ -57,7 +57,7 @@ def causes(
     return found
 
 
-def says(check: HealthCheck) -> str:
+def check_summary(check: HealthCheck) -> str:
     """Return a check's output or notes as one line, or its name if both are empty."""
     return " ".join((check.output or check.notes).split())[:300] or check.name
 
@@ -81,8 +81,12 @@ def _service_cause(name: str, checks: list[HealthCheck]) -> Cause:
     alone = len(instances) == 1
     what = first.service_id if alone else name
     where = f"on {first.node}" if alone else f"{len(instances)} instances"
-    return Cause(first.status, what, where, name, "", says(first), (name,), checks)
+    return Cause(
+        first.status, what, where, name, "", check_summary(first), (name,), checks
+    )
 
 
 def _node_cause(node: str, check: HealthCheck, affected: Sequence[str]) -> Cause:
-    return Cause(check.status, node, "node", "", node, says(check), affected, (check,))
+    return Cause(
+        check.status, node, "node", "", node, check_summary(check), affected, (check,)
+    )

@@ -27,7 +27,7 @@ def state_of(checks: Iterable[HealthCheck]) -> str:
     return found
 
 
-def bad(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
+def failing_checks(checks: Iterable[HealthCheck]) -> list[HealthCheck]:
     """Return the checks that do not pass, worst first."""
     found = [check for check in checks if check.status != "passing"]
     return sorted(found, key=lambda check: rank(check.status))
@@ -114,7 +114,7 @@ def services(rows: Sequence[Row]) -> dict[str, Service]:
     return {name: Service(name, found[name]) for name in sorted(found)}
 
 
-def calls(all_services: Mapping[str, Service]) -> dict[str, list[str]]:
+def upstreams_by_service(all_services: Mapping[str, Service]) -> dict[str, list[str]]:
     """Return each service's upstream services, as declared by its sidecars."""
     found: dict[str, list[str]] = {}
     for name, service in all_services.items():

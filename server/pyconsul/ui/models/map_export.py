@@ -36,7 +36,7 @@ _ICONS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Spot:
+class ServiceStatus:
     """A service in the topology: its worst health state and a summary text."""
 
     state: str
@@ -79,7 +79,7 @@ def _levels(calls: Mapping[str, Sequence[str]], names: Sequence[str]) -> dict[st
 
 
 def services_svg(
-    spots: Mapping[str, Spot],
+    spots: Mapping[str, ServiceStatus],
     calls: Mapping[str, Sequence[str]],
     denied: frozenset[tuple[str, str]] = frozenset(),
 ) -> str:
@@ -123,7 +123,7 @@ def services_svg(
 
 
 def _partition_connected(
-    spots: Mapping[str, Spot], calls: Mapping[str, Sequence[str]]
+    spots: Mapping[str, ServiceStatus], calls: Mapping[str, Sequence[str]]
 ) -> tuple[list[str], list[str]]:
     """Partition the services into those with callers or upstreams, and the rest."""
     near = {*calls, *(name for some in calls.values() for name in some)}
@@ -161,7 +161,7 @@ def _lines(
 
 
 def services_text(
-    spots: Mapping[str, Spot],
+    spots: Mapping[str, ServiceStatus],
     calls: Mapping[str, Sequence[str]],
     denied: frozenset[tuple[str, str]] = frozenset(),
 ) -> str:

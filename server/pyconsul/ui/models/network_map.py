@@ -13,10 +13,10 @@ from operator import mul
 from statistics import fmean, median
 from typing import TypeVar
 
-from pyconsul.types.coordinates import Coord, Coordinate, round_trip
+from pyconsul.types.coordinates import Coord, Coordinate, estimate_rtt
 
 WIDTH, HEIGHT = 592, 420
-DOTS = 400
+MAX_DOTS = 400
 """Maximum number of nodes drawn. Nodes that are not passing take priority."""
 
 _MARGIN = 44
@@ -58,7 +58,7 @@ class NetworkMap:
     step: float
 
 
-def places(found: Iterable[Coordinate]) -> dict[str, Coord]:
+def coordinates_by_node(found: Iterable[Coordinate]) -> dict[str, Coord]:
     """Return each node's network coordinate, preferring the default segment."""
     known: dict[str, Coord] = {}
     for one in found:
@@ -67,7 +67,7 @@ def places(found: Iterable[Coordinate]) -> dict[str, Coord]:
     return known
 
 
-def atlas(
+def build_network_map(
     coordinates: Mapping[str, Coord],
     states: Mapping[str, str],
     metas: Mapping[str, Mapping[str, str] | None],
@@ -118,7 +118,7 @@ def _build_map(
         x, y = flat[name]
         return round(left + x * scale), round(top + y * scale)
 
-    names = sorted(coordinates, key=lambda name: states[name] == "passing")[:DOTS]
+    names = sorted(coordinates, key=lambda name: states[name] == "passing")[:MAX_DOTS]
     dots = [Dot(name, states[name], *at(name)) for name in reversed(names)]
     step = _step(150 / scale)
     farthest = max(math.hypot(*place) for place in flat.values())
@@ -126,7 +126,7 @@ def _build_map(
     labels: list[Label] = []
     if len(groups) > 1:
         for name, members in sorted(groups.items()):
-            away = median(round_trip(start, coordinates[one]) for one in members)
+            away = median(estimate_rtt(start, coordinates[one]) for one in members)
             spots = [at(one) for one in members]
             x = round(fmean(spot[0] for spot in spots))
             highest = min(spot[1] for spot in spots) - 14
@@ -153,7 +153,7 @@ def _grouped(
 
 def _most_central(names: Sequence[str], coordinates: Mapping[str, Coord]) -> str:
     """Return the node that is closest to the centroid of the given nodes."""
-    some = names[:DOTS]
+    some = names[:MAX_DOTS]
     middle = [
         fmean(axis) for axis in zip(*(coordinates[n].vec for n in some), strict=True)
     ]
@@ -164,7 +164,7 @@ def _project(
     vectors: Mapping[str, Sequence[float]], origin: Sequence[float]
 ) -> dict[str, tuple[float, float]]:
     """Project vectors onto their two principal components, relative to ``origin``."""
-    sample = list(vectors.values())[:DOTS]
+    sample = list(vectors.values())[:MAX_DOTS]
     means = [fmean(axis) for axis in zip(*sample, strict=True)]
     around = [[a - b for a, b in zip(one, means, strict=True)] for one in sample]
     first = _principal_component(around, ())

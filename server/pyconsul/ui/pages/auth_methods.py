@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from pyconsul.acl.bindings import KINDS
+from pyconsul.acl.bindings import BIND_TYPES
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
@@ -24,14 +24,14 @@ from pyconsul.types.durations import DurationError, format_duration, parse_durat
 from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
-    called,
-    named,
-    tokens_with,
+    list_tokens,
+    read_record,
+    token_label,
 )
-from pyconsul.ui.editors.common import CHANGED, attempt, mark
+from pyconsul.ui.editors.common import SAVE_CONFLICT, attempt, fingerprint_of
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
-from pyconsul.ui.pages.config import written
+from pyconsul.ui.pages.config import format_json
 from pyconsul.ui.tables import table
 
 TYPES = ("jwt", "kubernetes")
@@ -72,7 +72,7 @@ async def view(visit: PageRequest) -> Outcome:
 
 
 async def _read(visit: PageRequest) -> ACLAuthMethod | None:
-    found: ACLAuthMethod | None = await named(
+    found: ACLAuthMethod | None = await read_record(
         visit,
         "auth method",
         "ACL.AuthMethodRead",
@@ -91,14 +91,14 @@ async def _rules(visit: PageRequest, name: str) -> Sequence[ACLBindingRule]:
 
 def _fingerprint(one: ACLAuthMethod | None) -> str:
     """Return the auth method's fingerprint, to detect concurrent edits."""
-    return mark(one.modify_index) if one else ""
+    return fingerprint_of(one.modify_index) if one else ""
 
 
 def _config_text(one: ACLAuthMethod) -> str:
     shown = {
         k: _HIDDEN if k in _SECRETS and v else v for k, v in (one.config or {}).items()
     }
-    return written(shown)
+    return format_json(shown)
 
 
 def _short_duration(nanoseconds: int) -> str:
@@ -126,7 +126,7 @@ async def _form(
         "began": _fingerprint(method),
         "rules": await _rules(visit, method.name) if method else (),
         "types": TYPES,
-        "kinds": KINDS,
+        "kinds": BIND_TYPES,
         "wrong": message,
     }
     return TemplateResponse(
@@ -142,7 +142,7 @@ async def one_method(visit: PageRequest) -> Outcome:
         # Report a missing ACL permission before the user fills in the form.
         await visit.read("ACL.AuthMethodList", rule=READ)
         return await _form(
-            visit, None, ACLAuthMethod(type="jwt"), written(_EXAMPLE_CONFIG)
+            visit, None, ACLAuthMethod(type="jwt"), format_json(_EXAMPLE_CONFIG)
         )
     return await _form(visit, method, method, _config_text(method))
 
@@ -159,7 +159,7 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
             rule=WRITE,
             binding_rule_id=form.get("rule"),
         )
-        return await _done(visit, method, (await attempt(write)).refused)
+        return await _done(visit, method, (await attempt(write)).error)
     text, ttl = form.get("config"), form.get("ttl").strip()
     given = replace(
         method or ACLAuthMethod(name=form.get("name").strip(), type=form.get("type")),
@@ -168,7 +168,7 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         token_locality="global" if "global" in form else "local",
     )
     if _fingerprint(method) != form.get("began"):
-        return await _form(visit, method, given, text, CHANGED, ttl)
+        return await _form(visit, method, given, text, SAVE_CONFLICT, ttl)
     try:
         config: object = json.loads(text)
         if not isinstance(config, dict):
@@ -188,8 +188,8 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         "ACL.AuthMethodSet", ACLAuthMethodSetRequest, rule=WRITE, auth_method=given
     )
     done = await attempt(write)
-    if done.refused:
-        return await _form(visit, method, given, text, done.refused, ttl)
+    if done.error:
+        return await _form(visit, method, given, text, done.error, ttl)
     return Redirect(visit.link("acls", "auth-methods", given.name))
 
 
@@ -212,7 +212,7 @@ async def _add_rule(visit: PageRequest, method: ACLAuthMethod, form: Form) -> Ou
     write = visit.write(
         "ACL.BindingRuleSet", ACLBindingRuleSetRequest, rule=WRITE, binding_rule=rule
     )
-    return await _done(visit, method, (await attempt(write)).refused)
+    return await _done(visit, method, (await attempt(write)).error)
 
 
 async def _done(visit: PageRequest, method: ACLAuthMethod, refused: str) -> Outcome:
@@ -222,9 +222,9 @@ async def _done(visit: PageRequest, method: ACLAuthMethod, refused: str) -> Outc
 
 
 @needs_acls
-async def ask(visit: PageRequest) -> Outcome:
+async def confirm_delete(visit: PageRequest) -> Outcome:
     """Show the delete confirmation, with the auth method's binding rules and tokens."""
-    return (await _confirmation(visit)).ask()
+    return (await _confirmation(visit)).render()
 
 
 async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
@@ -233,7 +233,7 @@ async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     rules = await _rules(visit, method.name)
     affected = [f"binding rule: {one.bind_type} {one.bind_name}" for one in rules]
     affected += [
-        called(one) for one in await tokens_with(visit, auth_method=method.name)
+        token_label(one) for one in await list_tokens(visit, auth_method=method.name)
     ]
     lines = ["Logins with this auth method will no longer work."]
     lines += (
@@ -264,5 +264,5 @@ PAGES = (
     # An auth method can be named "create", so the create form has a separate path.
     Page("acls/new-auth-method", one_method, act=save, live=False),
     Page("acls/auth-methods/{}", one_method, act=save, live=False),
-    Page("acls/auth-methods/{}/delete", ask, act=delete, live=False),
+    Page("acls/auth-methods/{}/delete", confirm_delete, act=delete, live=False),
 )

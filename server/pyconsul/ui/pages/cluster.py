@@ -71,7 +71,7 @@ def _day(nanoseconds: int) -> str:
     return datetime.fromtimestamp(nanoseconds / 1e9, UTC).strftime("%Y-%m-%d")
 
 
-async def ask(visit: PageRequest) -> Outcome:
+async def confirm_transfer(visit: PageRequest) -> Outcome:
     """Show the confirmation page for a leadership transfer."""
     return TemplateResponse("cluster_leader.html", dict[str, Any])
 
@@ -82,12 +82,12 @@ async def transfer(visit: PageRequest, form: Form) -> Outcome:
         "Operator.TransferLeader", RaftTransferLeaderRequest, rule=WRITE
     )
     done = await attempt(write)
-    if done.refused:
-        return await _servers_page(visit, done.refused)
+    if done.error:
+        return await _servers_page(visit, done.error)
     return Redirect(visit.link("cluster"))
 
 
 PAGES = (
     Page("cluster", view, menu="Cluster", place=70),
-    Page("cluster/leader", ask, act=transfer, live=False),
+    Page("cluster/leader", confirm_transfer, act=transfer, live=False),
 )

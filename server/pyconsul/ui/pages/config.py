@@ -19,7 +19,7 @@ from pyconsul.types.config_entries import (
 )
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.messages import Row
-from pyconsul.ui.editors.common import CHANGED, CHANGED_MEANWHILE, attempt
+from pyconsul.ui.editors.common import DELETE_CONFLICT, SAVE_CONFLICT, attempt
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -108,10 +108,10 @@ def _text(entry: ConfigEntry) -> str:
     shown = json.loads(entry_json(entry))
     for name in ("CreateIndex", "ModifyIndex"):
         shown.pop(name, None)
-    return written(shown)
+    return format_json(shown)
 
 
-def written(value: Any, indent: str = "") -> str:
+def format_json(value: Any, indent: str = "") -> str:
     """Format a value as indented JSON, keeping short nested values on one line."""
     line = json.dumps(value, ensure_ascii=False)
     if not isinstance(value, dict | list) or (indent and len(indent + line) <= _LINE):
@@ -119,9 +119,9 @@ def written(value: Any, indent: str = "") -> str:
     deeper = indent + "  "
     if isinstance(value, dict):
         items = cast("dict[str, Any]", value).items()
-        parts = [f"{json.dumps(k)}: {written(v, deeper)}" for k, v in items]
+        parts = [f"{json.dumps(k)}: {format_json(v, deeper)}" for k, v in items]
         return "{" + _lines(parts, indent) + "}"
-    parts = [written(one, deeper) for one in cast("list[Any]", value)]
+    parts = [format_json(one, deeper) for one in cast("list[Any]", value)]
     return "[" + _lines(parts, indent) + "]"
 
 
@@ -141,7 +141,7 @@ def _form(
         "entry": entry,
         "text": text,
         "wrong": message,
-        "now": _text(entry) if entry is not None and message == CHANGED else "",
+        "now": _text(entry) if entry is not None and message == SAVE_CONFLICT else "",
         "about": ABOUT.get(kind, ""),
     }
     return TemplateResponse(
@@ -156,7 +156,7 @@ async def edit(visit: PageRequest) -> Outcome:
         return _form(visit, entry, _text(entry))
     kind, name = visit.names
     head = {"Kind": kind} if kind == "mesh" else {"Kind": kind, "Name": name}
-    return _form(visit, None, written(head | dict(_EXAMPLES.get(kind, {}))))
+    return _form(visit, None, format_json(head | dict(_EXAMPLES.get(kind, {}))))
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
@@ -180,8 +180,8 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         entry=replace(entry, modify_index=index),
     )
     done = await attempt(write)
-    if done.refused or not done.value:
-        return _form(visit, await _read(visit), text, done.refused or CHANGED)
+    if done.error or not done.value:
+        return _form(visit, await _read(visit), text, done.error or SAVE_CONFLICT)
     return Redirect(visit.link("config"))
 
 
@@ -193,7 +193,7 @@ def _rule(kind: str, name: str) -> str:
     return 'operator = "write"'
 
 
-async def ask(visit: PageRequest) -> Outcome:
+async def confirm_delete(visit: PageRequest) -> Outcome:
     """Show the confirmation page for deleting a config entry."""
     entry = await _read(visit)
     if entry is None:
@@ -209,7 +209,7 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
         return Redirect(visit.link("config"))
     message = ""
     if str(entry.modify_index) != form.get("began"):
-        message = CHANGED_MEANWHILE
+        message = DELETE_CONFLICT
     else:
         done = await attempt(
             visit.write(
@@ -220,7 +220,7 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
                 entry=entry,
             )
         )
-        message = done.refused
+        message = done.error
     if not message:
         return Redirect(visit.link("config"))
     context = {"entry": entry, "text": _text(entry), "wrong": message}
@@ -239,5 +239,5 @@ PAGES = (
     Page("config", view, menu="Config", place=55),
     Page("config/create", new),
     Page("config/{}/{}", edit, act=save, live=False),
-    Page("config/{}/{}/delete", ask, act=delete, live=False),
+    Page("config/{}/{}/delete", confirm_delete, act=delete, live=False),
 )

@@ -9,12 +9,18 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from pyconsul.types.coordinates import Coord, DatacenterMap, round_trip
+from pyconsul.types.coordinates import Coord, DatacenterMap, estimate_rtt
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import ChecksInStateRequest, EmptyRequest, Row
 from pyconsul.types.operator import ReplicationStatus
-from pyconsul.ui.models.network_map import atlas, places
-from pyconsul.ui.page import PATIENCE_S, Outcome, Page, PageRequest, TemplateResponse
+from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
+from pyconsul.ui.page import (
+    OPTIONAL_READ_TIMEOUT_S,
+    Outcome,
+    Page,
+    PageRequest,
+    TemplateResponse,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +65,7 @@ async def view(visit: PageRequest) -> Outcome:
         for one in maps:
             pools.setdefault(one.area_id, []).append(one)
         pool = max(pools.values(), key=len) if pools else []
-        servers = {one.datacenter: places(one.coordinates) for one in pool}
+        servers = {one.datacenter: coordinates_by_node(one.coordinates) for one in pool}
         own = visit.datacenter
         primaries = {one.copies.primary_datacenter for one in found if one.copies}
         every = {
@@ -76,7 +82,7 @@ async def view(visit: PageRequest) -> Outcome:
             "primaries": len(primaries),
             "servers": servers,
             "away": {name: _median_rtt(servers, own, name) for name in servers},
-            "map": atlas(
+            "map": build_network_map(
                 every,
                 states,
                 metas,
@@ -89,7 +95,7 @@ async def view(visit: PageRequest) -> Outcome:
 
 async def _fetch_status(visit: PageRequest, name: str) -> Datacenter:
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(OPTIONAL_READ_TIMEOUT_S):
             rows: Sequence[Row] = await visit.read(
                 "Health.ChecksInState",
                 ChecksInStateRequest,
@@ -119,7 +125,7 @@ def _median_rtt(
 ) -> float:
     """Return the median round trip between the servers of two datacenters."""
     trips = [
-        round_trip(one, other)
+        estimate_rtt(one, other)
         for one in servers.get(start, {}).values()
         for other in servers[end].values()
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul.mesh.intentions import Default, decide
+from pyconsul.mesh.intentions import DefaultPolicy, decide
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.intentions import (
     WILDCARD,
@@ -15,15 +15,21 @@ from pyconsul.types.intentions import (
     Intentions,
     precedence_key,
 )
-from pyconsul.ui.editors.common import CHANGED, CHANGED_MEANWHILE, attempt, mark, some
+from pyconsul.ui.editors.common import (
+    DELETE_CONFLICT,
+    SAVE_CONFLICT,
+    attempt,
+    fingerprint_of,
+    suggestions,
+)
 from pyconsul.ui.editors.http_permissions import (
     PATHS,
-    Fields,
-    can_show,
-    fields_of,
+    PermissionRow,
+    describe_match,
+    fits_in_form,
     permissions,
     read_rows,
-    requests,
+    to_row,
 )
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
@@ -41,11 +47,13 @@ async def _all(visit: PageRequest) -> Sequence[Intention]:
 async def _services(visit: PageRequest) -> list[str]:
     """Return service names for autocompletion."""
     nothing: dict[str, list[str]] = {}
-    return some(await visit.read_or(nothing, "Catalog.ListServices", follow=False))
+    return suggestions(
+        await visit.read_or(nothing, "Catalog.ListServices", follow=False)
+    )
 
 
 def _action(one: Intention) -> str:
-    """Return an intention's action: ``allow``, ``deny`` or ``some`` (HTTP
+    """Return an intention's action: ``allow``, ``deny`` or ``suggestions`` (HTTP
     permissions).
     """
     return "some" if one.permissions else one.action
@@ -57,7 +65,7 @@ async def view(visit: PageRequest) -> Outcome:
     services = await _services(visit)
     source, target = visit.query.get("source"), visit.query.get("destination")
     options = visit.options
-    default = Default(options.default_policy != "deny", options.acl_enabled)
+    default = DefaultPolicy(options.default_policy != "deny", options.acl_enabled)
 
     def make() -> Mapping[str, Any]:
         shown = table(
@@ -84,7 +92,7 @@ async def view(visit: PageRequest) -> Outcome:
             "target": target,
             "decision": decide(matching, source, default) if has_query else None,
             "opens": default.allows,
-            "requests": requests,
+            "requests": describe_match,
         }
 
     return TemplateResponse("intentions.html", make)
@@ -102,18 +110,18 @@ def _fingerprint(one: Intention | None) -> str:
     """Return the intention's fingerprint, to detect concurrent edits."""
     if one is None:
         return ""
-    return mark(one.action, one.permissions, one.description)
+    return fingerprint_of(one.action, one.permissions, one.description)
 
 
 async def _form(
     visit: PageRequest,
     one: Intention | None,
     given: Mapping[str, Any],
-    rows: Sequence[Fields],
+    rows: Sequence[PermissionRow],
     wrong: str = "",
 ) -> Outcome:
     services = await _services(visit)
-    rows = [row for row in rows if not row.is_empty] + [Fields()] * _BLANK_ROWS
+    rows = [row for row in rows if not row.is_empty] + [PermissionRow()] * _BLANK_ROWS
     context = {
         "one": one,
         "began": _fingerprint(one),
@@ -122,8 +130,8 @@ async def _form(
         "paths": PATHS,
         "services": services,
         "wrong": wrong,
-        "requests": requests,
-        "shows": one is None or can_show(one.permissions or ()),
+        "requests": describe_match,
+        "shows": one is None or fits_in_form(one.permissions or ()),
     }
     return TemplateResponse("intention.html", lambda: context, 409 if wrong else 200)
 
@@ -152,7 +160,7 @@ async def edit(visit: PageRequest) -> Outcome:
         "action": _action(one),
         "description": one.description,
     }
-    return await _form(visit, one, given, list(map(fields_of, one.permissions or ())))
+    return await _form(visit, one, given, list(map(to_row, one.permissions or ())))
 
 
 async def save(visit: PageRequest, form: Form) -> Outcome:
@@ -165,7 +173,7 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     names = given["source"], given["destination"]
     one = _find(await _all(visit), names)
     if _fingerprint(one) != form.get("began"):
-        wrong = CHANGED if visit.names else "This intention already exists."
+        wrong = SAVE_CONFLICT if visit.names else "This intention already exists."
         return await _form(visit, one, given, rows, wrong)
     try:
         some_requests = permissions(rows) if given["action"] == "some" else None
@@ -181,8 +189,8 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         description=given["description"],
     )
     done = await attempt(_write(visit, "upsert", intention))
-    if done.refused:
-        return await _form(visit, one, given, rows, done.refused)
+    if done.error:
+        return await _form(visit, one, given, rows, done.error)
     return Redirect(visit.link("intentions"))
 
 
@@ -200,7 +208,7 @@ async def _write(visit: PageRequest, op: str, intention: Intention) -> Any:
 # -- delete
 
 
-async def ask(visit: PageRequest, wrong: str = "") -> Outcome:
+async def confirm_delete(visit: PageRequest, wrong: str = "") -> Outcome:
     """Show the delete confirmation, with the action that will apply afterwards.
 
     ``wrong`` is the error message of a failed attempt.
@@ -216,13 +224,13 @@ async def ask(visit: PageRequest, wrong: str = "") -> Outcome:
         if rule is not one and rule.destination_name in (target, WILDCARD)
     ]
     options = visit.options
-    default = Default(options.default_policy != "deny", options.acl_enabled)
+    default = DefaultPolicy(options.default_policy != "deny", options.acl_enabled)
     then = decide(others, source, default)
     context = {
         "one": one,
         "then": then,
         "began": _fingerprint(one),
-        "requests": requests,
+        "requests": describe_match,
         "wrong": wrong,
     }
     return TemplateResponse(
@@ -235,12 +243,12 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
     one = _find(await _all(visit), visit.names)
     if one is not None:
         if _fingerprint(one) != form.get("began"):
-            return await ask(visit, CHANGED_MEANWHILE)
+            return await confirm_delete(visit, DELETE_CONFLICT)
         await _write(visit, "delete", one)
     return Redirect(visit.link("intentions"))
 
 
-async def old(visit: PageRequest) -> Outcome:
+async def redirect_consul_url(visit: PageRequest) -> Outcome:
     """Redirect a Consul UI URL, which has an ID or names, to the intention's page."""
     wanted = visit.names[0]
     parts = wanted.split(":")
@@ -259,7 +267,7 @@ async def old(visit: PageRequest) -> Outcome:
 PAGES = (
     Page("intentions", view, menu="Intentions", place=50),
     Page("intentions/create", new, act=save, live=False),
-    Page("intentions/{}", old),
+    Page("intentions/{}", redirect_consul_url),
     Page("intentions/{}/{}", edit, act=save, live=False),
-    Page("intentions/{}/{}/delete", ask, act=delete, live=False),
+    Page("intentions/{}/{}/delete", confirm_delete, act=delete, live=False),
 )

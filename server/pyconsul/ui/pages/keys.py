@@ -8,7 +8,7 @@ from pyconsul.ui.kv import bulk, listing, single_key
 from pyconsul.ui.page import Outcome, Page, PageRequest
 
 
-def named(path: str) -> tuple[str, str]:
+def parse_path(path: str) -> tuple[str, str]:
     """Parse a KV path into its page type (``folder``, ``key`` or ``new``) and name.
 
     As in Consul's UI, ``a/b/`` is a prefix, ``a/b/edit`` is the key ``a/b``, and
@@ -27,38 +27,38 @@ def named(path: str) -> tuple[str, str]:
 
 async def view(visit: PageRequest) -> Outcome:
     """Show a prefix, a key, or the form of the operation selected by ``?do``."""
-    kind, name = named(visit.names[0])
+    kind, name = parse_path(visit.names[0])
     if not kind:  # a hand-typed URL, without "/" or "/edit"
         entry = await single_key.get(visit, name, follow=False)
-        return bulk.back_to(visit, name if entry is not None else f"{name}/")
+        return bulk.redirect_to(visit, name if entry is not None else f"{name}/")
     if kind == "new":
         return await single_key.new(visit, name)
     do = visit.query.get("do")
     if do == "delete":
-        return await bulk.deletes(visit, name)
+        return await bulk.confirm_delete(visit, name)
     if do == "move":
-        return await bulk.moves(visit, name)
+        return await bulk.move_form(visit, name)
     if kind == "key":
         return await single_key.show(visit, name)
     if do == "import":
-        return await bulk.imports(visit, name)
+        return await bulk.import_form(visit, name)
     return await listing.show(visit, name)
 
 
 async def act(visit: PageRequest, form: Form) -> Outcome:
     """Dispatch a submitted Key/Value form to its handler."""
-    kind, name = named(visit.names[0])
+    kind, name = parse_path(visit.names[0])
     do = form.get("do")
     if kind == "new":
         return await single_key.create(visit, name, form)
     if do == "carry-out":
-        return await bulk.carry(visit, name, form)
+        return await bulk.apply_stored_edits(visit, name, form)
     if do == "delete" and name:
         return await bulk.delete(visit, name, form)
     if do in ("copy", "move") and name:
         return await bulk.move(visit, name, form)
     if do == "import" and kind == "folder":
-        return await bulk.take_file(visit, name, form)
+        return await bulk.preview_import(visit, name, form)
     if kind == "key":
         return await single_key.act(visit, name, form)
     raise BadRequestError("The form does not specify a valid action")

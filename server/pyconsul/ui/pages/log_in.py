@@ -7,7 +7,7 @@ from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.ui.cookies import THEME, TOKEN
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
-from pyconsul.ui.urls import tail
+from pyconsul.ui.urls import escape_path
 
 
 def _login_page(next_page: str, message: str = "") -> TemplateResponse:
@@ -22,7 +22,7 @@ async def view(visit: PageRequest) -> Outcome:
 
 async def act(visit: PageRequest, form: Form) -> Outcome:
     """Set or clear the token or theme cookie, then redirect to the previous page."""
-    next_page = Redirect("./" + tail(form.get("next").lstrip("/")))
+    next_page = Redirect("./" + escape_path(form.get("next").lstrip("/")))
     if "theme" in form:
         return Redirect(next_page.address, {THEME: form.get("theme")})
     token = form.get("token").strip()

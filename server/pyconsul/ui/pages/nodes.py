@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from pyconsul.types.coordinates import Coordinate, round_trip
+from pyconsul.types.coordinates import Coordinate, estimate_rtt
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.internal import NodeInfo, ServiceDump
 from pyconsul.types.messages import ChecksInStateRequest, NodeSpecificRequest, Row
 from pyconsul.types.records import HealthCheck, Node, Session
 from pyconsul.ui.filters import rank
 from pyconsul.ui.models.check_ages import ages
-from pyconsul.ui.models.health import PROXY, bad, state_of
-from pyconsul.ui.models.network_map import atlas, places
+from pyconsul.ui.models.health import PROXY, failing_checks, state_of
+from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
@@ -22,7 +22,7 @@ RULE = 'node_prefix "" { policy = "read" }'
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class NodeRow:
     """A row of the node list. ``away`` is the RTT in seconds, infinite if unknown."""
 
     node: Node
@@ -56,18 +56,18 @@ async def view(visit: PageRequest) -> Outcome:
             name = row.record.node.node
             if row.record.service.kind != PROXY and name in counts:
                 counts[name] += 1
-        at = places(coordinates)
+        at = coordinates_by_node(coordinates)
         wanted = [visit.query.get("from"), visit.options.node_name, *sorted(at)]
         start = next((name for name in wanted if name in at and name in nodes), "")
         states = {name: state_of(some) for name, some in of_node.items()}
         rows = [
-            Shape(
+            NodeRow(
                 node,
                 states[name],
                 counts[name],
                 0.0
                 if name == start
-                else round_trip(at[start], at[name])
+                else estimate_rtt(at[start], at[name])
                 if start and name in at
                 else float("inf"),
             )
@@ -92,7 +92,7 @@ async def view(visit: PageRequest) -> Outcome:
             "table": shown,
             "start": start,
             "farthest": max(finite, default=0.0) or 1.0,
-            "map": atlas(at, states, metas, start),
+            "map": build_network_map(at, states, metas, start),
         }
 
     return TemplateResponse("nodes.html", make)
@@ -123,10 +123,10 @@ async def one_node(visit: PageRequest) -> Outcome:
     )
 
     def make() -> Mapping[str, Any]:
-        at = places(coordinates)
+        at = coordinates_by_node(coordinates)
         start = at.get(info.node)
         near = sorted(
-            (round_trip(start, there), other)
+            (estimate_rtt(start, there), other)
             for other, there in at.items()
             if start is not None and other != info.node
         )
@@ -148,7 +148,7 @@ async def one_node(visit: PageRequest) -> Outcome:
             "state": state_of(own),
             "checks": sorted(own, key=lambda one: (rank(one.status), one.name)),
             "instances": instances,
-            "bad": bad,
+            "bad": failing_checks,
             "sessions": sessions,
             "near": near[:8],
             "ages": known,

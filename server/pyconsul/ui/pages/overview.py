@@ -13,12 +13,12 @@ from pyconsul.types.records import HealthCheck, Node
 from pyconsul.ui.models.check_ages import ages
 from pyconsul.ui.models.failure_causes import causes
 from pyconsul.ui.models.health import services, state_of
-from pyconsul.ui.models.network_map import atlas, places
+from pyconsul.ui.models.network_map import build_network_map, coordinates_by_node
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 from pyconsul.ui.pages.services import RULE
 
-CAUSES = 12
-LATELY = 8
+MAX_CAUSES = 12
+MAX_RECENT_CHANGES = 8
 
 
 async def view(visit: PageRequest) -> Outcome:
@@ -48,9 +48,9 @@ async def view(visit: PageRequest) -> Outcome:
             "services": found,
             "counts": counts,
             "causes": causes(failing, found),
-            "shown": CAUSES,
+            "shown": MAX_CAUSES,
             "ages": known,
-            "feed": folded(known.known.changes)[:LATELY],
+            "feed": collapse_changes(known.known.changes)[:MAX_RECENT_CHANGES],
             "servers": servers,
             "nodes": len(listed),
             "map": _map(listed, every, coordinates),
@@ -59,7 +59,7 @@ async def view(visit: PageRequest) -> Outcome:
     return TemplateResponse("overview.html", make)
 
 
-def folded(changes: Sequence[Change]) -> list[tuple[Change, int]]:
+def collapse_changes(changes: Sequence[Change]) -> list[tuple[Change, int]]:
     """Collapse bursts of similar changes into ``(change, number of others)`` pairs.
 
     Key, service and node changes are collapsed, so a bulk write takes one line. Check
@@ -86,7 +86,9 @@ def _map(
         if not check.service_id and check.node in of_node:
             of_node[check.node].append(check)
     states = {name: state_of(some) for name, some in of_node.items()}
-    return atlas(places(found), states, {node.node: node.meta for node in nodes})
+    return build_network_map(
+        coordinates_by_node(found), states, {node.node: node.meta for node in nodes}
+    )
 
 
 PAGES = (Page("overview", view, menu="Overview", place=10),)

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.acl.explanations import written
+from pyconsul.acl.explanations import format_rule
 from pyconsul.acl.identities import SIDECAR
 from pyconsul.acl.rules import Rule, parse
 from pyconsul.acl.token_rules import MANAGEMENT_ID
@@ -27,12 +27,12 @@ from pyconsul.types.messages import Row
 from pyconsul.ui.editors.acl_links import READ, WRITE, needs_acls
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
-    began,
-    called,
-    named,
-    tokens_with,
+    list_tokens,
+    read_record,
+    record_fingerprint,
+    token_label,
 )
-from pyconsul.ui.editors.common import attempt_if, words
+from pyconsul.ui.editors.common import attempt_if_unchanged, split_names
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -48,7 +48,7 @@ key_prefix "config/shop/" {
 
 
 @dataclass(frozen=True, slots=True)
-class Touched:
+class RuleMatches:
     """An ACL rule and the existing names that it matches, or ``None`` if unknown."""
 
     rule: str
@@ -57,7 +57,7 @@ class Touched:
     names: Sequence[str] | None
 
 
-async def _match_rules(visit: PageRequest, rules: str) -> list[Touched]:
+async def _match_rules(visit: PageRequest, rules: str) -> list[RuleMatches]:
     try:
         parsed = parse(rules)
     except ConsulError:
@@ -74,14 +74,16 @@ async def _match_rules(visit: PageRequest, rules: str) -> list[Touched]:
     def matches(rule: Rule, name: str) -> bool:
         return name.startswith(rule.name) if rule.prefix else name == rule.name
 
-    found: list[Touched] = []
+    found: list[RuleMatches] = []
     for one in parsed:
         names = known.get(one.resource)
         if names is not None:
             names = [name for name in names if matches(one, name)]
         kind = "services" if one.resource in ("service", "intention") else "nodes"
         kind = "kv" if one.resource == "key" else kind
-        found.append(Touched(written(one), kind, one.name if one.prefix else "", names))
+        found.append(
+            RuleMatches(format_rule(one), kind, one.name if one.prefix else "", names)
+        )
     return found
 
 
@@ -89,7 +91,7 @@ async def _match_rules(visit: PageRequest, rules: str) -> list[Touched]:
 async def policies(visit: PageRequest) -> Outcome:
     """List the policies, each with the number of tokens and roles that use it."""
     stubs: Sequence[ACLPolicyListStub] = await visit.read("ACL.PolicyList", rule=READ)
-    tokens = await tokens_with(visit)
+    tokens = await list_tokens(visit)
     roles: Sequence[ACLRole] = await visit.read(
         "ACL.RoleList", ACLRoleListRequest, rule=READ
     )
@@ -113,7 +115,7 @@ async def policies(visit: PageRequest) -> Outcome:
 
 
 async def _policy(visit: PageRequest) -> ACLPolicy | None:
-    found: ACLPolicy | None = await named(
+    found: ACLPolicy | None = await read_record(
         visit, "policy", "ACL.PolicyRead", ACLPolicyGetRequest, "policy_id"
     )
     return found
@@ -122,7 +124,7 @@ async def _policy(visit: PageRequest) -> ACLPolicy | None:
 async def _policy_form(
     visit: PageRequest, policy: ACLPolicy | None, given: ACLPolicy, message: str = ""
 ) -> Outcome:
-    tokens = await tokens_with(visit, policy=policy.id) if policy else ()
+    tokens = await list_tokens(visit, policy=policy.id) if policy else ()
     roles: Sequence[ACLRole] = ()
     if policy is not None:
         roles = await visit.read("ACL.RoleList", ACLRoleListRequest, policy=policy.id)
@@ -130,11 +132,11 @@ async def _policy_form(
     context = {
         "policy": policy,
         "given": given,
-        "began": began(policy),
+        "began": record_fingerprint(policy),
         "tokens": tokens,
         "roles": roles,
         "touched": touched,
-        "called": called,
+        "called": token_label,
         "all": policy is not None and policy.id == MANAGEMENT_ID,
         "wrong": message,
     }
@@ -157,7 +159,7 @@ async def save_policy(visit: PageRequest, form: Form) -> Outcome:
         description=form.get("description").strip(),
         # Browsers submit newlines as CRLF.
         rules=form.get("rules").replace("\r\n", "\n"),
-        datacenters=words(form.get("datacenters")) or None,
+        datacenters=split_names(form.get("datacenters")) or None,
     )
     if policy is not None and policy.id == MANAGEMENT_ID:
         given = replace(given, rules=policy.rules)
@@ -167,30 +169,32 @@ async def save_policy(visit: PageRequest, form: Form) -> Outcome:
             "ACL.PolicySet", ACLPolicySetRequest, rule=WRITE, policy=given
         )
 
-    done = await attempt_if(form, began(policy), write)
-    if done.refused:
-        return await _policy_form(visit, policy, given, done.refused)
+    done = await attempt_if_unchanged(form, record_fingerprint(policy), write)
+    if done.error:
+        return await _policy_form(visit, policy, given, done.error)
     return Redirect(visit.link("acls", "policies"))
 
 
 @needs_acls
-async def ask_policy(visit: PageRequest) -> Outcome:
+async def confirm_delete(visit: PageRequest) -> Outcome:
     """Show the delete confirmation, with the tokens and roles that use the policy."""
-    return (await _confirmation(visit)).ask()
+    return (await _confirmation(visit)).render()
 
 
 async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     policy = await _policy(visit)
     assert policy is not None
-    tokens = await tokens_with(visit, policy=policy.id)
+    tokens = await list_tokens(visit, policy=policy.id)
     roles: Sequence[ACLRole] = await visit.read(
         "ACL.RoleList", ACLRoleListRequest, policy=policy.id
     )
-    affected = [f"role {one.name}" for one in roles] + [called(one) for one in tokens]
+    affected = [f"role {one.name}" for one in roles] + [
+        token_label(one) for one in tokens
+    ]
     return DeleteConfirmation(
         f"policy “{policy.name}”",
         ("acls", "policies", policy.id),
-        began(policy),
+        record_fingerprint(policy),
         [
             "These tokens and roles will lose its permissions:"
             if affected
@@ -216,5 +220,5 @@ PAGES = (
     Page("acls/policies", policies),
     Page("acls/policies/create", one_policy, act=save_policy, live=False),
     Page("acls/policies/{}", one_policy, act=save_policy, live=False),
-    Page("acls/policies/{}/delete", ask_policy, act=delete_policy, live=False),
+    Page("acls/policies/{}/delete", confirm_delete, act=delete_policy, live=False),
 )

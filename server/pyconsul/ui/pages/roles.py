@@ -20,22 +20,22 @@ from pyconsul.types.acl import (
 from pyconsul.ui.editors.acl_links import (
     READ,
     WRITE,
-    choice,
-    chosen,
+    format_node_identities,
+    format_service_identities,
+    name_selector,
     needs_acls,
-    nodes_text,
-    read_nodes,
-    read_services,
-    services_text,
+    parse_node_identities,
+    parse_service_identities,
+    selected_names,
 )
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
-    began,
-    called,
-    named,
-    tokens_with,
+    list_tokens,
+    read_record,
+    record_fingerprint,
+    token_label,
 )
-from pyconsul.ui.editors.common import attempt_if
+from pyconsul.ui.editors.common import attempt_if_unchanged
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -47,7 +47,7 @@ async def roles(visit: PageRequest) -> Outcome:
     found: Sequence[ACLRole] = await visit.read(
         "ACL.RoleList", ACLRoleListRequest, rule=READ
     )
-    tokens = await tokens_with(visit)
+    tokens = await list_tokens(visit)
 
     def make() -> Mapping[str, Any]:
         counts = Counter(link.id for one in tokens for link in one.roles or ())
@@ -67,7 +67,7 @@ async def roles(visit: PageRequest) -> Outcome:
 
 
 async def _role(visit: PageRequest) -> ACLRole | None:
-    found: ACLRole | None = await named(
+    found: ACLRole | None = await read_record(
         visit, "role", "ACL.RoleRead", ACLRoleGetRequest, "role_id"
     )
     return found
@@ -81,12 +81,14 @@ async def _role_form(
     context = {
         "role": role,
         "given": given,
-        "began": began(role),
-        "choice": choice("policies", "Policies", held, (one.name for one in stubs)),
-        "services": services_text(given.service_identities),
-        "nodes": nodes_text(given.node_identities),
-        "tokens": await tokens_with(visit, role=role.id) if role else (),
-        "called": called,
+        "began": record_fingerprint(role),
+        "choice": name_selector(
+            "policies", "Policies", held, (one.name for one in stubs)
+        ),
+        "services": format_service_identities(given.service_identities),
+        "nodes": format_node_identities(given.node_identities),
+        "tokens": await list_tokens(visit, role=role.id) if role else (),
+        "called": token_label,
         "wrong": message,
     }
     return TemplateResponse("role.html", lambda: context, 409 if message else 200)
@@ -106,34 +108,36 @@ async def save_role(visit: PageRequest, form: Form) -> Outcome:
         role or ACLRole(),
         name=form.get("name").strip(),
         description=form.get("description").strip(),
-        policies=[ACLTokenPolicyLink(name=one) for one in chosen(form, "policies")],
-        service_identities=read_services(form.get("services")),
-        node_identities=read_nodes(form.get("nodes"), visit.datacenter),
+        policies=[
+            ACLTokenPolicyLink(name=one) for one in selected_names(form, "policies")
+        ],
+        service_identities=parse_service_identities(form.get("services")),
+        node_identities=parse_node_identities(form.get("nodes"), visit.datacenter),
     )
 
     def write() -> Awaitable[Any]:
         return visit.write("ACL.RoleSet", ACLRoleSetRequest, rule=WRITE, role=given)
 
-    done = await attempt_if(form, began(role), write)
-    if done.refused:
-        return await _role_form(visit, role, given, done.refused)
+    done = await attempt_if_unchanged(form, record_fingerprint(role), write)
+    if done.error:
+        return await _role_form(visit, role, given, done.error)
     return Redirect(visit.link("acls", "roles"))
 
 
 @needs_acls
-async def ask_role(visit: PageRequest) -> Outcome:
+async def confirm_delete(visit: PageRequest) -> Outcome:
     """Show the delete confirmation, with the tokens that use the role."""
-    return (await _confirmation(visit)).ask()
+    return (await _confirmation(visit)).render()
 
 
 async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     role = await _role(visit)
     assert role is not None
-    affected = [called(one) for one in await tokens_with(visit, role=role.id)]
+    affected = [token_label(one) for one in await list_tokens(visit, role=role.id)]
     return DeleteConfirmation(
         f"role “{role.name}”",
         ("acls", "roles", role.id),
-        began(role),
+        record_fingerprint(role),
         [
             "These tokens will lose its permissions:"
             if affected
@@ -158,5 +162,5 @@ PAGES = (
     Page("acls/roles", roles),
     Page("acls/roles/create", one_role, act=save_role, live=False),
     Page("acls/roles/{}", one_role, act=save_role, live=False),
-    Page("acls/roles/{}/delete", ask_role, act=delete_role, live=False),
+    Page("acls/roles/{}/delete", confirm_delete, act=delete_role, live=False),
 )

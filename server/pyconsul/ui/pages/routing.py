@@ -9,7 +9,7 @@ from pyconsul.types.discovery_chain import DiscoveryChain, DiscoveryChainRequest
 from pyconsul.types.errors import ConnectDisabledError
 from pyconsul.types.messages import Row, ServiceSpecificRequest
 from pyconsul.ui.filters import rank
-from pyconsul.ui.models.chain_tree import journey, named
+from pyconsul.ui.models.chain_tree import build_chain_tree, target_label
 from pyconsul.ui.models.health import state_of
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
@@ -30,7 +30,7 @@ async def view(visit: PageRequest) -> Outcome:
         )
     except ConnectDisabledError:
         return TemplateResponse("mesh_off.html", lambda: {"name": name})
-    tree = journey(found)
+    tree = build_chain_tree(found)
     states: dict[str, list[str]] = {}
     for target in tree.targets[:_MAX_TARGETS]:
         unknown: Sequence[Row] = []
@@ -47,7 +47,7 @@ async def view(visit: PageRequest) -> Outcome:
             states[target.id] = sorted(some, key=rank)
 
     def make() -> Mapping[str, Any]:
-        return {"tree": tree, "states": states, "name": name, "named": named}
+        return {"tree": tree, "states": states, "name": name, "named": target_label}
 
     return TemplateResponse("routing.html", make)
 

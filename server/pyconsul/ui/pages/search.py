@@ -19,28 +19,28 @@ from pyconsul.types.acl import (
 from pyconsul.types.config_entries import ConfigEntryQuery
 from pyconsul.types.intentions import IntentionListRequest, Intentions
 from pyconsul.types.messages import EmptyRequest, KeyListRequest, Row
-from pyconsul.ui.editors.acl_records import called
+from pyconsul.ui.editors.acl_records import token_label
 from pyconsul.ui.page import Outcome, Page, PageRequest, TemplateResponse
 
 SHOWN = 20
 """Maximum results shown per resource kind. The rest are only counted."""
 
-Place = tuple[str, str, str]
+SearchHit = tuple[str, str, str]
 """A search result: its display name, its URL and a detail text."""
 Describe = Callable[[str], tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ResultGroup:
     """The results for one resource kind. ``more`` is the URL of its filtered list."""
 
     kind: str
-    places: Sequence[Place]
+    places: Sequence[SearchHit]
     count: int
     more: str = ""
 
 
-def best(names: Iterable[str], words: Sequence[str]) -> tuple[list[str], int]:
+def best_matches(names: Iterable[str], words: Sequence[str]) -> tuple[list[str], int]:
     """Return the best names that contain all words, and the total number of matches.
 
     Exact matches of the first word rank first, then prefix matches, then the rest.
@@ -74,16 +74,16 @@ async def view(visit: PageRequest) -> Outcome:
     )
 
     def make() -> Mapping[str, Any]:
-        link, found = visit.link, list[Found]()
+        link, found = visit.link, list[ResultGroup]()
 
         def add(
             kind: str, names: Iterable[str], place: Describe, more: str = ""
         ) -> None:
             """Add one kind's results, building URLs only for shown names."""
-            matches, count = best(names, words)
+            matches, count = best_matches(names, words)
             if matches:
                 shown = [(name, *place(name)) for name in matches]
-                found.append(Found(kind, shown, count, more))
+                found.append(ResultGroup(kind, shown, count, more))
 
         def of_key(name: str) -> tuple[str, str]:
             return link("kv", rest=name) + ("" if name[-1:] == "/" else "/edit"), ""
@@ -136,7 +136,7 @@ def _label(service: str) -> str:
     return "every service" if service == "*" else service
 
 
-def _is_exact(found: Found, text: str) -> bool:
+def _is_exact(found: ResultGroup, text: str) -> bool:
     return found.places[0][0].casefold() == text.casefold()
 
 
@@ -157,11 +157,11 @@ async def _acl_records(visit: PageRequest) -> dict[str, dict[str, tuple[str, str
         return visit.link("acls", kind, name)
 
     # Tokens can share a description, so append the accessor ID to duplicates.
-    name_counts = Counter(map(called, tokens))
+    name_counts = Counter(map(token_label, tokens))
     return {
         "Tokens": {
-            called(one)
-            + (f" ({one.accessor_id})" if name_counts[called(one)] > 1 else ""): (
+            token_label(one)
+            + (f" ({one.accessor_id})" if name_counts[token_label(one)] > 1 else ""): (
                 link("tokens", one.accessor_id),
                 one.accessor_id[:8],
             )

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from pyconsul.types.coordinates import Coordinate, round_trip
+from pyconsul.types.coordinates import Coordinate, estimate_rtt
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.intentions import (
     NAMESPACE,
@@ -19,10 +19,16 @@ from pyconsul.types.intentions import (
 )
 from pyconsul.types.internal import ServiceDump
 from pyconsul.ui.filters import rank
-from pyconsul.ui.models.check_ages import Ages, ages
-from pyconsul.ui.models.failure_causes import says
-from pyconsul.ui.models.health import Instance, Service, bad, calls, services
-from pyconsul.ui.models.network_map import places
+from pyconsul.ui.models.check_ages import CheckAges, ages
+from pyconsul.ui.models.failure_causes import check_summary
+from pyconsul.ui.models.health import (
+    Instance,
+    Service,
+    failing_checks,
+    services,
+    upstreams_by_service,
+)
+from pyconsul.ui.models.network_map import coordinates_by_node
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 from pyconsul.ui.urls import segment
@@ -73,13 +79,13 @@ def _meta(service: Service) -> Iterator[tuple[str, str]]:
         yield from (one.row.node.meta or {}).items()
 
 
-def _failing_row(service: Service, known: Ages) -> Mapping[str, Any]:
+def _failing_row(service: Service, known: CheckAges) -> Mapping[str, Any]:
     """Return the list row of a failing service, with its worst check's output."""
-    check = bad(service.checks)[0]
+    check = failing_checks(service.checks)[0]
     return {
         "service": service,
         "where": check.node if check.service_id else f"node {check.node}",
-        "says": says(check),
+        "says": check_summary(check),
         "since": known.lasts(service.checks, service.state),
     }
 
@@ -106,20 +112,20 @@ async def one_service(visit: PageRequest) -> Outcome:
         if service is None:  # a sidecar, which is normally attached to its instance
             own = [row.record for row in rows if row.record.service.service == name]
             service = Service(name, [Instance(one) for one in own])
-        at = places(coordinates)
+        at = coordinates_by_node(coordinates)
         here = at.get(visit.options.node_name)
         away = {
-            one.row.node.node: round_trip(here, at[one.row.node.node])
+            one.row.node.node: estimate_rtt(here, at[one.row.node.node])
             for one in service.instances
             if here is not None and one.row.node.node in at
         }
-        called = calls(found)
+        called = upstreams_by_service(found)
         return {
             "service": service,
             "instances": sorted(
                 service.instances, key=lambda one: (rank(one.state), one.row.service.id)
             ),
-            "bad": bad,
+            "bad": failing_checks,
             "open": visit.query.get("open"),
             "away": away,
             "callers": [found[one] for one, some in called.items() if name in some],

@@ -17,7 +17,7 @@ from pyconsul.types.records import Session
 from pyconsul.ui.filters import counted
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv.reads import key_ages
-from pyconsul.ui.kv.undo import SHELF
+from pyconsul.ui.kv.undo import UNDO_STORE
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
 
@@ -25,7 +25,7 @@ RULE = 'session_prefix "" { policy = "read" }'
 
 
 @dataclass(frozen=True, slots=True)
-class Holder:
+class SessionLocks:
     """A session and its locked keys that the user can read."""
 
     session: Session
@@ -59,11 +59,11 @@ async def view(visit: PageRequest) -> Outcome:
     rows = await _locks(visit)
     ages = await key_ages(visit)
     done = visit.query.get("done")
-    notice = SHELF.look(visit, done) if done else None
+    notice = UNDO_STORE.get(visit, done) if done else None
 
     def make() -> Mapping[str, Any]:
         held = _keys_by_session(rows)
-        found = [Holder(one, held.get(one.id, ())) for one in sessions]
+        found = [SessionLocks(one, held.get(one.id, ())) for one in sessions]
         return {
             "table": table(
                 found,
@@ -85,7 +85,7 @@ async def view(visit: PageRequest) -> Outcome:
     return TemplateResponse("sessions.html", make)
 
 
-async def _read_session(visit: PageRequest) -> Holder:
+async def _read_session(visit: PageRequest) -> SessionLocks:
     name = visit.names[0]
     found: Sequence[Session] = await visit.read(
         "Session.Get", SessionSpecificRequest, session_id=name, follow=False
@@ -94,16 +94,16 @@ async def _read_session(visit: PageRequest) -> Holder:
         raise NotFoundError(
             "This session no longer exists, or you lack permission to see it"
         )
-    return Holder(found[0], _keys_by_session(await _locks(visit)).get(name, ()))
+    return SessionLocks(found[0], _keys_by_session(await _locks(visit)).get(name, ()))
 
 
-async def ending(visit: PageRequest) -> Outcome:
+async def confirm_destroy(visit: PageRequest) -> Outcome:
     """Show the confirmation page for destroying a session, with its locked keys."""
     holder = await _read_session(visit)
     return TemplateResponse("session_end.html", lambda: {"one": holder})
 
 
-async def end(visit: PageRequest, _: Form) -> Outcome:
+async def destroy(visit: PageRequest, _: Form) -> Outcome:
     """Destroy a session."""
     holder = await _read_session(visit)
     await visit.write(
@@ -115,11 +115,11 @@ async def end(visit: PageRequest, _: Form) -> Outcome:
     )
     what = "deleted" if holder.session.behavior == "delete" else "released"
     freed = f": {counted(len(holder.keys), 'lock')} {what}" if holder.keys else ""
-    done = SHELF.put(visit, f"Destroyed {holder.label}{freed}.")
+    done = UNDO_STORE.put(visit, f"Destroyed {holder.label}{freed}.")
     return Redirect(visit.link("sessions", done=done))
 
 
 PAGES = (
     Page("sessions", view, menu="Locks", place=45),
-    Page("sessions/{}", ending, act=end, live=False),
+    Page("sessions/{}", confirm_destroy, act=destroy, live=False),
 )

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.acl.rules import INTENTION, NAMED, SINGLE
+from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.types.acl import (
     ACLAuthorizationRequest,
@@ -24,7 +24,7 @@ from pyconsul.types.acl import (
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
     ACLTokenSetRequest,
-    TokenAnswer,
+    TokenResponse,
 )
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import AclNotFoundError, NotFoundError
@@ -32,23 +32,23 @@ from pyconsul.ui.editors.acl_links import (
     READ,
     WRITE,
     Grant,
-    choice,
-    chosen,
+    format_node_identities,
+    format_service_identities,
+    identity_grants,
+    name_selector,
     needs_acls,
-    nodes_text,
-    of_identities,
-    of_policy,
-    read_nodes,
-    read_services,
-    services_text,
+    parse_node_identities,
+    parse_service_identities,
+    policy_grants,
+    selected_names,
 )
 from pyconsul.ui.editors.acl_records import (
     DeleteConfirmation,
-    began,
-    called,
-    tokens_with,
+    list_tokens,
+    record_fingerprint,
+    token_label,
 )
-from pyconsul.ui.editors.common import CHANGED, attempt
+from pyconsul.ui.editors.common import SAVE_CONFLICT, attempt
 from pyconsul.ui.forms import Form
 from pyconsul.ui.page import Outcome, Page, PageRequest, Redirect, TemplateResponse
 from pyconsul.ui.tables import table
@@ -56,14 +56,17 @@ from pyconsul.ui.tables import table
 OWN = "self"
 """URL segment for the user's own token, which needs no ACL permission to view."""
 _FIRST = ("key", "service", "node", "session", INTENTION)
-RESOURCES = (*_FIRST, *(one for one in (*NAMED, *SINGLE) if one not in _FIRST))
+RESOURCES = (
+    *_FIRST,
+    *(one for one in (*NAMED_RESOURCES, *UNNAMED_RESOURCES) if one not in _FIRST),
+)
 """The resource types offered by the permission check, most common first."""
 
 
 @needs_acls
 async def view(visit: PageRequest) -> Outcome:
     """List the tokens."""
-    tokens = await tokens_with(visit)
+    tokens = await list_tokens(visit)
 
     def make() -> Mapping[str, Any]:
         shown = table(
@@ -71,7 +74,7 @@ async def view(visit: PageRequest) -> Outcome:
             visit.query,
             names=lambda one: (one.description, one.accessor_id),
             sorts={
-                "name": lambda one: (not one.description, called(one).casefold()),
+                "name": lambda one: (not one.description, token_label(one).casefold()),
                 "made": lambda one: -one.create_time,
                 "ends": lambda one: one.expiration_time or float("inf"),
             },
@@ -84,7 +87,7 @@ async def view(visit: PageRequest) -> Outcome:
                 "method": lambda one: (one.auth_method,),
             },
         )
-        return {"table": shown, "called": called}
+        return {"table": shown, "called": token_label}
 
     return TemplateResponse("tokens.html", make)
 
@@ -94,7 +97,7 @@ async def view(visit: PageRequest) -> Outcome:
 
 async def _read(visit: PageRequest, wanted: str) -> ACLToken:
     by, rule = ("secret", "") if wanted == OWN else ("accessor", READ)
-    answer: TokenAnswer = await visit.read(
+    answer: TokenResponse = await visit.read(
         "ACL.TokenRead",
         ACLTokenGetRequest,
         rule=rule,
@@ -117,9 +120,9 @@ async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
         ACLRoleBatchGetRequest,
         role_ids=[one.id for one in token.roles or ()],
     )
-    found = of_identities(token, visit.datacenter)
+    found = identity_grants(token, visit.datacenter)
     for role in roles:
-        found += of_identities(role, visit.datacenter, role.name)
+        found += identity_grants(role, visit.datacenter, role.name)
     wanted = {one.id: "" for one in token.policies or ()}
     for role in roles:
         wanted |= {one.id: role.name for one in role.policies or ()}
@@ -131,7 +134,7 @@ async def _grants(visit: PageRequest, token: ACLToken) -> list[Grant]:
         policy_ids=list(wanted),
     )
     for policy in policies:
-        found += of_policy(policy, wanted.get(policy.id, ""))
+        found += policy_grants(policy, wanted.get(policy.id, ""))
     return found
 
 
@@ -155,13 +158,13 @@ async def one_token(visit: PageRequest) -> Outcome:
             token=token.secret_id,
         )
         done = await attempt(read)
-        answer, message = done.value, done.refused
+        answer, message = done.value, done.error
     links = token.policies or ()
 
     def make() -> Mapping[str, Any]:
         return {
             "token": token,
-            "called": called(token),
+            "called": token_label(token),
             "grants": sorted(grants, key=lambda one: (one.text, one.name)),
             "all": any(one.id == MANAGEMENT_ID for one in links),
             "hidden": hidden,
@@ -205,14 +208,16 @@ async def _form(
     context = {
         "token": token,
         "given": given,
-        "called": called(token) if token else "",
-        "began": began(token),
+        "called": token_label(token) if token else "",
+        "began": record_fingerprint(token),
         "choices": [
-            choice("policies", "Policies", policies, (one.name for one in stubs)),
-            choice("roles", "Roles", held, (one.name for one in roles)),
+            name_selector(
+                "policies", "Policies", policies, (one.name for one in stubs)
+            ),
+            name_selector("roles", "Roles", held, (one.name for one in roles)),
         ],
-        "services": services_text(given.service_identities),
-        "nodes": nodes_text(given.node_identities),
+        "services": format_service_identities(given.service_identities),
+        "nodes": format_node_identities(given.node_identities),
         "wrong": message,
     }
     return TemplateResponse("token_edit.html", lambda: context, 409 if message else 200)
@@ -237,13 +242,15 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     given = replace(
         token or ACLToken(local="local" in form),
         description=form.get("description").strip(),
-        policies=[ACLTokenPolicyLink(name=one) for one in chosen(form, "policies")],
-        roles=[ACLTokenRoleLink(name=one) for one in chosen(form, "roles")],
-        service_identities=read_services(form.get("services")),
-        node_identities=read_nodes(form.get("nodes"), visit.datacenter),
+        policies=[
+            ACLTokenPolicyLink(name=one) for one in selected_names(form, "policies")
+        ],
+        roles=[ACLTokenRoleLink(name=one) for one in selected_names(form, "roles")],
+        service_identities=parse_service_identities(form.get("services")),
+        node_identities=parse_node_identities(form.get("nodes"), visit.datacenter),
     )
-    if began(token) != form.get("began"):
-        return await _form(visit, token, given, CHANGED)
+    if record_fingerprint(token) != form.get("began"):
+        return await _form(visit, token, given, SAVE_CONFLICT)
     if ends := form.get("ends").strip():
         try:
             given = replace(given, expiration_ttl=parse_duration(ends))
@@ -260,18 +267,18 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
         create=token is None,
     )
     done = await attempt(write)
-    if done.refused:
-        return await _form(visit, token, given, done.refused)
+    if done.error:
+        return await _form(visit, token, given, done.error)
     made: ACLToken = done.value
     shown = "" if token else "1"  # reveal the secret of a new token
     return Redirect(visit.link("acls", "tokens", made.accessor_id, secret=shown))
 
 
 @needs_acls
-async def ask(visit: PageRequest) -> Outcome:
+async def confirm_delete(visit: PageRequest) -> Outcome:
     """Show the confirmation page for deleting a token."""
     try:
-        return (await _confirmation(visit)).ask()
+        return (await _confirmation(visit)).render()
     except AclNotFoundError:
         return Redirect(visit.link("acls", "tokens"))
 
@@ -279,9 +286,9 @@ async def ask(visit: PageRequest) -> Outcome:
 async def _confirmation(visit: PageRequest) -> DeleteConfirmation:
     token = await _read(visit, visit.names[0])
     return DeleteConfirmation(
-        f"token “{called(token)}”",
+        f"token “{token_label(token)}”",
         ("acls", "tokens", token.accessor_id),
-        began(token),
+        record_fingerprint(token),
         ["Requests that use this token will be denied."],
     )
 
@@ -310,5 +317,5 @@ PAGES = (
     Page("acls/tokens/create", new, act=save, live=False),
     Page("acls/tokens/{}", one_token, act=clone),
     Page("acls/tokens/{}/edit", edit, act=save, live=False),
-    Page("acls/tokens/{}/delete", ask, act=delete, live=False),
+    Page("acls/tokens/{}/delete", confirm_delete, act=delete, live=False),
 )

@@ -4,17 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pyconsul_replicate.batches import MAX_BODY, Mark, Operation, size_of
-from pyconsul_replicate.model import CONFLICT_DIR, Entry, Pair
+from pyconsul_replicate.batches import MAX_BODY, Operation, UnconditionalWrite, size_of
+from pyconsul_replicate.model import CONFLICT_DIR, Entry, PrefixMapping
 from pyconsul_replicate.plan import Delete, Write
 from pyconsul_replicate.store import Store
 
 from .ledger import Ledger
-from .merge import SIDES, Copy, Facts, Merge, Remove, Rows, Side, after, other
+from .merge import (
+    SIDES,
+    Copy,
+    Merge,
+    Remove,
+    Rows,
+    SettledVersions,
+    Side,
+    advance_facts,
+    other_side,
+)
 
-STATUS_ROOM = 100_000
+STATUS_BYTES = 100_000
 """Bytes of each transaction that are reserved for the status key."""
-Unit = Copy | Remove
+Change = Copy | Remove
 """A change whose operations must be in the same transaction."""
 
 
@@ -23,12 +33,12 @@ class PassApplier:
 
     def __init__(
         self,
-        pair: Pair,
+        pair: PrefixMapping,
         stores: tuple[Store, Store],
         ledger: Ledger,
         rows: Rows,
         found: Merge,
-        told: Callable[[Side, Sequence[Unit]], None],
+        told: Callable[[Side, Sequence[Change]], None],
     ) -> None:
         self._pair = pair
         self._stores = stores
@@ -39,11 +49,11 @@ class PassApplier:
             for side in rows
         ]
         self._on_commit = told
-        self.lost = 0
+        self.conflicts = 0
         """The number of changes that failed because their key changed concurrently."""
 
     @property
-    def has_news(self) -> bool:
+    def has_unsaved_facts(self) -> bool:
         """Whether this pass settled versions that the status keys do not record yet."""
         return any(
             (new.index, new.before, new.open) != (old.index, old.before, old.open)
@@ -52,16 +62,16 @@ class PassApplier:
             )
         )
 
-    async def carry_out(self, side: Side, units: Sequence[Unit]) -> None:
+    async def apply(self, side: Side, units: Sequence[Change]) -> None:
         """Apply one side's changes in batches; raises OvertakenError."""
-        batch: list[Unit] = []
+        batch: list[Change] = []
         count, room = 0, 0
         large: list[Copy] = []
-        most = self._stores[side].most - 1
+        most = self._stores[side].max_operations - 1
         for unit in units:
             parts = self._operations(unit)
             size = sum(map(size_of, parts))
-            if isinstance(unit, Copy) and size > MAX_BODY - STATUS_ROOM:
+            if isinstance(unit, Copy) and size > MAX_BODY - STATUS_BYTES:
                 large.append(unit)
                 continue
             full = count + len(parts) > most or size > room
@@ -69,7 +79,7 @@ class PassApplier:
                 await self.commit(side, batch)
                 batch = []
             if not batch:
-                count, room = 0, MAX_BODY - STATUS_ROOM
+                count, room = 0, MAX_BODY - STATUS_BYTES
             batch.append(unit)
             count, room = count + len(parts), room - size
         if batch:
@@ -77,7 +87,7 @@ class PassApplier:
         for copy in large:
             await self._write_large(copy)
 
-    async def commit(self, side: Side, batch: Sequence[Unit]) -> None:
+    async def commit(self, side: Side, batch: Sequence[Change]) -> None:
         """Commit a batch, dropping changes whose key changed; raises OvertakenError."""
         units = list(batch)
         while True:
@@ -93,24 +103,26 @@ class PassApplier:
                 return
             unit_of_operation = [at for at, group in enumerate(parts) for _ in group]
             gone = {unit_of_operation[at] for at in lost}
-            self.lost += len(gone)
+            self.conflicts += len(gone)
             for at in gone:
                 self._mark_unsettled(units[at])
             units = [unit for at, unit in enumerate(units) if at not in gone]
             if not units:
                 return
 
-    def _facts(self) -> tuple[Facts, Facts]:
+    def _facts(self) -> tuple[SettledVersions, SettledVersions]:
         here, there = (
-            after(self._ledger.facts(side), self._newest[side], self._waiting[side])
+            advance_facts(
+                self._ledger.facts(side), self._newest[side], self._waiting[side]
+            )
             for side in SIDES
         )
         return here, there
 
-    def _mark_unsettled(self, unit: Unit) -> None:
+    def _mark_unsettled(self, unit: Change) -> None:
         if isinstance(unit, Remove):
             return  # The version to delete is settled or has been replaced by now.
-        ends = [(other(unit.side), unit.entry.modify_index)]
+        ends = [(other_side(unit.side), unit.entry.modify_index)]
         if unit.loser:
             ends.append((unit.side, unit.loser.modify_index))
         for side, index in ends:
@@ -128,23 +140,23 @@ class PassApplier:
         """
         store, side = self._stores[copy.side], copy.side
         if copy.loser:
-            await store.keep(_conflict_backup(copy.loser))
+            await store.put(_conflict_backup(copy.loser))
         write = self._write(copy)
         if not await store.write_large(write):
-            self.lost += 1
+            self.conflicts += 1
             return
         for entry in (await store.entries(write.key, exact=True)).entries:
             if entry.same_content(copy.entry):
-                self._ledger.own(side, entry.modify_index)
+                self._ledger.record_write(side, entry.modify_index)
         for waiting in self._waiting:
             waiting.pop(copy.key, None)
         await self._ledger.commit(side, [], self._facts())
         self._on_commit(side, [copy])
 
-    def _operations(self, unit: Unit) -> list[Operation | Mark]:
+    def _operations(self, unit: Change) -> list[Operation | UnconditionalWrite]:
         if isinstance(unit, Remove):
             return [Delete(name_at(self._pair, unit.side, unit.key), unit.index)]
-        backup: list[Operation | Mark] = (
+        backup: list[Operation | UnconditionalWrite] = (
             [_conflict_backup(unit.loser)] if unit.loser else []
         )
         return [self._write(unit), *backup]
@@ -156,10 +168,12 @@ class PassApplier:
         )
 
 
-def _conflict_backup(loser: Entry) -> Mark:
-    return Mark(f"{CONFLICT_DIR}/{loser.key}", loser.value or "", loser.flags)
+def _conflict_backup(loser: Entry) -> UnconditionalWrite:
+    return UnconditionalWrite(
+        f"{CONFLICT_DIR}/{loser.key}", loser.value or "", loser.flags
+    )
 
 
-def name_at(pair: Pair, side: Side, key: str) -> str:
+def name_at(pair: PrefixMapping, side: Side, key: str) -> str:
     """Return the name that a source key has on ``side``."""
     return pair.to_destination(key) if side else key

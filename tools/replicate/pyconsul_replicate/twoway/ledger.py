@@ -17,49 +17,49 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from pyconsul_client.errors import ApiError
-from pyconsul_replicate.batches import Mark, Operation
-from pyconsul_replicate.errors import OvertakenError
-from pyconsul_replicate.model import Pair, Rules
+from pyconsul_replicate.batches import Operation, UnconditionalWrite
+from pyconsul_replicate.errors import ConcurrentWriterError
+from pyconsul_replicate.model import PrefixMapping, Rules
 from pyconsul_replicate.plan import Write
 
-from .merge import SIDES, Facts, Side, other
+from .merge import SIDES, SettledVersions, Side, other_side
 
 if TYPE_CHECKING:
     from pyconsul_replicate.store import Listing, Store
 
 
-class Known(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
+class SideState(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     """The recorded state of one side: its settled versions, index and identity."""
 
-    facts: Facts = Facts()
+    facts: SettledVersions = SettledVersions()
     index: int = 0
     """The highest index seen of the side's KV store."""
     cluster: str = ""
     """The side's trust domain, or ``""`` if it is unknown."""
 
-    def joined(self, other: Known) -> Known:
+    def joined(self, other: SideState) -> SideState:
         """Merge one side's states from two status keys of the same epoch."""
-        return Known(
+        return SideState(
             self.facts.joined(other.facts),
             max(self.index, other.index),
             self.cluster or other.cluster,
         )
 
 
-class Noted(msgspec.Struct, rename="pascal", omit_defaults=True, kw_only=True):
+class LedgerState(msgspec.Struct, rename="pascal", omit_defaults=True, kw_only=True):
     """The two-way state in a status key; ``mine`` describes the side that stores it."""
 
     epoch: int = 0
     rules: str = ""
     """A digest of the exclusion rules; facts recorded under other rules are invalid."""
-    mine: Known = Known()
-    other: Known = Known()
+    mine: SideState = SideState()
+    other: SideState = SideState()
 
 
 class _Key(msgspec.Struct, rename="pascal"):
     """A status key; its other fields are used only for loop detection."""
 
-    two_way: Noted
+    two_way: LedgerState
 
 
 _KEY = msgspec.json.Decoder(_Key)
@@ -70,7 +70,7 @@ class Ledger:
 
     def __init__(
         self,
-        pair: Pair,
+        pair: PrefixMapping,
         rules: Rules,
         stores: tuple[Store, Store],
         status_dir: str,
@@ -88,7 +88,7 @@ class Ledger:
         self._rules = _digest("\n".join((*parts, str(pair.only_key))))
         self._status_indexes = [0, 0]
         """The indexes of the status keys."""
-        self._known = [Known(), Known()]
+        self._known = [SideState(), SideState()]
         self._written = [0, 0]
         self._epoch = 0
         self.missing = False
@@ -110,7 +110,7 @@ class Ledger:
         ]
         read = [_decode_state(end) for end in ends]
         epoch = max(state.epoch for state in read)
-        known = [Known(), Known()]
+        known = [SideState(), SideState()]
         why = ""
         for side in SIDES:
             state = read[side]
@@ -119,7 +119,7 @@ class Ledger:
                 mine = state.mine.facts.with_own([self._status_indexes[side]])
                 state.mine = msgspec.structs.replace(state.mine, facts=mine)
                 known[side] = known[side].joined(state.mine)
-                known[other(side)] = known[other(side)].joined(state.other)
+                known[other_side(side)] = known[other_side(side)].joined(state.other)
                 if epoch and state.rules != self._rules:
                     why = "the exclusion rules have changed"
         for side in SIDES:
@@ -129,8 +129,8 @@ class Ledger:
         self._epoch = epoch + bool(why) or 1
         self.missing = any(state.epoch != self._epoch for state in read)
         self._known = [
-            Known(
-                Facts() if why else known[side].facts,
+            SideState(
+                SettledVersions() if why else known[side].facts,
                 indexes[side] if why else max(known[side].index, indexes[side]),
                 self.clusters[side] or known[side].cluster,
             )
@@ -139,7 +139,7 @@ class Ledger:
         return why
 
     @property
-    def marks(self) -> tuple[int, int]:
+    def status_indexes(self) -> tuple[int, int]:
         """The indexes of both status keys, which change when any instance commits."""
         return self._status_indexes[0], self._status_indexes[1]
 
@@ -147,30 +147,30 @@ class Ledger:
         """Return the index of this instance's latest data write on a side."""
         return self._written[side]
 
-    def facts(self, side: Side) -> Facts:
+    def facts(self, side: Side) -> SettledVersions:
         """Return the record of which versions of a side are settled."""
         return self._known[side].facts
 
-    def known(self, side: Side) -> Known:
+    def state(self, side: Side) -> SideState:
         """Return the recorded state of a side."""
         return self._known[side]
 
-    def own(self, side: Side, index: int) -> None:
+    def record_write(self, side: Side, index: int) -> None:
         """Record that this instance made the write at ``index`` on a side."""
         self._written[side] = index
         self._note(side, index)
 
     def _note(self, side: Side, index: int) -> None:
         known = self._known[side]
-        self._known[side] = Known(
+        self._known[side] = SideState(
             known.facts.with_own([index]), max(known.index, index), known.cluster
         )
 
     async def commit(
         self,
         side: Side,
-        operations: Sequence[Operation | Mark],
-        facts: tuple[Facts, Facts],
+        operations: Sequence[Operation | UnconditionalWrite],
+        facts: tuple[SettledVersions, SettledVersions],
     ) -> dict[int, str]:
         """Commit operations with a side's status key; return the errors by operation.
 
@@ -187,7 +187,7 @@ class Ledger:
             if "ermission denied" in text:
                 raise ApiError(403, text)
         if len(operations) in failed:
-            raise OvertakenError(f"{self.key}: written by another instance")
+            raise ConcurrentWriterError(f"{self.key}: written by another instance")
         if not failed:
             self._status_indexes[side] = new[self.key]
             self._known = known
@@ -196,8 +196,8 @@ class Ledger:
                 self._written[side] = new[self.key]
         return failed
 
-    def _value(self, side: Side, known: Sequence[Known]) -> bytes:
-        written, across = self._pair.written, other(side)
+    def _value(self, side: Side, known: Sequence[SideState]) -> bytes:
+        written, across = self._pair.written, other_side(side)
         seen_by_others = {
             "LastReplicated": 0,
             "Source": written[across],
@@ -205,20 +205,20 @@ class Ledger:
             "Datacenter": self._datacenters[across],
             "Into": self._datacenters[side],
         }
-        state = Noted(
+        state = LedgerState(
             epoch=self._epoch, rules=self._rules, mine=known[side], other=known[across]
         )
         return msgspec.json.encode({**seen_by_others, "TwoWay": state})
 
 
-def _decode_state(found: Listing) -> Noted:
+def _decode_state(found: Listing) -> LedgerState:
     """Decode a status key; a missing or invalid key gives an empty state."""
     for entry in found.entries:
         try:
             return _KEY.decode(b64decode(entry.value or "")).two_way
         except (msgspec.MsgspecError, ValueError):
             break
-    return Noted()
+    return LedgerState()
 
 
 def _digest(text: str) -> str:

@@ -41,12 +41,12 @@ Rows = tuple[dict[str, Entry], dict[str, Entry]]
 """The entries of both sides, keyed by their source names."""
 
 
-def other(side: Side) -> Side:
+def other_side(side: Side) -> Side:
     """Return the opposite side."""
     return 1 if side == 0 else 0
 
 
-class Facts(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
+class SettledVersions(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     """Records which versions of one side are settled.
 
     A version is settled if it precedes (``index``, ``before``) and is not in ``open``,
@@ -65,14 +65,14 @@ class Facts(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
         passed = (index, key) < (self.index, self.before)
         return passed and self.open.get(key) != index
 
-    def joined(self, other: Facts) -> Facts:
+    def joined(self, other: SettledVersions) -> SettledVersions:
         """Return the union of the settled versions of both records."""
         low, high = sorted((self, other), key=lambda facts: (facts.index, facts.before))
         left = {k: at for k, at in high.open.items() if not low.settled(k, at)}
         facts = msgspec.structs.replace(high, open=left)
         return facts.with_own(low.own)
 
-    def with_own(self, indexes: Iterable[int]) -> Facts:
+    def with_own(self, indexes: Iterable[int]) -> SettledVersions:
         """Return a copy that also records the replicator's transactions at
         ``indexes``.
         """
@@ -123,14 +123,14 @@ class Merge(msgspec.Struct, kw_only=True):
         return sum(map(len, (*self.copies, *self.removes)))
 
 
-class Watched:
+class FirstSeen:
     """Tracks in which comparison each unsettled version was first seen."""
 
     def __init__(self) -> None:
         self._seen: tuple[dict[str, tuple[int, int]], ...] = ({}, {})
         self._clock = count(1)
 
-    def look(self, waiting: tuple[dict[str, int], dict[str, int]]) -> None:
+    def observe(self, waiting: tuple[dict[str, int], dict[str, int]]) -> None:
         """Record the currently unsettled versions and forget all others."""
         now = next(self._clock)
         self._seen = tuple(
@@ -151,16 +151,16 @@ class Watched:
 
 def merge(
     rows: Rows,
-    facts: tuple[Facts, Facts],
+    facts: tuple[SettledVersions, SettledVersions],
     policy: str,
-    watched: Watched,
+    watched: FirstSeen,
     *,
     delete: bool = True,
 ) -> Merge:
     """Return the copies and deletes that make both sides equal, and the conflicts."""
     fresh = tuple(_unsettled(rows[side], facts[side]) for side in SIDES)
     waiting = (fresh[0], fresh[1])
-    watched.look(waiting)
+    watched.observe(waiting)
     found = Merge(copies=([], []), removes=([], []), waiting=({}, {}), open=[], held=[])
     handled: list[str] = []
     for key in rows[0].keys() | rows[1].keys():
@@ -192,20 +192,20 @@ def _decide(
     ends: tuple[Entry | None, Entry | None],
     new: tuple[bool, bool],
     policy: str,
-    watched: Watched,
+    watched: FirstSeen,
     *,
     delete: bool,
 ) -> None:
     """Classify a key that differs between the sides as a copy, delete or conflict."""
     for side in SIDES:
-        here, there = ends[side], ends[other(side)]
+        here, there = ends[side], ends[other_side(side)]
         if here is None:
             assert there is not None
-            if new[other(side)]:
+            if new[other_side(side)]:
                 found.copies[side].append(Copy(side, key, there, 0))
             elif delete:
-                remove = Remove(other(side), key, there.modify_index)
-                found.removes[other(side)].append(remove)
+                remove = Remove(other_side(side), key, there.modify_index)
+                found.removes[other_side(side)].append(remove)
             return
     here, there = ends
     assert here is not None
@@ -230,22 +230,22 @@ def _copy(
     *,
     conflict: bool = False,
 ) -> None:
-    loser = ends[other(winner)]
+    loser = ends[other_side(winner)]
     copy = Copy(
-        other(winner),
+        other_side(winner),
         key,
         ends[winner],
         loser.modify_index,
         loser if conflict else None,
     )
-    found.copies[other(winner)].append(copy)
+    found.copies[other_side(winner)].append(copy)
 
 
 def _equal(left: Entry | None, right: Entry | None) -> bool:
     return left is not None and right is not None and left.same_content(right)
 
 
-def _unsettled(rows: Mapping[str, Entry], facts: Facts) -> dict[str, int]:
+def _unsettled(rows: Mapping[str, Entry], facts: SettledVersions) -> dict[str, int]:
     return {
         key: entry.modify_index
         for key, entry in rows.items()
@@ -257,7 +257,9 @@ def _sorted(versions: Mapping[str, int]) -> dict[str, int]:
     return dict(sorted(versions.items(), key=lambda item: (item[1], item[0])))
 
 
-def after(facts: Facts, newest: int, waiting: Mapping[str, int]) -> Facts:
+def advance_facts(
+    facts: SettledVersions, newest: int, waiting: Mapping[str, int]
+) -> SettledVersions:
     """Return a side's facts after a comparison that left ``waiting`` unsettled.
 
     ``newest`` is the highest index compared, and ``waiting`` is in version order. Facts
@@ -274,4 +276,4 @@ def after(facts: Facts, newest: int, waiting: Mapping[str, int]) -> Facts:
     else:
         top = max(newest + 1, facts.index)
     own = tuple(index for index in facts.own if index >= top)
-    return Facts(top, before, own[-MAX_OWN:], still)
+    return SettledVersions(top, before, own[-MAX_OWN:], still)

@@ -13,17 +13,17 @@ import msgspec
 from pyconsul_client.errors import ApiError, ClientError
 from pyconsul_client.limits import Limit
 from pyconsul_client.tool.logger import ToolLogger
-from pyconsul_replicate.delete_guard import Guard, PassContext
-from pyconsul_replicate.errors import OvertakenError, RefusedError
-from pyconsul_replicate.model import CONFLICT_DIR, Pair, Rules
-from pyconsul_replicate.plan import Delete, Filter
+from pyconsul_replicate.delete_guard import DeleteGuard, PassContext
+from pyconsul_replicate.errors import ConcurrentWriterError, IncompletePassError
+from pyconsul_replicate.model import CONFLICT_DIR, PrefixMapping, Rules
+from pyconsul_replicate.plan import Delete, KeyFilter
 from pyconsul_replicate.preflight import check_loop, check_sides
-from pyconsul_replicate.report import NAMED, Counters, Settings, size
+from pyconsul_replicate.report import LISTED_KEYS_MAX, Counters, JobSettings, size
 from pyconsul_replicate.store import Listing, Status, Store, listing
 
-from .apply import PassApplier, Unit, name_at
+from .apply import Change, PassApplier, name_at
 from .ledger import Ledger
-from .merge import SIDES, Merge, Remove, Rows, Side, Watched, merge, other
+from .merge import SIDES, FirstSeen, Merge, Remove, Rows, Side, merge, other_side
 
 MAX_PASSES = Limit(20, "replicate_twoway_passes")
 """Consecutive two-way passes that conflict with concurrent writes; the job then fails
@@ -32,12 +32,12 @@ and is retried.
 EARLY_S = 0.2
 ECHO_S = 0.25
 """Seconds to wait for a watch to report this instance's own writes."""
-News = asyncio.Queue[tuple[Side, Listing] | ClientError]
+UpdateQueue = asyncio.Queue[tuple[Side, Listing] | ClientError]
 _HELD = "is locked on one side and differs: skipped"
 _OPEN = "changed at both sides: skipped"
 
 
-class TwoWay:
+class TwoWayJob:
     """Replicates one prefix in both directions; failures raise ClientError.
 
     ``policy`` is one of ``merge.POLICIES``.
@@ -45,11 +45,11 @@ class TwoWay:
 
     def __init__(
         self,
-        pair: Pair,
+        pair: PrefixMapping,
         rules: Rules,
         source: Store,
         destination: Store,
-        settings: Settings,
+        settings: JobSettings,
         journal: ToolLogger,
         *,
         policy: str,
@@ -61,24 +61,24 @@ class TwoWay:
         self.destination = destination
         self.settings = settings
         self.counters = Counters(behind_since=time.time())
-        self.journal = journal
+        self.logger = journal
         self._rules = rules
         self._stores = (source, destination)
         self._policy = policy
         self._progress = progress
         self._show = show
-        self._accept = Filter(pair, rules)
+        self._accept = KeyFilter(pair, rules)
         self._reverse_pair = msgspec.structs.replace(
             pair, source=pair.destination, destination=pair.source
         )
         # Each side's guard confirms its deletes by reading the other side.
         self._guards = (
-            Guard(self._reverse_pair, rules, destination, self._accept.governs),
-            Guard(pair, rules, source, self._accept.takes),
+            DeleteGuard(self._reverse_pair, rules, destination, self._accept.manages),
+            DeleteGuard(pair, rules, source, self._accept.includes),
         )
         self._datacenters = (pair.datacenter, "")
         self._ledger = self._make_ledger(("", ""))
-        self._watched = Watched()
+        self._watched = FirstSeen()
         self._listings: tuple[Listing, Listing] | None = None
         """The listings for the next comparison; ``None`` means that they must be
         read.
@@ -135,7 +135,7 @@ class TwoWay:
             self._show(f"# {self.name}: {found.unchanged} keys equal, {total} bytes")
         return same
 
-    async def show(self) -> bool:
+    async def dry_run(self) -> bool:
         """Print what a pass would change; return ``True`` if nothing would."""
         _, found = await self._compare()
         self._print_merge(found)
@@ -145,9 +145,9 @@ class TwoWay:
         if why := await self._ledger.load():
             self._show(f"# {self.name}: {why}: nothing is deleted")
         rows = self._rows(await self._read())
-        return rows, self._merge(rows, Watched())
+        return rows, self._merge(rows, FirstSeen())
 
-    def _merge(self, rows: Rows, watched: Watched) -> Merge:
+    def _merge(self, rows: Rows, watched: FirstSeen) -> Merge:
         facts = self._ledger.facts(0), self._ledger.facts(1)
         return merge(rows, facts, self._policy, watched, delete=self._rules.delete)
 
@@ -171,7 +171,7 @@ class TwoWay:
 
     # -- a pass -----------------------------------------------------------
 
-    async def once(self) -> None:
+    async def sync(self) -> None:
         """Make both sides equal; raise RefusedError for blocked deletes or open
         conflicts.
         """
@@ -188,20 +188,20 @@ class TwoWay:
     async def _pass(self) -> bool:
         """Run one pass; return ``False`` if a concurrent change requires another."""
         ledger, counters = self._ledger, self.counters
-        before = ledger.marks
+        before = ledger.status_indexes
         if why := await ledger.load():
-            self.journal.warn(
+            self.logger.warn(
                 f"{self.name}: {why}: comparing both sides from scratch; keys missing "
                 "on one side are copied, not deleted"
             )
         # The facts and the listings must describe the same moment. Newer facts would
         # mark older versions as settled. Older facts would mistake the copies of
         # another instance, even a crashed one, for user writes.
-        if self._listings is None or ledger.marks != before:
-            before = ledger.marks
+        if self._listings is None or ledger.status_indexes != before:
+            before = ledger.status_indexes
             self._listings = await self._read()
             await ledger.load()
-            if ledger.marks != before:
+            if ledger.status_indexes != before:
                 return False
         rows = self._rows(self._listings)
         found = self._merge(rows, self._watched)
@@ -209,11 +209,11 @@ class TwoWay:
         counters.passes += 1
         total, done = found.changes, 0
 
-        def on_commit(side: Side, units: Sequence[Unit]) -> None:
+        def on_commit(side: Side, units: Sequence[Change]) -> None:
             nonlocal done
             done += len(units)
             self._count(side, units)
-            if self._progress and total > self.source.most:
+            if self._progress and total > self.source.max_operations:
                 self._progress(self.name, done, total)
 
         applier = PassApplier(self.pair, self._stores, ledger, rows, found, on_commit)
@@ -223,19 +223,19 @@ class TwoWay:
             for side in (1, 0):  # Destination first, because the leader lock is there.
                 removes, why, refused = await self._removes(side, rows, found)
                 reason, refusals = reason or why, refusals + refused
-                await applier.carry_out(side, [*found.copies[side], *removes])
-            if missing or (found.adopted and applier.has_news):
+                await applier.apply(side, [*found.copies[side], *removes])
+            if missing or (found.adopted and applier.has_unsaved_facts):
                 for side in (1, 0) if missing else (1,):
                     await applier.commit(side, [])
-        except OvertakenError:
+        except ConcurrentWriterError:
             counters.conflicts += 1
             return False
-        counters.conflicts += applier.lost
-        if applier.lost:
+        counters.conflicts += applier.conflicts
+        if applier.conflicts:
             return False
         # Update the counters together, so "no open conflicts" implies equal sides.
         counters.source_keys = len(rows[0])
-        counters.source_index = ledger.known(0).index
+        counters.source_index = ledger.state(0).index
         counters.skipped_locked = len(found.held)
         counters.open_conflicts = len(found.open)
         counters.refused_deletes = refusals
@@ -243,9 +243,9 @@ class TwoWay:
         counters.last_success = time.time()
         counters.caught_up(self._listings[0].index)
         if reason:
-            raise RefusedError(f"{self.name}: {reason}")
+            raise IncompletePassError(f"{self.name}: {reason}")
         if found.open:
-            raise RefusedError(
+            raise IncompletePassError(
                 f"{self.name}: {len(found.open)} keys changed at both sides and were "
                 f'skipped, including "{found.open[0]}"'
             )
@@ -257,11 +257,11 @@ class TwoWay:
         """Return a side's confirmed deletes, and the reason and count if they are
         blocked.
         """
-        guard, across = self._guards[side], other(side)
+        guard, across = self._guards[side], other_side(side)
         names = {name_at(self.pair, side, r.key): r for r in found.removes[side]}
         deletes = [Delete(name, remove.index) for name, remove in names.items()]
         due = guard.due(deletes, whole=True)
-        known = self._ledger.known(across)
+        known = self._ledger.state(across)
         context = PassContext(
             len(rows[across]), len(rows[side]),
             Status(source_index=known.index, cluster=known.cluster), known.cluster,
@@ -284,39 +284,41 @@ class TwoWay:
         accept, to_source = self._accept, self.pair.to_source
         here, there = listings
         return (
-            {e.key: e for e in here.entries if accept.takes(e.key)},
-            {to_source(e.key): e for e in there.entries if accept.governs(e.key)},
+            {e.key: e for e in here.entries if accept.includes(e.key)},
+            {to_source(e.key): e for e in there.entries if accept.manages(e.key)},
         )
 
-    def _count(self, side: Side, units: Iterable[Unit]) -> None:
+    def _count(self, side: Side, units: Iterable[Change]) -> None:
         counters, deleted = self.counters, 0
         for unit in units:
             counters.changes += 1
             if isinstance(unit, Remove):
                 deleted += 1
-                self._guards[side].back(name_at(self.pair, side, unit.key))
+                self._guards[side].cancel(name_at(self.pair, side, unit.key))
                 continue
             counters.written += 1
             counters.bytes += size(unit.entry.value)
             if unit.loser:
                 counters.decided_conflicts += 1
-                key, winner = unit.loser.key, self._side_name(other(side))
-                self.journal.warn(
+                key, winner = unit.loser.key, self._side_name(other_side(side))
+                self.logger.warn(
                     f'"{key}" changed at both sides: {winner} wins, the other version '
                     f'is kept at "{CONFLICT_DIR}/{key}" of {self._side_name(side)}'
                 )
         counters.deleted += deleted
-        self._guards[side].carried_out(deleted)
+        self._guards[side].record_deletes(deleted)
 
     def _warn(self, found: Merge) -> None:
         """Log one warning for each skipped key."""
         on_commit = {(key, _HELD) for key in found.held}
         on_commit |= {(key, _OPEN) for key in found.open}
         fresh = sorted(on_commit - self._warned)
-        for key, text in fresh[:NAMED]:
-            self.journal.warn(f'"{key}" {text}')
-        if len(fresh) > NAMED:
-            self.journal.warn(f"and {len(fresh) - NAMED} more keys are skipped")
+        for key, text in fresh[:LISTED_KEYS_MAX]:
+            self.logger.warn(f'"{key}" {text}')
+        if len(fresh) > LISTED_KEYS_MAX:
+            self.logger.warn(
+                f"and {len(fresh) - LISTED_KEYS_MAX} more keys are skipped"
+            )
         self._warned = on_commit
 
     # -- watching ---------------------------------------------------------
@@ -325,7 +327,7 @@ class TwoWay:
         """Watch both sides and sync their changes indefinitely; raises ClientError."""
         clock = asyncio.get_running_loop().time
         held = self._listings = await self._read()
-        updates: News = asyncio.Queue()
+        updates: UpdateQueue = asyncio.Queue()
         watches = [
             asyncio.create_task(self._watch(side, held[side].index, updates))
             for side in SIDES
@@ -351,7 +353,7 @@ class TwoWay:
                 watch.cancel()
             await asyncio.gather(*watches, return_exceptions=True)
 
-    async def _wait_for_updates(self, updates: News) -> None:
+    async def _wait_for_updates(self, updates: UpdateQueue) -> None:
         """Wait for watch updates, and briefly for them to include this job's own
         writes.
         """
@@ -384,13 +386,13 @@ class TwoWay:
     async def _sync_or_log(self) -> None:
         try:
             await self._sync_until_stable()
-        except RefusedError as error:
+        except IncompletePassError as error:
             if self.counters.last_error != str(error):
                 self.counters.last_error = str(error)
-                self.journal.error(str(error))
+                self.logger.error(str(error))
 
     async def _debounce(
-        self, updates: News, items: list[tuple[Side, Listing] | ClientError]
+        self, updates: UpdateQueue, items: list[tuple[Side, Listing] | ClientError]
     ) -> None:
         """Collect updates until the quiet period or the maximum delay has passed."""
         least, longest = self.settings.settle
@@ -405,7 +407,7 @@ class TwoWay:
         while not updates.empty():
             items.append(updates.get_nowait())
 
-    async def _watch(self, side: Side, index: int, updates: News) -> None:
+    async def _watch(self, side: Side, index: int, updates: UpdateQueue) -> None:
         store, wait = self._stores[side], self.settings.block_s
         root = (self.pair.source, self.pair.destination)[side]
         clock = asyncio.get_running_loop().time
@@ -416,7 +418,7 @@ class TwoWay:
                     root, exact=self.pair.only_key, index=index, wait=wait
                 )
                 if response.index != index:
-                    self.counters.heard(0 if side else response.index)
+                    self.counters.source_changed(0 if side else response.index)
                     updates.put_nowait((side, listing(response)))
                 elif clock() - started_at < EARLY_S:
                     # An unhealthy server responds immediately; avoid a busy loop.

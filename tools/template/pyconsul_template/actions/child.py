@@ -19,7 +19,13 @@ from pyconsul_client.tool.supervised_child import Program, Supervised
 from pyconsul_client.tool.supervisor_rules import Action, ChildRules
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError
-from pyconsul_template.settings.plans import RELOAD, RESTART, ChildPlan, Command, Filter
+from pyconsul_template.settings.plans import (
+    RELOAD,
+    RESTART,
+    ChildPlan,
+    Command,
+    EnvironmentFilter,
+)
 
 log = logging.getLogger("pyconsul_template")
 
@@ -53,7 +59,7 @@ class Child(Supervised):
         self._variables: dict[str, str] = {}
         self._events: asyncio.Queue[Callable[[], list[Action]]] = asyncio.Queue()
         self._running: Running | None = None
-        self.ended_by = 0
+        self.exit_signal = 0
         """The signal that last terminated the child, or 0 if it exited normally."""
         self._task: asyncio.Task[None] | None = None
         self._waiters: set[asyncio.Task[None]] = set()
@@ -61,7 +67,7 @@ class Child(Supervised):
         self._reloader: asyncio.Task[None] | None = None
         self._is_reloading = False
         self._progress = asyncio.Event()
-        """Set after each supervision step, to wake ``settled``."""
+        """Set after each supervision step, to wake ``wait_settled``."""
 
     @property
     def is_started(self) -> bool:
@@ -84,7 +90,7 @@ class Child(Supervised):
             now = asyncio.get_running_loop().time()
             self._events.put_nowait(lambda: self.core.start(now))
 
-    def take(self, variables: Mapping[str, str], action: str) -> str:
+    def set_variables(self, variables: Mapping[str, str], action: str) -> str:
         """Set extra environment variables for the child's next start.
 
         Return the action to perform in place of ``action``. Changed variables require a
@@ -105,7 +111,7 @@ class Child(Supervised):
             lambda: self.core.changed(now(), random.random(), force=force)
         )
 
-    async def settled(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait until the child runs with no reload or restart pending, or has exited.
 
         When this returns, the child has been notified of all earlier changes.
@@ -126,7 +132,7 @@ class Child(Supervised):
 
     def send(self, number: int) -> None:
         """Forward a signal to the child."""
-        self._events.put_nowait(lambda: self.core.passed(number))
+        self._events.put_nowait(lambda: self.core.forward_signal(number))
 
     async def stop(self, status: int) -> int:
         """Stop the child within its kill timeout and return the tool's exit status."""
@@ -225,7 +231,7 @@ class Child(Supervised):
         status = self._meaning(status)
         self._running = None
         self._ended, self.pid = child.pid, 0
-        self.ended_by = max(-status, 0)
+        self.exit_signal = max(-status, 0)
         log.info("the child exited with status %d", status)
         now = asyncio.get_running_loop().time()
         self._events.put_nowait(lambda: self.core.exited(status, now))
@@ -238,5 +244,5 @@ def child_environment(
 
     The denylist overrides the allowlist, and custom variables override both.
     """
-    chosen = Filter(plan.pristine, plan.custom, plan.allowed, plan.denied)
+    chosen = EnvironmentFilter(plan.pristine, plan.custom, plan.allowed, plan.denied)
     return chosen({**inherited, **consul})

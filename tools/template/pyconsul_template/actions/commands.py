@@ -20,7 +20,7 @@ from msgspec import Struct, field
 from pyconsul_client.options import Options
 from pyconsul_template.actions.haproxy import Update
 from pyconsul_template.actions.haproxy_socket import Haproxy
-from pyconsul_template.actions.health import Gate
+from pyconsul_template.actions.health import HealthGate
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, OutputError, RunError
 from pyconsul_template.settings.plans import Command, HealthPlan, Target, TemplatePlan
@@ -74,7 +74,7 @@ class Commands:
         self._once = once
         self._due: dict[Command, _ScheduledCommand] = {}
         self._retries: dict[Command, _Retry] = {}
-        self.gate = Gate(consul)
+        self.gate = HealthGate(consul)
         """Blocks commands until the service that was last reloaded is healthy."""
         self._haproxies: dict[str, Haproxy] = {}
         self.errors: dict[Command, str] = {}
@@ -97,7 +97,7 @@ class Commands:
         """Return the shared client for the HAProxy stats socket at ``address``."""
         return self._haproxies.setdefault(address, Haproxy(address))
 
-    def is_owed(self, command: Command | None) -> bool:
+    def is_pending(self, command: Command | None) -> bool:
         """Return whether a command is scheduled or is waiting for a retry."""
         return command is not None and (
             command in self._due or command in self._retries
@@ -140,7 +140,7 @@ class Commands:
         if at_end or not self.gate.is_closed:
             return True
         if self._once:
-            await self.gate.opened()
+            await self.gate.wait_open()
         return self._once
 
     async def _run(

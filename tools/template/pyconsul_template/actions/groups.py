@@ -51,7 +51,7 @@ class Groups:
         self._once = once
         self._held: dict[str, _Deferred] = {}
 
-    def take(self, change: Change, now: float) -> bool:
+    def accept(self, change: Change, now: float) -> bool:
         """Defer a change for its group; return ``False`` if it belongs to no group."""
         name = change.plan.group
         if not name:
@@ -68,7 +68,7 @@ class Groups:
         held.changes[path] = replace(change, plan=plan)
         return True
 
-    def holds(self, name: str) -> bool:
+    def is_pending(self, name: str) -> bool:
         """Return whether a group has deferred commands."""
         return name in self._held
 

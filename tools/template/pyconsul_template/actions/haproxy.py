@@ -42,7 +42,7 @@ class Server(Struct, frozen=True):
     """The remaining words of the line."""
 
 
-class Running(Struct, frozen=True):
+class ServerState(Struct, frozen=True):
     """A server's runtime state, as reported by ``show servers state``."""
 
     address: str
@@ -103,7 +103,7 @@ Update = tuple[Backend, ...]
 """The backends whose servers differ; empty if nothing relevant changed."""
 
 
-def update_of(old: bytes, new: bytes) -> Update | None:
+def diff_configs(old: bytes, new: bytes) -> Update | None:
     """Return the runtime update from ``old`` to ``new``; ``None`` requires a reload."""
     before, after = _parse_config(old), _parse_config(new)
     if before is None or after is None or before.lines != after.lines:
@@ -144,7 +144,9 @@ def _makes_order_matter(words: list[str]) -> bool:
     )
 
 
-def commands_for(backend: Backend, running: Mapping[str, Running]) -> list[str] | None:
+def commands_for(
+    backend: Backend, running: Mapping[str, ServerState]
+) -> list[str] | None:
     """Return a backend's update commands, or ``None`` if HAProxy lacks its old servers.
 
     Additions precede removals, so that a server is always available.
@@ -207,7 +209,7 @@ def _removal(path: str, params: tuple[str, ...]) -> list[str]:
     return [*commands, f"set server {path} state maint", f"del server {path}"]
 
 
-def differences(backend: Backend, running: Mapping[str, Running]) -> list[str]:
+def differences(backend: Backend, running: Mapping[str, ServerState]) -> list[str]:
     """Describe how HAProxy's running servers differ from the new configuration."""
     found: list[str] = []
     for name, server in backend.new.items():
@@ -235,7 +237,7 @@ def differences(backend: Backend, running: Mapping[str, Running]) -> list[str]:
     ]
 
 
-def parse_state(text: str) -> dict[str, dict[str, Running]]:
+def parse_state(text: str) -> dict[str, dict[str, ServerState]]:
     """Parse the output of ``show servers state`` into servers by backend and name.
 
     Raises ``ValueError`` for any other text.
@@ -244,13 +246,13 @@ def parse_state(text: str) -> dict[str, dict[str, Running]]:
     if len(lines) < 2 or not lines[0].isdecimal() or not lines[1].startswith("# "):
         raise ValueError(lines[0][:200] or "no response")
     columns = lines[1][2:].split()
-    found: dict[str, dict[str, Running]] = {}
+    found: dict[str, dict[str, ServerState]] = {}
     for line in lines[2:]:
         if not line or line.startswith("#"):
             continue
         row = dict(zip(columns, line.split(), strict=False))
         try:
-            server = Running(
+            server = ServerState(
                 row["srv_addr"],
                 int(row["srv_port"]),
                 int(row["srv_uweight"]),

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 
 from pyconsul_client.tool.addresses import split_address
 from pyconsul_template.actions.haproxy import (
-    Running,
+    ServerState,
     Update,
     commands_for,
     differences,
@@ -107,13 +107,13 @@ class Haproxy:
                 return (await _send(self._address, ""))[0]
         return ""
 
-    async def _state(self) -> tuple[str, dict[str, dict[str, Running]]]:
+    async def _state(self) -> tuple[str, dict[str, dict[str, ServerState]]]:
         worker, response = await _send(self._address, "show servers state")
         return worker, parse_state(response)
 
 
 def _mismatches(
-    update: Update, running: Mapping[str, Mapping[str, Running]]
+    update: Update, running: Mapping[str, Mapping[str, ServerState]]
 ) -> list[str]:
     return [
         text

@@ -84,7 +84,7 @@ async def _wait(client: Client, plan: HealthPlan) -> None:
         await asyncio.sleep(min(left, POLL_S))
 
 
-class Gate:
+class HealthGate:
     """Blocks further reloads until the service that was last reloaded is healthy."""
 
     def __init__(self, consul: Options) -> None:
@@ -115,7 +115,7 @@ class Gate:
             task.result()
             self.on_open()
 
-    async def opened(self) -> None:
+    async def wait_open(self) -> None:
         """Wait until the gate is open."""
         if self._task is not None:
             await asyncio.wait({self._task})

@@ -38,7 +38,7 @@ class Quiescence:
         """Record that the pending changes were applied."""
         self._first_at = None
 
-    def at(self, timers: Timers) -> float | None:
+    def due_at(self, timers: Timers) -> float | None:
         """Return when to apply the pending changes, or ``None`` if there are none."""
         if self._first_at is None:
             return None

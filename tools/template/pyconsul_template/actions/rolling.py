@@ -18,7 +18,7 @@ from pyconsul_template.settings.plans import RESTART
 _STARTED = "started"
 
 
-class Rolling:
+class RollingReloader:
     """A queue that reloads children one at a time."""
 
     def __init__(self, consul: Callable[[], Options]) -> None:
@@ -94,5 +94,5 @@ class Rolling:
 
     async def _settled(self, child: Child) -> None:
         assert child.plan.health is not None
-        await child.settled()
+        await child.wait_settled()
         await wait_healthy(self._consul(), child.plan.health)

@@ -12,10 +12,10 @@ from pyconsul_template.ctmpl.values import (
     Loop,
     StringMap,
     Strings,
+    escaper_operand,
     go_bytes,
     go_text,
     print_values,
-    shown_if_possible,
     type_name,
 )
 from pyconsul_template.errors import GoExecError
@@ -103,7 +103,7 @@ def length(value: Any) -> int:
 
 def _text(values: Sequence[Any]) -> str:
     """Format values as actions print them, with the spacing of ``print``."""
-    return print_values(*map(shown_if_possible, values))
+    return print_values(*map(escaper_operand, values))
 
 
 def html(*values: Any) -> str:

@@ -68,7 +68,7 @@ class Function(Struct, frozen=True):
         optional = len(self.kinds) - len(kinds)
         return kinds, len(kinds) - optional, len(kinds)
 
-    def wrong_count(self, name: str, count: int) -> str:
+    def arity_error(self, name: str, count: int) -> str:
         """Return the error message for a wrong argument count, or ``""`` if it is
         valid.
         """
@@ -94,7 +94,7 @@ class Function(Struct, frozen=True):
         return value
 
 
-def bound(function: Function, count: int) -> Callable[..., Any]:
+def checked_call(function: Function, count: int) -> Callable[..., Any]:
     """Wrap a function to type-check ``count`` arguments and propagate ``PENDING``."""
     kinds = [function.kind(number) for number in range(count)]
     classes = [_CLASSES[kind] for kind in kinds]

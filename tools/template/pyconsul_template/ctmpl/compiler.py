@@ -2,7 +2,8 @@
 
 No template text reaches the generated source: constants, field names and functions are
 objects in its globals, and all other names are generated. Each source line belongs to
-one operation, so a traceback maps to a position in the template (``Program.places``).
+one operation, so a traceback maps to a position in the template
+(``Program.positions``).
 """
 
 from __future__ import annotations
@@ -18,7 +19,12 @@ from msgspec import Struct
 
 from pyconsul_template.ctmpl.calls import Function
 from pyconsul_template.ctmpl.lexer import line_starts
-from pyconsul_template.ctmpl.loop_cache import asked, has_loop, jumps_of, keep
+from pyconsul_template.ctmpl.loop_cache import (
+    cache_output,
+    cacheable_lookup,
+    has_loop,
+    jumps_of,
+)
 from pyconsul_template.ctmpl.nodes import (
     Action,
     Branch,
@@ -39,7 +45,16 @@ from pyconsul_template.ctmpl.nodes import (
     Function as FunctionNode,
 )
 from pyconsul_template.ctmpl.pieces import Piece, pieces
-from pyconsul_template.ctmpl.values import Fields, eq, ge, gt, le, lt, ne, shown
+from pyconsul_template.ctmpl.values import (
+    FieldGetters,
+    action_text,
+    eq,
+    ge,
+    gt,
+    le,
+    lt,
+    ne,
+)
 
 FILENAME = "<go template {}>"
 GROUP_MAX = 64
@@ -56,7 +71,7 @@ NOTHING: Mapping[int, str] = {}
 Body = Callable[[Any, Callable[[str], None], Callable[[Any], None]], None]
 
 
-class Place(Struct, frozen=True):
+class Position(Struct, frozen=True):
     """The position of an operation in a template."""
 
     line: int
@@ -75,16 +90,16 @@ class Program(Struct, frozen=True):
     """Maps each generated name to a template function's name and argument count."""
     bodies: Mapping[str, str]
     """Python name of each definition; ``""`` is the template itself."""
-    places: Mapping[str, Mapping[int, Place]]
+    positions: Mapping[str, Mapping[int, Position]]
     """Template positions by the code object's synthetic filename and line number."""
     loops: tuple[str, ...]
     """Names of the dictionaries in which loops cache their output."""
 
-    def place(self, traceback: TracebackType | None) -> Place | None:
+    def position(self, traceback: TracebackType | None) -> Position | None:
         """Return the position of the innermost template operation in a traceback."""
-        found: Place | None = None
+        found: Position | None = None
         while traceback is not None:
-            places = self.places.get(traceback.tb_frame.f_code.co_filename, {})
+            places = self.positions.get(traceback.tb_frame.f_code.co_filename, {})
             found = places.get(traceback.tb_lineno, found)
             traceback = traceback.tb_next
         return found
@@ -110,12 +125,14 @@ class _Compiler:
         self._strict = strict
         self._starts = line_starts(tree.text)
         self._codes: list[CodeType] = []
-        self._places: dict[str, dict[int, Place]] = {}
+        self._places: dict[str, dict[int, Position]] = {}
         self._lines: list[str] = []
         self._depth = 0
-        self._constants: dict[str, Any] = {"P": shown, "E": eq, "K": keep} | {
-            name.upper(): function for name, function in _COMPARISONS.items()
-        }
+        self._constants: dict[str, Any] = {
+            "P": action_text,
+            "E": eq,
+            "K": cache_output,
+        } | {name.upper(): function for name, function in _COMPARISONS.items()}
         self._calls: dict[str, tuple[str, int]] = {}
         self._names: dict[tuple[str, Any], str] = {}
         self._marks: list[tuple[int, str, str]] = []
@@ -154,7 +171,7 @@ class _Compiler:
             if mark is not None:
                 at, definition, text = self._marks[int(mark[1])]
                 line_number = bisect_right(self._starts, at)
-                places[number + 1] = Place(line_number, definition, text)
+                places[number + 1] = Position(line_number, definition, text)
         source = "\n".join(self._lines) + "\n"
         self._codes.append(compile(source, filename, "exec"))
         self._lines, self._depth = outside
@@ -185,7 +202,7 @@ class _Compiler:
         name = self._names.get(key)
         if name is None:
             name = self._names[key] = f"g{len(self._names)}"
-            self._constants[name] = Fields(
+            self._constants[name] = FieldGetters(
                 field, strict=self._strict, is_first=is_first
             )
         return name
@@ -208,7 +225,7 @@ class _Compiler:
         """Emit a list of statements; ``dot`` is the Python name that holds the dot."""
         start = len(self._lines)
         for piece in pieces(nodes):
-            if piece.is_apart:
+            if piece.is_separate:
                 self._emit_separate(piece, dot)
             else:
                 self._statements(piece.nodes, dot)
@@ -259,7 +276,7 @@ class _Compiler:
         if len(pipe.commands) == 1 and len(pipe.commands[0].args) == 1:
             only = pipe.commands[0].args[0]
             if isinstance(only, Literal):
-                return shown(only.value)
+                return action_text(only.value)
         return None
 
     def _statement(self, node: Node, dot: str) -> None:
@@ -299,7 +316,7 @@ class _Compiler:
                 self._indented(otherwise, dot)
 
     def _range(self, node: Branch, dot: str) -> None:
-        lookup = asked(node)
+        lookup = cacheable_lookup(node)
         if lookup is not None:
             self._cached_range(node, lookup, dot)
             return
@@ -485,7 +502,7 @@ class _Compiler:
         """Return a call expression; ``given`` names the already evaluated arguments."""
         function = self._functions[name]
         count = len(nodes) + (final is not None)
-        problem = function.wrong_count(name, count)
+        problem = function.arity_error(name, count)
         if problem:
             return self._failure(problem, mark)
         args: list[str] = []

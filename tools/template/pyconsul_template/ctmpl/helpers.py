@@ -18,7 +18,7 @@ from pyconsul_template.ctmpl.values import (
     Loop,
     Strings,
     Unsigned,
-    bounded,
+    check_length,
     go_text,
     keys_sorted,
     type_name,
@@ -199,7 +199,7 @@ def split(separator: str, text: str) -> Strings:
 
 def join(separator: str, values: Any) -> str:
     """Join strings with a separator."""
-    return bounded(separator.join(values))
+    return check_length(separator.join(values))
 
 
 def split_to_map(items: str, inner: str, text: str) -> dict[str, Any]:
@@ -388,7 +388,7 @@ def explode_map(flat: dict[str, Any]) -> dict[str, Any]:
 
 def replace_all(old: str, new: str, text: str) -> str:
     """Return the text with every ``old`` replaced."""
-    return bounded(text.replace(old, new))
+    return check_length(text.replace(old, new))
 
 
 def by_key(found: Any) -> dict[str, Any]:

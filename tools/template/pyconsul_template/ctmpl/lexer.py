@@ -50,7 +50,7 @@ class Token(Struct, gc=False):
     kind: str
     text: str
     at: int
-    is_apart: bool = False
+    follows_space: bool = False
     """Whether whitespace precedes the token within its action."""
 
 

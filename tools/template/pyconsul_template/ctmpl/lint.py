@@ -22,10 +22,10 @@ from pyconsul_template.ctmpl.nodes import (
     Tree,
     Variable,
 )
-from pyconsul_template.data.lookup_types import GIVEN, Records
+from pyconsul_template.data.lookup_types import RETURN_TYPES, RecordType
 
 
-def misuses(tree: Tree) -> list[tuple[int, str]]:
+def find_field_errors(tree: Tree) -> list[tuple[int, str]]:
     """Return the line and error message for each reference to a nonexistent field."""
     reader = _Reader()
     for body in (tree.body, *tree.definitions.values()):
@@ -36,9 +36,9 @@ def misuses(tree: Tree) -> list[tuple[int, str]]:
 class _Reader:
     def __init__(self) -> None:
         self.found: list[tuple[int, str]] = []
-        self._variables: dict[int, Records | None] = {}
+        self._variables: dict[int, RecordType | None] = {}
 
-    def body(self, body: Iterable[Node], dot: Records | None) -> None:
+    def body(self, body: Iterable[Node], dot: RecordType | None) -> None:
         """Check nodes in which the dot has the record type ``dot``."""
         for node in body:
             match node:
@@ -51,10 +51,10 @@ class _Reader:
                 case _:
                     pass
 
-    def _branch(self, node: Branch, dot: Records | None) -> None:
+    def _branch(self, node: Branch, dot: RecordType | None) -> None:
         found = self._pipe(node.pipe, dot)
         if node.kind == "range":
-            found = found.one if found is not None and found.is_list else None
+            found = found.element if found is not None and found.is_list else None
             for variable in node.pipe.declared:
                 self._variables[variable.slot] = None
             if node.pipe.declared:
@@ -62,8 +62,8 @@ class _Reader:
         self.body(node.body, dot if node.kind == "if" else found)
         self.body(node.otherwise or (), dot)
 
-    def _pipe(self, pipe: Pipe, dot: Records | None) -> Records | None:
-        found: Records | None = None
+    def _pipe(self, pipe: Pipe, dot: RecordType | None) -> RecordType | None:
+        found: RecordType | None = None
         for command in pipe.commands:
             found = self._command(command, dot, found)
         for variable in pipe.declared:
@@ -73,27 +73,27 @@ class _Reader:
         return found
 
     def _command(
-        self, command: Command, dot: Records | None, piped: Records | None
-    ) -> Records | None:
+        self, command: Command, dot: RecordType | None, piped: RecordType | None
+    ) -> RecordType | None:
         first, *rest = command.args
         arguments = [self._value(node, dot) for node in rest]
         if not isinstance(first, Function):
             return self._value(first, dot)
         if first.name == "index" and len(arguments) == 2:
             items = arguments[0]
-            return items.one if items is not None and items.is_list else None
+            return items.element if items is not None and items.is_list else None
         if first.name == "sortBy":
             return piped or arguments[-1]
-        return GIVEN.get(first.name)
+        return RETURN_TYPES.get(first.name)
 
-    def _value(self, node: Node, dot: Records | None) -> Records | None:
+    def _value(self, node: Node, dot: RecordType | None) -> RecordType | None:
         match node:
             case Dot():
                 return dot
             case Variable():
                 return self._variables.get(node.slot)
             case Function():
-                return GIVEN.get(node.name)
+                return RETURN_TYPES.get(node.name)
             case Pipe():
                 return self._pipe(node, dot)
             case Chain():
@@ -101,7 +101,7 @@ class _Reader:
                 for name in node.fields:
                     if found is None or found.is_list:
                         return None
-                    if reason := found.wrong_field(name, is_go=True):
+                    if reason := found.field_error(name, is_go=True):
                         self.found.append((node.at, reason))
                     found = found.field(name)
                 return found

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_template.ctmpl.values import NodeNotFound, Strings
-from pyconsul_template.data.extra_lookups import MoreLookups
+from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.errors import GoExecError
 
 
-class GoLookups(MoreLookups):
+class GoLookups(AllLookups):
     """The lookup functions of a Go template."""
 
     def go_ls(self, prefix: str) -> Any:

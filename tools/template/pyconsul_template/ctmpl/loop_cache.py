@@ -28,9 +28,11 @@ from pyconsul_template.ctmpl.nodes import (
     Variable,
 )
 
-LISTS = frozenset(("service", "connect", "services", "nodes", "tree", "safeTree"))
+LIST_LOOKUPS = frozenset(
+    ("service", "connect", "services", "nodes", "tree", "safeTree")
+)
 """Lookups that return the same list object while their data is unchanged."""
-VALUES = frozenset(
+PURE_FUNCTIONS = frozenset(
     (
         *("and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index"),
         *("slice", "print", "println", "printf", "html", "js", "urlquery"),
@@ -44,29 +46,29 @@ VALUES = frozenset(
 )
 """Pure functions, whose result depends only on their arguments."""
 
-Kept = dict[Any, tuple[Any, str, int]]
+LoopOutputs = dict[Any, tuple[Any, str, int]]
 """A loop's cache: lookup arguments to the list, the output and the iteration count of
 nested loops.
 """
-KEPT_MAX = 16_384
+ENTRIES_MAX = 16_384
 """Maximum number of entries in one loop's cache; a full cache is cleared."""
 
 
-def keep(
-    cache: Kept, key: Any, items: Any, parts: Iterable[str], iterations: int
+def cache_output(
+    cache: LoopOutputs, key: Any, items: Any, parts: Iterable[str], iterations: int
 ) -> str:
     """Join ``parts``, cache the text as the loop's output for ``items``, and return
     it.
     """
     text = "".join(parts)
     if items.__class__ is list:
-        if len(cache) >= KEPT_MAX:
+        if len(cache) >= ENTRIES_MAX:
             cache.clear()
         cache[key] = items, text, iterations
     return text
 
 
-def asked(node: Branch) -> Command | None:
+def cacheable_lookup(node: Branch) -> Command | None:
     """Return the lookup that a loop iterates over if the loop is cacheable, else
     None.
     """
@@ -74,7 +76,7 @@ def asked(node: Branch) -> Command | None:
         return None
     command = node.pipe.commands[0]
     first, *rest = command.args
-    is_list = isinstance(first, Function) and first.name in LISTS
+    is_list = isinstance(first, Function) and first.name in LIST_LOOKUPS
     # A loop with an index variable is not cached: the index must still be counted.
     if not is_list or len(node.pipe.declared) > 1:
         return None
@@ -153,7 +155,7 @@ def _value(node: Node, own: set[int]) -> bool:
         case Variable():
             return node.slot in own
         case Function():
-            return node.name in VALUES
+            return node.name in PURE_FUNCTIONS
         case Chain():
             return _value(node.base, own)
         case Pipe():

@@ -348,7 +348,7 @@ class _Parser:
             if token.kind in (Kind.RIGHT, Kind.CLOSE):
                 break
             if token.kind != Kind.PIPE:
-                if token.is_apart and operand is not None:
+                if token.follows_space and operand is not None:
                     continue
                 raise self._unexpected(token, "operand")
             # As in Go, the action can end right after the pipe character.
@@ -370,12 +370,12 @@ class _Parser:
         if node is None:
             return node
         first = token = self._peek()
-        if token.kind != Kind.FIELD or token.is_apart:
+        if token.kind != Kind.FIELD or token.follows_space:
             return node
         if isinstance(node, Literal | Nil | Dot):
             raise self._error("unexpected . after term")
         fields: list[str] = []
-        while token.kind == Kind.FIELD and not token.is_apart:
+        while token.kind == Kind.FIELD and not token.follows_space:
             fields.append(self._take().text[1:])
             token = self._peek()
         if isinstance(node, Chain) and isinstance(node.base, Dot):

@@ -33,25 +33,25 @@ class Piece(Struct):
     nodes: list[Node] = field(default_factory=list[Node])
     slots: set[int] = field(default_factory=set[int])
     """The slots of the outer variables that the statements read."""
-    is_apart: bool = True
+    is_separate: bool = True
     """Whether the statements can be compiled as a separate function."""
 
 
 def pieces(nodes: list[Node]) -> Iterator[Piece]:
     """Split statements into pieces, in order; a short list is one inline piece."""
     if len(nodes) <= 2 * PIECE_NODES:
-        yield Piece(nodes, is_apart=False)
+        yield Piece(nodes, is_separate=False)
         return
     piece = Piece()
     for node in nodes:
         uses = _Uses()
         uses.node(node)
         if piece.nodes and (
-            uses.is_bound == piece.is_apart or len(piece.nodes) >= PIECE_NODES
+            uses.is_bound == piece.is_separate or len(piece.nodes) >= PIECE_NODES
         ):
             yield piece
             piece = Piece()
-        piece.is_apart = not uses.is_bound
+        piece.is_separate = not uses.is_bound
         piece.nodes.append(node)
         piece.slots |= uses.taken
     yield piece

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_template.ctmpl.values import bounded, printed, type_name
+from pyconsul_template.ctmpl.values import check_length, printed, type_name
 from pyconsul_template.ctmpl.verbs import Spec, formatted
 
 NUMBER_MAX = 1_000_000
@@ -20,7 +20,7 @@ _DIGITS = frozenset("0123456789")
 
 def printf(layout: str, *args: Any) -> str:
     """Return ``layout`` with its verbs replaced by the arguments."""
-    return bounded(_Printf(layout, args).text())
+    return check_length(_Printf(layout, args).text())
 
 
 class _Printf:
@@ -108,7 +108,7 @@ class _Printf:
         arg = self._args[self._arg]
         self._arg += 1
         if verb in "vw":
-            spec.of_values()
+            spec.use_value_flags()
         return formatted(verb, arg, spec)
 
     def _number(self) -> int | None:

@@ -20,7 +20,7 @@ from pyconsul_template.ctmpl.values import (
     Long,
     StringMap,
     Strings,
-    bounded,
+    check_length,
     go_bytes,
     keys_sorted,
     printed,
@@ -55,14 +55,14 @@ def text_of(value: Any) -> str:
     return "" if value is None else printed(value)
 
 
-def same(a: Any, b: Any) -> bool:
+def strictly_equal(a: Any, b: Any) -> bool:
     """Return whether two values are equal and have the same type: 1 is not 1.0."""
     return a.__class__ is b.__class__ and a == b
 
 
 def is_among(value: Any, values: Iterable[Any]) -> bool:
     """Return whether ``values`` contains an equal value of the same type."""
-    return any(same(value, other) for other in values)
+    return any(strictly_equal(value, other) for other in values)
 
 
 def _strings(value: Any) -> Strings:
@@ -72,7 +72,7 @@ def _strings(value: Any) -> Strings:
     return Strings([] if value is None else [text_of(value)])
 
 
-def whole(value: Any) -> int:
+def to_int(value: Any) -> int:
     """Convert a value to an integer; an inconvertible value gives 0."""
     if isinstance(value, bool):
         return int(value)
@@ -93,7 +93,7 @@ def _whole_text(text: str) -> int:
     return value if isinstance(value, int) else 0
 
 
-def real(value: Any) -> float:
+def to_float(value: Any) -> float:
     """Convert a value to a float; an inconvertible value gives 0."""
     if isinstance(value, str):
         try:
@@ -128,25 +128,25 @@ def _unset(found: Any, key: str) -> Any:
 
 
 def _repeat(count: Any, text: str) -> str:
-    times = whole(count)
+    times = to_int(count)
     if not 0 <= times <= REPEAT_MAX or times * len(text) > 64 * REPEAT_MAX:
         raise GoExecError(f"repeat: count {times} is out of range")
     return text * times
 
 
 def _trunc(count: Any, text: str) -> str:
-    size = whole(count)
+    size = to_int(count)
     if size < 0:
         return text[size:] if -size < len(text) else text
     return text[:size]
 
 
 def _until(stop: Any) -> list[int]:
-    return _until_step(0, stop, 1 if whole(stop) >= 0 else -1)
+    return _until_step(0, stop, 1 if to_int(stop) >= 0 else -1)
 
 
 def _until_step(start: Any, stop: Any, step: Any) -> list[int]:
-    first, last, by = whole(start), whole(stop), whole(step)
+    first, last, by = to_int(start), to_int(stop), to_int(step)
     if by == 0 or (last < first) != (by < 0):
         return []
     found = range(first, last, by)
@@ -204,32 +204,32 @@ def _required(text: str, value: Any) -> Any:
 
 
 def _divided(a: Any, b: Any) -> Long:
-    first, second = whole(a), whole(b)
+    first, second = to_int(a), to_int(b)
     if not second:
         raise GoExecError("runtime error: integer divide by zero")
     return Long(int(shared.divide(second, first)))
 
 
 def _remainder(a: Any, b: Any) -> Long:
-    return Long(whole(a) - whole(b) * _divided(a, b))
+    return Long(to_int(a) - to_int(b) * _divided(a, b))
 
 
 def _total(*values: Any) -> Long:
-    return Long(sum(map(whole, values)))
+    return Long(sum(map(to_int, values)))
 
 
 def _product(*values: Any) -> Long:
     found = 1
     for value in values:
-        found = (found * whole(value)) % helpers.WORD
+        found = (found * to_int(value)) % helpers.WORD
     return Long(found - helpers.WORD if found >= helpers.WORD // 2 else found)
 
 
 def _joined(separator: str, values: Any) -> str:
-    return bounded(separator.join(_strings(values)))
+    return check_length(separator.join(_strings(values)))
 
 
-def moment_of(value: Any) -> datetime:
+def to_datetime(value: Any) -> datetime:
     """Convert a time or a Unix timestamp to a ``datetime``."""
     if isinstance(value, datetime):
         return value
@@ -242,7 +242,7 @@ def moment_of(value: Any) -> datetime:
 
 
 def _date(layout: str, moment: Any) -> str:
-    return gotime.formatted(moment_of(moment).astimezone(), layout)
+    return gotime.formatted(to_datetime(moment).astimezone(), layout)
 
 
 def _nindent(spaces: Any, text: str) -> str:
@@ -250,7 +250,7 @@ def _nindent(spaces: Any, text: str) -> str:
 
 
 def _indented(spaces: Any, text: str) -> str:
-    count = whole(spaces)
+    count = to_int(spaces)
     if not 0 <= count <= shared.INDENT_MAX:
         raise GoExecError(f"indent: {count} is not from 0 to {shared.INDENT_MAX}")
     pad = " " * count
@@ -438,23 +438,23 @@ def _regex_replace(pattern: str, text: str, replacement: str) -> str:
 
 
 def _long(value: Any) -> Long:
-    return Long(whole(value))
+    return Long(to_int(value))
 
 
 def _add_one(value: Any) -> Long:
-    return Long(whole(value) + 1)
+    return Long(to_int(value) + 1)
 
 
 def _difference(a: Any, b: Any) -> Long:
-    return Long(whole(a) - whole(b))
+    return Long(to_int(a) - to_int(b))
 
 
 def _greatest(*values: Any) -> Long:
-    return Long(max(map(whole, values)))
+    return Long(max(map(to_int, values)))
 
 
 def _least(*values: Any) -> Long:
-    return Long(min(map(whole, values)))
+    return Long(min(map(to_int, values)))
 
 
 def _now() -> datetime:
@@ -536,9 +536,9 @@ TABLE: dict[str, tuple[Callable[..., Any], str]] = {
     "regexFindAll": (_regex_find_all, "ssi"),
     "regexReplaceAll": (_regex_replace, "sss"),
     # Numbers
-    "int": (whole, "a"),
+    "int": (to_int, "a"),
     "int64": (_long, "a"),
-    "float64": (real, "a"),
+    "float64": (to_float, "a"),
     "add": (_total, "a*"),
     "add1": (_add_one, "a"),
     "sub": (_difference, "aa"),

@@ -16,11 +16,11 @@ from typing import Any, cast
 from urllib.parse import urlsplit
 
 from pyconsul_client.formats.goregex import compile_regex, replaced
-from pyconsul_template.ctmpl.sprig import text_of, whole
+from pyconsul_template.ctmpl.sprig import text_of, to_int
 from pyconsul_template.ctmpl.values import (
     StringMap,
     Strings,
-    bounded,
+    check_length,
     go_bytes,
     go_text,
     type_name,
@@ -37,13 +37,13 @@ _MARK = "..."
 
 def abbrev(width: Any, text: str) -> str:
     """Truncate a string to ``width`` characters, ending with ``...`` if it is cut."""
-    size = whole(width)
+    size = to_int(width)
     return text if size < 4 or len(text) <= size else text[: size - 3] + _MARK
 
 
 def abbrev_both(left: Any, right: Any, text: str) -> str:
     """Return ``right`` characters from offset ``left``, marking cuts with ``...``."""
-    offset, size = whole(left), whole(right)
+    offset, size = to_int(left), to_int(right)
     if size < 4 or (offset > 0 and size < 7) or len(text) <= size:
         return text
     offset = min(offset, len(text))
@@ -58,7 +58,7 @@ def abbrev_both(left: Any, right: Any, text: str) -> str:
 
 def substring(start: Any, end: Any, text: str) -> str:
     """Return the characters from ``start`` up to, but excluding, ``end``."""
-    first, last = whole(start), whole(end)
+    first, last = to_int(start), to_int(end)
     if first < 0:
         return text[: max(last, 0)]
     if last < 0 or last > len(text):
@@ -68,7 +68,7 @@ def substring(start: Any, end: Any, text: str) -> str:
 
 def plural(one: str, many: str, count: Any) -> str:
     """Return ``one`` if ``count`` is 1, and ``many`` otherwise."""
-    return one if whole(count) == 1 else many
+    return one if to_int(count) == 1 else many
 
 
 def initials(text: str) -> str:
@@ -112,12 +112,12 @@ def _camel_word(word: re.Match[str]) -> str:
 
 def wrap(width: Any, text: str) -> str:
     """Wrap text at ``width`` columns without breaking longer words."""
-    return _wrapped(whole(width), "\n", text, cuts_words=False)
+    return _wrapped(to_int(width), "\n", text, cuts_words=False)
 
 
 def wrap_with(width: Any, line_end: str, text: str) -> str:
     """Wrap text at ``width`` columns with ``line_end``, breaking longer words."""
-    return _wrapped(whole(width), line_end, text, cuts_words=True)
+    return _wrapped(to_int(width), line_end, text, cuts_words=True)
 
 
 def _wrapped(width: int, line_end: str, text: str, *, cuts_words: bool) -> str:
@@ -139,14 +139,14 @@ def _wrapped(width: int, line_end: str, text: str, *, cuts_words: bool) -> str:
         else:
             found += (text[at:space], line_end or "\n")
             at = space + 1
-    return bounded("".join(found) + text[at:])
+    return check_length("".join(found) + text[at:])
 
 
 def split_n(separator: str, count: Any, text: str) -> StringMap:
     """Split a string into at most ``count`` parts, as a map with keys ``_0``,
     ``_1``...
     """
-    most = whole(count)
+    most = to_int(count)
     if not most:
         return StringMap()
     parts = list(text) if not separator else text.split(separator, most - 1)
@@ -157,7 +157,7 @@ def split_n(separator: str, count: Any, text: str) -> StringMap:
 
 def sequence(*values: Any) -> str:
     """Return the space-separated numbers of the Unix ``seq [first [step]] last``."""
-    numbers = [whole(value) for value in values]
+    numbers = [to_int(value) for value in values]
     match numbers:
         case [last]:
             first, step = 1, 1 if last >= 1 else -1
@@ -210,7 +210,7 @@ def regex_literal(pattern: str, text: str, replacement: str) -> str:
 
 def regex_split(pattern: str, text: str, count: Any) -> Strings:
     """Return the parts between matches, at most ``count`` unless it is negative."""
-    compiled, most = compile_regex(pattern), whole(count)
+    compiled, most = compile_regex(pattern), to_int(count)
     if not most:
         return Strings()
     found, start = Strings(), 0

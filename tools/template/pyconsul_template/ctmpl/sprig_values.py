@@ -20,7 +20,7 @@ import msgspec
 
 from pyconsul_client.formats.durations import SECOND, format_duration, parse_seconds
 from pyconsul_template.ctmpl import encode
-from pyconsul_template.ctmpl.sprig import list_of, map_of, moment_of, real, whole
+from pyconsul_template.ctmpl.sprig import list_of, map_of, to_datetime, to_float, to_int
 from pyconsul_template.ctmpl.values import Long, type_name
 from pyconsul_template.errors import GoExecError
 from pyconsul_template.functions import gotime
@@ -29,7 +29,7 @@ from pyconsul_template.functions import gotime
 
 
 def _exact(value: Any) -> Decimal:
-    return Decimal(repr(float(real(value))))
+    return Decimal(repr(float(to_float(value))))
 
 
 def _exactly(compute: Callable[[Decimal, Decimal], Decimal]) -> Callable[..., float]:
@@ -60,12 +60,12 @@ def add_one_float(value: Any) -> float:
 
 def greatest_float(*values: Any) -> float:
     """Return the largest value, as a float."""
-    return max(map(real, values))
+    return max(map(to_float, values))
 
 
 def least_float(*values: Any) -> float:
     """Return the smallest value, as a float."""
-    return min(map(real, values))
+    return min(map(to_float, values))
 
 
 def ceiling(value: Any) -> float:
@@ -79,17 +79,17 @@ def floor(value: Any) -> float:
 
 
 def _rounded(value: Any, compute: Callable[[float], int]) -> float:
-    number = real(value)
+    number = to_float(value)
     return float(compute(number)) if math.isfinite(number) else number
 
 
 def rounded(value: Any, places: Any, half: Any = 0.5) -> float:
     """Round to ``places`` decimals; a fraction of at least ``half`` rounds up."""
-    number, scale = float(real(value)), 10.0 ** whole(places)
+    number, scale = float(to_float(value)), 10.0 ** to_int(places)
     scaled = number * scale
     if not math.isfinite(scaled) or not scale:
         return number
-    is_up = math.modf(scaled)[0] >= real(half)
+    is_up = math.modf(scaled)[0] >= to_float(half)
     return (math.ceil(scaled) if is_up else math.floor(scaled)) / scale
 
 
@@ -107,7 +107,7 @@ def slice_of(values: Any, *bounds: Any) -> list[Any]:
     second.
     """
     found = list_of(values)
-    numbers = [whole(bound) for bound in bounds]
+    numbers = [to_int(bound) for bound in bounds]
     start, end = [*numbers, *(0, len(found))[len(numbers) :]][:2]
     if not 0 <= start <= end <= len(found):
         raise GoExecError(f"slice index out of range: {start}:{end}")
@@ -116,7 +116,7 @@ def slice_of(values: Any, *bounds: Any) -> list[Any]:
 
 def chunks(size: Any, values: Any) -> list[list[Any]]:
     """Split a list into lists of ``size`` elements."""
-    found, count = list_of(values), whole(size)
+    found, count = list_of(values), to_int(size)
     if count < 1:
         raise GoExecError("chunk: the size must be greater than 0")
     return [found[at : at + count] for at in range(0, len(found), count)]
@@ -232,12 +232,12 @@ def _zone(name: str) -> tzinfo | None:
 
 def date_in_zone(layout: str, moment: Any, zone: str) -> str:
     """Format a time in ``zone`` with a Go layout."""
-    return gotime.formatted(moment_of(moment).astimezone(_zone(zone)), layout)
+    return gotime.formatted(to_datetime(moment).astimezone(_zone(zone)), layout)
 
 
 def html_date(moment: Any) -> str:
     """Format a time as a local ``YYYY-MM-DD`` date."""
-    return gotime.formatted(moment_of(moment).astimezone(), "2006-01-02")
+    return gotime.formatted(to_datetime(moment).astimezone(), "2006-01-02")
 
 
 def html_date_in_zone(moment: Any, zone: str) -> str:
@@ -247,7 +247,7 @@ def html_date_in_zone(moment: Any, zone: str) -> str:
 
 def unix_epoch(moment: Any) -> str:
     """Return a time as a Unix timestamp string."""
-    return str(math.floor(moment_of(moment).timestamp()))
+    return str(math.floor(to_datetime(moment).timestamp()))
 
 
 def date_modify(span: str, moment: Any) -> datetime:
@@ -255,13 +255,13 @@ def date_modify(span: str, moment: Any) -> datetime:
     try:
         return must_date_modify(span, moment)
     except GoExecError:
-        return moment_of(moment)
+        return to_datetime(moment)
 
 
 def must_date_modify(span: str, moment: Any) -> datetime:
     """Add a Go duration to a time; an invalid duration raises ``GoExecError``."""
     try:
-        return moment_of(moment) + timedelta(seconds=_span(span))
+        return to_datetime(moment) + timedelta(seconds=_span(span))
     except OverflowError as error:
         raise GoExecError(f"{error}") from None
 
@@ -275,13 +275,13 @@ def _span(text: str) -> float:
 
 def ago(moment: Any) -> str:
     """Return the time elapsed since ``moment`` as a Go duration in whole seconds."""
-    seconds = round((datetime.now(UTC) - moment_of(moment)).total_seconds())
+    seconds = round((datetime.now(UTC) - to_datetime(moment)).total_seconds())
     return format_duration(seconds * SECOND)
 
 
 def duration(seconds: Any) -> str:
     """Return seconds as a Go duration: 95 is ``1m35s``."""
-    return format_duration(whole(seconds) * SECOND)
+    return format_duration(to_int(seconds) * SECOND)
 
 
 _UNITS = (
@@ -293,14 +293,14 @@ _UNITS = (
 def duration_rounded(value: Any) -> str:
     """Return a duration, or the time since a moment, in its largest unit."""
     if isinstance(value, datetime):
-        seconds = abs((datetime.now(UTC) - moment_of(value)).total_seconds())
+        seconds = abs((datetime.now(UTC) - to_datetime(value)).total_seconds())
     elif isinstance(value, str):
         try:
             seconds = abs(_span(value))
         except GoExecError:
             seconds = 0.0
     else:
-        seconds = abs(whole(value)) / 1e9
+        seconds = abs(to_int(value)) / 1e9
     for unit, size in _UNITS:
         if seconds > size:
             return f"{int(seconds // size)}{unit}"

@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.text_file import decoded
-from pyconsul_template.ctmpl.calls import Function, bound
+from pyconsul_template.ctmpl.calls import Function, checked_call
 from pyconsul_template.ctmpl.compiler import Program, compile_tree
 from pyconsul_template.ctmpl.errors import GoSyntaxError
 from pyconsul_template.ctmpl.functions import Environment, function_table
@@ -30,7 +30,7 @@ from pyconsul_template.settings.plans import TemplateSource
 
 CALLS_MAX = 100
 """Maximum nesting depth of ``template`` and ``executeTemplate`` calls."""
-TURNS_MAX = Limit(10_000_000, "template_turns")
+ITERATIONS_MAX = Limit(10_000_000, "template_turns")
 """Loop iterations in one render of a Go template; more fail the render."""
 PROGRAMS_MAX = 64
 """Maximum number of compiled templates in the cache, which is keyed by their text."""
@@ -83,9 +83,9 @@ class GoTemplate:
 
     def lint(self) -> list[TemplateError]:
         """Return the template errors that can be found without data."""
-        from pyconsul_template.ctmpl.lint import misuses
+        from pyconsul_template.ctmpl.lint import find_field_errors
 
-        found = misuses(self._parsed(self._text()))
+        found = find_field_errors(self._parsed(self._text()))
         return [TemplateError(self._label, line, text) for line, text in found]
 
     def _compiled(self, functions: Mapping[str, Function]) -> Program:
@@ -112,7 +112,10 @@ class GoTemplate:
         calls = program.calls.items()
         names: dict[str, Any] = {
             **program.constants,
-            **{own: bound(functions[name], count) for own, (name, count) in calls},
+            **{
+                own: checked_call(functions[name], count)
+                for own, (name, count) in calls
+            },
             "T": self._call,
             "M": call_method,
             "X": _fail,
@@ -145,21 +148,21 @@ class GoTemplate:
             self._bodies[""](variables.get("item"), found.append, found.extend)
         except Exception as error:
             # Any exception from an operation is reported as a template error.
-            if not lookups.is_held():
+            if not lookups.is_incomplete():
                 raise self._template_error(error) from error
             found.clear()
         content = "".join(found).encode("utf-8", "surrogateescape")
         if len(content) > OUTPUT_BYTES_MAX:
             raise TemplateError(self._label, None, f"over {OUTPUT_BYTES_MAX} bytes")
         written: tuple[Written, ...] = ()
-        if not (lookups.is_held() or self.source.is_dry):
+        if not (lookups.is_incomplete() or self.source.is_dry):
             try:
                 written = self._environment.commit()
             except (GoExecError, OSError) as error:
                 raise TemplateError(self._label, None, f"{error}") from error
         return Rendered(content, lookups.outcome(), written)
 
-    def failed(self) -> Outcome[Entry]:
+    def failed_outcome(self) -> Outcome[Entry]:
         """Return the queries used by the render that just raised an error."""
         return self._lookups.outcome(failed=True)
 
@@ -167,19 +170,19 @@ class GoTemplate:
         """Return the files that the last render read with ``file``."""
         return self._lookups.files
 
-    def limits(self) -> Mapping[Entry, float]:
+    def key_timeouts(self) -> Mapping[Entry, float]:
         """Return the key timeouts, which are empty because Go templates cannot set
         them.
         """
-        return self._lookups.limits
+        return self._lookups.key_timeouts
 
-    def parts(self) -> frozenset[Path]:
+    def source_files(self) -> frozenset[Path]:
         """Return the template's own file; Go templates include no other files."""
         own = self.source.path
         return frozenset() if own is None else frozenset((own,))
 
     def _template_error(self, error: Exception) -> TemplateError:
-        place = self._program.place(error.__traceback__)
+        place = self._program.position(error.__traceback__)
         text = str(error) or type(error).__name__
         if isinstance(error, UnboundLocalError):
             text = "undefined variable"
@@ -222,8 +225,8 @@ class GoTemplate:
 
     def _count_iterations(self, iterations: int) -> None:
         self._iterations += iterations
-        if self._iterations > TURNS_MAX:
-            raise GoExecError(f"over {TURNS_MAX} loop iterations")
+        if self._iterations > ITERATIONS_MAX:
+            raise GoExecError(f"over {ITERATIONS_MAX} loop iterations")
 
     def _iteration_count(self) -> int:
         return self._iterations
@@ -231,7 +234,7 @@ class GoTemplate:
     def _elements(self, value: Any) -> Sequence[Any]:
         found: Sequence[Any] = value if value.__class__ is list else elements(value)
         self._iterations += len(found)
-        if self._iterations > TURNS_MAX:
+        if self._iterations > ITERATIONS_MAX:
             self._count_iterations(0)
         return found
 

@@ -185,7 +185,7 @@ FIELD_ORDER: dict[type, tuple[str, ...]] = {
 }
 
 
-class Fields(dict[type, Getter]):
+class FieldGetters(dict[type, Getter]):
     """A cache of the getters for one field name, keyed by the value's class."""
 
     def __init__(self, name: str, *, strict: bool, is_first: bool) -> None:
@@ -466,7 +466,7 @@ def printed(value: Any) -> str:
     return str(value)
 
 
-def shown(value: Any) -> str:
+def action_text(value: Any) -> str:
     """Format a value as an action prints it; pointers are dereferenced."""
     if value is None:
         return "<no value>"
@@ -476,11 +476,11 @@ def shown(value: Any) -> str:
     return text.removeprefix("&") if isinstance(value, msgspec.Struct) else text
 
 
-def shown_if_possible(value: Any) -> Any:
+def escaper_operand(value: Any) -> Any:
     """Convert nil and records to the text that an action prints; keep other values."""
     if isinstance(value, msgspec.Struct):
-        return _RecordText(shown(value))
-    return shown(value) if value is None else value
+        return _RecordText(action_text(value))
+    return action_text(value) if value is None else value
 
 
 class _RecordText(str):
@@ -501,15 +501,15 @@ def print_values(*values: Any) -> str:
             found.append(" ")
         found.append(printed(value))
         was_string = is_string
-    return bounded("".join(found))
+    return check_length("".join(found))
 
 
 def println_values(*values: Any) -> str:
     """Implement ``println``: operands separated by spaces, followed by a newline."""
-    return bounded(" ".join(map(printed, values)) + "\n")
+    return check_length(" ".join(map(printed, values)) + "\n")
 
 
-def bounded(text: str) -> str:
+def check_length(text: str) -> str:
     """Return the text, or raise ``GoExecError`` if it exceeds ``TEXT_MAX``."""
     if len(text) > TEXT_MAX:
         raise GoExecError(f"text is over {TEXT_MAX} characters")

@@ -53,7 +53,7 @@ class Spec(Struct):
             case _:
                 self.zero = not self.minus
 
-    def of_values(self) -> None:
+    def use_value_flags(self) -> None:
         """Reinterpret the ``+`` and ``#`` flags for the ``v`` verb."""
         self.names, self.syntax = self.plus, self.sharp
         self.plus = self.sharp = False

@@ -25,7 +25,7 @@ POLL_S = 10.0
 _FILES = ("ca_file", "ca_path", "client_cert", "client_key")
 
 
-def same_for(settings: Settings) -> tuple[Any, ...]:
+def connection_key(settings: Settings) -> tuple[Any, ...]:
     """Return a key that is equal for two settings that can share a connection.
 
     The key includes the certificate files' stamps, so a reload picks up new
@@ -60,7 +60,7 @@ def _rules(settings: Settings) -> Rules:
     )
 
 
-class Brain:
+class Connection:
     """A Consul client and its views, shared by successive runs."""
 
     def __init__(
@@ -70,7 +70,7 @@ class Brain:
         on_error: Callable[[Query, Exception], None],
     ) -> None:
         """``on_change`` and ``on_error`` are called for every view."""
-        self.same_for = same_for(settings)
+        self.key = connection_key(settings)
         self.transport = HttpTransport(settings.consul, _lanes(settings))
         self.client = Client(options=settings.consul, transport=self.transport)
         self.views = Views(
@@ -97,7 +97,7 @@ class Brain:
             # Wake the waiters on failure too; they then check the task.
             self._opened.set()
 
-    async def opened(self) -> None:
+    async def wait_open(self) -> None:
         """Wait until the views can be used."""
         await self._opened.wait()
 

@@ -23,7 +23,7 @@ from pyconsul_client.errors import ClientError
 from pyconsul_client.locks import Lock, LockRules
 from pyconsul_client.queries import Kind, Query, decode
 from pyconsul_client.records import KVPair
-from pyconsul_template.data.source import Answer, ViewsLike
+from pyconsul_template.data.source import QueryResult, ViewsLike
 from pyconsul_template.settings.plans import DedupPlan, Settings
 
 log = logging.getLogger("pyconsul_template")
@@ -98,12 +98,12 @@ def is_shareable(query: Query) -> bool:
     )
 
 
-class SharedAnswer:
+class SharedResult:
     """The result of one query, from this instance's view or from the leader."""
 
     __slots__ = ("_data", "_index", "_is_shared", "_query", "inner")
 
-    def __init__(self, query: Query, inner: Answer | None) -> None:
+    def __init__(self, query: Query, inner: QueryResult | None) -> None:
         self._query = query
         self.inner = inner
         """This instance's own view, or ``None`` while it is a follower."""
@@ -146,7 +146,7 @@ class SharedAnswer:
         query = self._query
         return _Shared(query.path, query.params, self.index, body, data is None)
 
-    def take(self, shared: _Shared) -> bool:
+    def update(self, shared: _Shared) -> bool:
         """Store the leader's result; return whether the data changed."""
         data = decode(self._query, 404 if shared.missing else 200, bytes(shared.body))
         is_new = not self._is_shared or data != self._data
@@ -176,24 +176,24 @@ class DedupViews:
         self._views = views
         self._on_change = on_change
         self._plan = plan
-        self._prefix = f"{plan.prefix.strip('/')}/{group_of(settings)}/"
+        self._prefix = f"{plan.prefix.strip('/')}/{templates_digest(settings)}/"
         self._data_query = client.queries.kv_prefix(f"{self._prefix}data/")
-        self._results: dict[Query, SharedAnswer] = {}
+        self._results: dict[Query, SharedResult] = {}
         self._bundle: dict[Key, _Shared] = {}
         self._is_leader = False
         self._dirty = asyncio.Event()
         self._published: dict[str, bytes] = {}
 
-    def get(self, query: Query) -> SharedAnswer:
+    def get(self, query: Query) -> SharedResult:
         """Return the view of a query without blocking."""
         answer = self._results.get(query)
         if answer is not None:
             return answer
         is_own = self._is_leader or not is_shareable(query)
-        answer = SharedAnswer(query, self._views.get(query) if is_own else None)
+        answer = SharedResult(query, self._views.get(query) if is_own else None)
         shared = self._bundle.get((query.path, query.params))
         if not is_own and shared is not None:
-            answer.take(shared)
+            answer.update(shared)
         self._results[query] = answer
         self._dirty.set()
         return answer
@@ -290,7 +290,7 @@ class DedupViews:
             shared = found.get((query.path, query.params))
             if answer.inner is None and shared is not None:
                 try:
-                    is_new = answer.take(shared)
+                    is_new = answer.update(shared)
                 except ClientError as error:
                     log.warning("de-duplication: %s", error)
                     continue
@@ -298,7 +298,7 @@ class DedupViews:
                     self._on_change(query)
 
 
-def group_of(settings: Settings) -> str:
+def templates_digest(settings: Settings) -> str:
     """Return the digest that identifies instances with the same templates."""
     digest = hashlib.sha256()
     for plan in settings.templates:
@@ -310,7 +310,7 @@ def group_of(settings: Settings) -> str:
         for part in (
             *(text, source.left_delimiter.encode(), source.right_delimiter.encode()),
             source.syntax.encode(),
-            *([source.for_each.encode(), source.pattern.encode()] * source.is_many),
+            *([source.for_each.encode(), source.pattern.encode()] * source.is_for_each),
         ):
             digest.update(b"%d:" % len(part))
             digest.update(part)

@@ -16,8 +16,8 @@ from pyconsul_client.records import ServiceEntry
 from pyconsul_template.data.lookups import (
     BadLookupError,
     Lookups,
+    empty_result,
     is_nameless,
-    nothing,
 )
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Instance
@@ -35,7 +35,7 @@ def _roots(found: Any) -> list[Any]:
     return [root | {"RootCertPEM": root.get("RootCert", "")} for root in roots]
 
 
-def as_is(found: Any) -> Any:
+def or_empty_list(found: Any) -> Any:
     """Return the query result unchanged, or an empty list if it is empty."""
     return found or []
 
@@ -55,7 +55,7 @@ def _query_instances(found: Any) -> list[Instance]:
     return instances(msgspec.convert(nodes or [], list[ServiceEntry]))
 
 
-class MoreLookups(Lookups):
+class AllLookups(Lookups):
     """All lookup functions of a template."""
 
     def table(self) -> Mapping[str, Callable[..., Any]]:
@@ -92,7 +92,7 @@ class MoreLookups(Lookups):
     ) -> Any:
         """Return the mesh-capable instances of a service."""
         if is_nameless(name):
-            return nothing(name, [])
+            return empty_result(name, [])
         status = status or ",".join(filters)
         if peer:
             name = f"{name}?peer={peer}"
@@ -111,20 +111,20 @@ class MoreLookups(Lookups):
         ``PrivateKeyPEM``.
         """
         if not service:
-            return nothing(service, None)
+            return empty_result(service, None)
         query = Query(f"/v1/agent/connect/ca/leaf/{service}")
-        return self._read(self._source.entry(query), as_is)
+        return self._read(self._source.entry(query), or_empty_list)
 
     def peerings(self, *_where: str) -> Any:
         """Return the cluster peerings."""
-        return self._read(self._source.entry(_PEERINGS), as_is)
+        return self._read(self._source.entry(_PEERINGS), or_empty_list)
 
     def query(self, name: str, *, dc: str = "", near: str = "", limit: int = 0) -> Any:
         """Return the instances that a prepared query finds, in its order. It is
         polled.
         """
         if not name:
-            return nothing(name, [])
+            return empty_result(name, [])
         given = (("near", near), ("limit", str(limit or "")))
         return self._read_path(
             f"/v1/query/{name}/execute", _query_instances, dc, given, True
@@ -132,7 +132,7 @@ class MoreLookups(Lookups):
 
     def intentions(self) -> Any:
         """Return all intentions."""
-        return self._read(self._source.entry(_INTENTIONS), as_is)
+        return self._read(self._source.entry(_INTENTIONS), or_empty_list)
 
     def intention(self, source: str, destination: str) -> Any:
         """Return the intention from one service to another, or ``None``."""
@@ -150,25 +150,27 @@ class MoreLookups(Lookups):
     def event(self, name: str | None = None) -> Any:
         """Return the recent user events, oldest first, optionally filtered by name."""
         if name is not None and not name:
-            return nothing(name, [])
-        return self._read(self._source.entry(self._queries.events(name or "")), as_is)
+            return empty_result(name, [])
+        return self._read(
+            self._source.entry(self._queries.events(name or "")), or_empty_list
+        )
 
     def session(self, session_id: str, *, dc: str = "") -> Any:
         """Return a session, or ``None`` if it does not exist."""
         if not session_id:
-            return nothing(session_id, None)
+            return empty_result(session_id, None)
         return self._read_path(f"/v1/session/info/{session_id}", _first, dc)
 
     def coordinate(self, node: str | None = None, *, dc: str = "") -> Any:
         """Return the network coordinates of a node's segments, or of all nodes."""
         if node is not None and not node:
-            return nothing(node, [])
+            return empty_result(node, [])
         path = f"/v1/coordinate/node/{node}" if node else "/v1/coordinate/nodes"
-        return self._read_path(path, as_is, dc)
+        return self._read_path(path, or_empty_list, dc)
 
     def agent_self(self) -> Any:
         """Return the local agent's ``/v1/agent/self`` data, which is polled."""
-        return self._read(self._source.entry(_AGENT), as_is)
+        return self._read(self._source.entry(_AGENT), or_empty_list)
 
     def config_entry(self, kind: str, name: str, *, dc: str = "") -> Any:
         """Return a config entry, or ``None``."""
@@ -180,8 +182,8 @@ class MoreLookups(Lookups):
     def config_entries(self, kind: str, *, dc: str = "") -> Any:
         """Return the config entries of a kind."""
         if not kind:
-            return nothing(kind, [])
-        return self._read_path(f"/v1/config/{kind}", as_is, dc)
+            return empty_result(kind, [])
+        return self._read_path(f"/v1/config/{kind}", or_empty_list, dc)
 
     def http_json(self, url: str, interval: str | float = "30s") -> Any:
         """Return the JSON document at a URL, polled every ``interval``.
@@ -189,7 +191,7 @@ class MoreLookups(Lookups):
         ``interval`` is a Go duration or a number of seconds, and is at least 1 second.
         """
         if not url:
-            return nothing(url, None)
+            return empty_result(url, None)
         from pyconsul_template.data.http_json import INTERVAL, check_url
 
         if reason := check_url(url):

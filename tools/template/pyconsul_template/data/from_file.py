@@ -9,7 +9,12 @@ from typing import Any, cast
 
 import msgspec
 
-from pyconsul_client.formats.kv_maps import Written, keys_below, plain, written
+from pyconsul_client.formats.kv_maps import (
+    SourceScalar,
+    flatten_keys,
+    plain,
+    source_scalar,
+)
 from pyconsul_client.formats.yaml_load import YamlError, parse_yaml
 from pyconsul_client.queries import Kind, Query
 from pyconsul_client.records import (
@@ -22,7 +27,7 @@ from pyconsul_client.records import (
 )
 from pyconsul_client.system.text_file import read_text
 from pyconsul_template.data.lookups import BadLookupError
-from pyconsul_template.data.source import Answer
+from pyconsul_template.data.source import QueryResult
 from pyconsul_template.errors import ConfigError
 
 NODE = "node"
@@ -52,7 +57,7 @@ class _DataFile(msgspec.Struct, forbid_unknown_fields=True):
     datacenters: tuple[str, ...] = ("dc1",)
 
 
-class Known(msgspec.Struct):
+class StaticResult(msgspec.Struct):
     """A fixed query result that is ready immediately."""
 
     data: Any
@@ -61,14 +66,14 @@ class Known(msgspec.Struct):
     index: int = 1
 
 
-def data_of(path: Path) -> FileData:
+def load_data_file(path: Path) -> FileData:
     """Load a data file; raise ``ConfigError`` if it is invalid."""
     text = read_text(path)
     try:
         if text.lstrip().startswith("{"):
             found = json.loads(text, parse_int=_number(int), parse_float=_number(float))
         else:
-            found = parse_yaml(text, written)
+            found = parse_yaml(text, source_scalar)
     except (YamlError, ValueError) as error:
         raise ConfigError(f"{path}: {error}") from error
     kv: object = None
@@ -82,11 +87,11 @@ def data_of(path: Path) -> FileData:
         given = msgspec.convert(plain(found), _DataFile)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{path}: {error}") from error
-    return FileData(given, dict(keys_below(cast("object", kv))) if kv else {})
+    return FileData(given, dict(flatten_keys(cast("object", kv))) if kv else {})
 
 
-def _number(read: Callable[[str], object]) -> Callable[[str], Written]:
-    return lambda word: Written(word, read(word))
+def _number(read: Callable[[str], object]) -> Callable[[str], SourceScalar]:
+    return lambda word: SourceScalar(word, read(word))
 
 
 class FileData:
@@ -140,9 +145,9 @@ class FileData:
         )
         return ServiceEntry(node=node, service=service, checks=[check])
 
-    def get(self, query: Query) -> Answer:
+    def get(self, query: Query) -> QueryResult:
         """Return the result of a query."""
-        return Known(self._resolve(query))
+        return StaticResult(self._resolve(query))
 
     def keep(self, queries: set[Query]) -> None:
         """Do nothing, because the data is static and there are no views to stop."""

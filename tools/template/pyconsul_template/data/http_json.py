@@ -19,7 +19,7 @@ from pyconsul_client.limits import Limit
 from pyconsul_client.options import resolve
 from pyconsul_client.queries import Query
 from pyconsul_client.transport import HttpTransport
-from pyconsul_template.data.source import SCHEMES, Answer, shown
+from pyconsul_template.data.source import SCHEMES, QueryResult, redact_url
 
 if TYPE_CHECKING:
     from pyconsul_template.data.source import ViewsLike
@@ -28,7 +28,7 @@ FETCH_S = 10.0
 """Request timeout in seconds."""
 RETRY_S = 1.0
 """Initial retry delay in seconds; it doubles up to the polling interval."""
-ANSWER_BYTES_MAX = Limit(16 * 1024 * 1024, "template_answer_bytes")
+RESPONSE_BYTES_MAX = Limit(16 * 1024 * 1024, "template_answer_bytes")
 """Bytes in the response of a URL that a template reads; a larger response counts as a
 failure.
 """
@@ -40,7 +40,7 @@ def is_url(query: Query) -> bool:
     return query.path.startswith(SCHEMES)
 
 
-class Fetched:
+class UrlResult:
     """The latest response from a URL."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Fetched:
         self.body = b""
 
 
-class Fetches:
+class UrlViews:
     """Adds polled URL views to Consul's views. Use it as an async context manager."""
 
     def __init__(
@@ -68,10 +68,10 @@ class Fetches:
         self._consul = consul
         self._on_change = on_change
         self._on_error = on_error
-        self._found: dict[Query, Fetched] = {}
+        self._found: dict[Query, UrlResult] = {}
         self._tasks: dict[Query, asyncio.Task[None]] = {}
 
-    async def __aenter__(self) -> Fetches:
+    async def __aenter__(self) -> UrlViews:
         return self
 
     async def __aexit__(
@@ -82,13 +82,13 @@ class Fetches:
     ) -> None:
         await self._stop(list(self._tasks))
 
-    def get(self, query: Query) -> Answer:
+    def get(self, query: Query) -> QueryResult:
         """Return the view of a query, starting it on first use."""
         if not is_url(query):
             return self._consul.get(query)
         found = self._found.get(query)
         if found is None:
-            found = self._found[query] = Fetched()
+            found = self._found[query] = UrlResult()
             self._tasks[query] = asyncio.create_task(self._poll(query, found))
         return found
 
@@ -105,7 +105,7 @@ class Fetches:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _poll(self, query: Query, found: Fetched) -> None:
+    async def _poll(self, query: Query, found: UrlResult) -> None:
         interval = float(dict(query.params)[INTERVAL])
         pause = min(RETRY_S, interval)
         while True:
@@ -143,10 +143,10 @@ async def _fetch(url: str) -> bytes:
         await transport.aclose()
     if response.status != 200:
         raise ApiError(
-            response.status, f"{shown(url)} returned status {response.status}"
+            response.status, f"{redact_url(url)} returned status {response.status}"
         )
-    if len(response.body) > ANSWER_BYTES_MAX:
-        raise ProtocolError(f"{shown(url)}: over {ANSWER_BYTES_MAX} bytes")
+    if len(response.body) > RESPONSE_BYTES_MAX:
+        raise ProtocolError(f"{redact_url(url)}: over {RESPONSE_BYTES_MAX} bytes")
     return response.body
 
 
@@ -154,7 +154,7 @@ def _decoded(url: str, body: bytes) -> Any:
     try:
         return msgspec.json.decode(body)
     except msgspec.MsgspecError as error:
-        raise ProtocolError(f"{shown(url)}: {error}") from error
+        raise ProtocolError(f"{redact_url(url)}: {error}") from error
 
 
 def check_url(url: str) -> str:

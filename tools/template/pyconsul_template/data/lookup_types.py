@@ -19,18 +19,18 @@ from pyconsul_template.data.records import (
 )
 
 
-class Records(Struct, frozen=True):
+class RecordType(Struct, frozen=True):
     """The static type of a value: a record, or a list of records if ``is_list``."""
 
     kind: type[Struct]
     is_list: bool = True
 
     @property
-    def one(self) -> Records:
+    def element(self) -> RecordType:
         """The type of one element of the list."""
-        return Records(self.kind, is_list=False)
+        return RecordType(self.kind, is_list=False)
 
-    def wrong_field(self, name: str, *, is_go: bool = False) -> str:
+    def field_error(self, name: str, *, is_go: bool = False) -> str:
         """Return an error message if the record lacks the field, or else ``""``."""
         if self.is_list or (hasattr(self.kind, name) and not is_go):
             return ""
@@ -39,24 +39,24 @@ class Records(Struct, frozen=True):
             return ""
         return f"{self.kind.__name__} has no field {name!r}{did_you_mean(name, known)}"
 
-    def field(self, name: str) -> Records | None:
+    def field(self, name: str) -> RecordType | None:
         """Return the record type of a field, or ``None`` if it is unknown."""
         return _INNER.get((self.kind, spellings(self.kind).get(name, "")))
 
 
-_INNER: Mapping[tuple[type[Struct], str], Records] = {
-    (Instance, "checks"): Records(HealthCheck),
-    (NodeDetail, "services"): Records(NodeService),
-    (NodeDetail, "node"): Records(NodeRecord, is_list=False),
+_INNER: Mapping[tuple[type[Struct], str], RecordType] = {
+    (Instance, "checks"): RecordType(HealthCheck),
+    (NodeDetail, "services"): RecordType(NodeService),
+    (NodeDetail, "node"): RecordType(NodeRecord, is_list=False),
 }
-GIVEN: Mapping[str, Records] = {
-    **dict.fromkeys(("service", "connect", "query"), Records(Instance)),
-    **dict.fromkeys(("ls", "tree", "safe_ls", "safe_tree"), Records(Pair)),
-    **dict.fromkeys(("safeLs", "safeTree"), Records(Pair)),
-    **dict.fromkeys(("checks", "health_state", "healthState"), Records(HealthCheck)),
-    "services": Records(ServiceName),
-    "nodes": Records(NodeRecord),
-    "node": Records(NodeDetail, is_list=False),
-    "kv": Records(Pair, is_list=False),
+RETURN_TYPES: Mapping[str, RecordType] = {
+    **dict.fromkeys(("service", "connect", "query"), RecordType(Instance)),
+    **dict.fromkeys(("ls", "tree", "safe_ls", "safe_tree"), RecordType(Pair)),
+    **dict.fromkeys(("safeLs", "safeTree"), RecordType(Pair)),
+    **dict.fromkeys(("checks", "health_state", "healthState"), RecordType(HealthCheck)),
+    "services": RecordType(ServiceName),
+    "nodes": RecordType(NodeRecord),
+    "node": RecordType(NodeDetail, is_list=False),
+    "kv": RecordType(Pair, is_list=False),
 }
 """The return type of each lookup, by function name."""

@@ -79,7 +79,7 @@ class BadLookupError(Exception):
     """A lookup was called with invalid arguments."""
 
 
-def unscoped(what: str, text: str) -> tuple[str, str]:
+def strip_scope(what: str, text: str) -> tuple[str, str]:
     """Remove ``?name=value&...`` from a lookup argument; return the rest and the peer.
 
     Consul Enterprise parameters are accepted only with their default values.
@@ -99,7 +99,7 @@ def unscoped(what: str, text: str) -> tuple[str, str]:
     return text[: match.start()] + text[match.end() :], peer
 
 
-def nothing(name: Any, value: Any) -> Any:
+def empty_result(name: Any, value: Any) -> Any:
     """Return ``value`` as the result for an empty name, or ``PENDING`` if it is
     pending.
     """
@@ -130,10 +130,10 @@ class Lookups:
         self._missing: set[Entry] = set()
         self.files: frozenset[Path] = frozenset()
         """The files that the render read."""
-        self.limits: dict[Entry, float] = {}
+        self.key_timeouts: dict[Entry, float] = {}
         """Seconds for which each key with a ``timeout`` can be missing."""
 
-    def is_held(self) -> bool:
+    def is_incomplete(self) -> bool:
         """Return whether the render needs data that is pending or missing."""
         return bool(self._waiting or self._missing)
 
@@ -218,10 +218,12 @@ class Lookups:
         if entry is None:
             if required and path is not PENDING:
                 raise BadLookupError("key: the name is empty")
-            return nothing(path, "" if default is PENDING else default)
+            return empty_result(path, "" if default is PENDING else default)
         if timeout:
             is_text = isinstance(timeout, str)
-            self.limits[entry] = parse_seconds(timeout) if is_text else float(timeout)
+            self.key_timeouts[entry] = (
+                parse_seconds(timeout) if is_text else float(timeout)
+            )
         if not self._is_ready(entry):
             return PENDING
         value = None if entry.view.data is None else entry.converted(text_of)
@@ -239,7 +241,7 @@ class Lookups:
         """Return whether a key exists, even if its value is empty."""
         entry = self._key_entry(path, dc)
         if entry is None:
-            return nothing(path, False)
+            return empty_result(path, False)
         if not self._is_ready(entry):
             return PENDING
         return entry.view.data is not None
@@ -248,7 +250,7 @@ class Lookups:
         """Return a key's full KV pair; a missing key blocks rendering."""
         entry = self._key_entry(path, dc)
         if entry is None:
-            return nothing(path, None)
+            return empty_result(path, None)
         if not self._is_ready(entry):
             return PENDING
         if entry.view.data is None:
@@ -288,7 +290,7 @@ class Lookups:
     def _pairs(self, prefix: str, dc: str, *, raw: bool, safe: bool) -> Any:
         key_prefix, dc = self._split_datacenter("prefix", prefix, dc)
         if not key_prefix and not (prefix and prefix[0] == "/"):
-            return nothing(prefix, [])
+            return empty_result(prefix, [])
         if key_prefix and not raw and not key_prefix.endswith("/"):
             key_prefix += "/"
         query = self._queries.kv_prefix(key_prefix, dc)
@@ -324,7 +326,7 @@ class Lookups:
         use = self._services.get(call_args)
         if use is None or not use.entry.is_live:
             if is_nameless(name):
-                return nothing(name, [])
+                return empty_result(name, [])
             if len(self._services) >= USES_MAX:
                 self._services.clear()
             use = self._services[call_args] = self._service_use(*call_args)
@@ -366,7 +368,7 @@ class Lookups:
         *,
         by_mesh: bool = False,
     ) -> _ServiceCall:
-        name, peer = unscoped("service", name)
+        name, peer = strip_scope("service", name)
         tags = [tag] if tag else []
         dotted = ""
         if tag is None:
@@ -397,7 +399,9 @@ class Lookups:
 
     def services(self, where: str = "", *, tag: str = "", dc: str = "") -> Any:
         """Return the catalog's services by name; each prints as its name."""
-        query = self._queries.services(dc or unscoped("services", where)[0].lstrip("@"))
+        query = self._queries.services(
+            dc or strip_scope("services", where)[0].lstrip("@")
+        )
         found: list[ServiceName] | Any = self._read(
             self._source.entry(query), service_names
         )
@@ -412,7 +416,7 @@ class Lookups:
         state.
         """
         if not (state if service is None else service):
-            return nothing(service, [])
+            return empty_result(service, [])
         query = self._queries.checks(state, service or "", dc)
         return self._read(self._source.entry(query), check_list)
 
@@ -461,7 +465,7 @@ class Lookups:
     def file(self, name: str) -> str:
         """Return a file's text; the template is rendered again when it changes."""
         if not name:
-            return nothing(name, "")
+            return empty_result(name, "")
         path = Path(os.path.realpath(name))
         root = self._file_root
         if root is not None and not path.is_relative_to(os.path.realpath(root)):
@@ -490,7 +494,7 @@ class Lookups:
     def _parsed(
         self, what: str, pattern: re.Pattern[str], text: str
     ) -> dict[str, str | None]:
-        match = pattern.fullmatch(unscoped(what, text)[0])
+        match = pattern.fullmatch(strip_scope(what, text)[0])
         if match is None:
             raise BadLookupError(f"{what}: {text!r} is malformed")
         return match.groupdict()

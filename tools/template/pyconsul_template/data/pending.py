@@ -69,7 +69,7 @@ class Pending(Undefined):
 PENDING = Pending(name="pending data")
 
 
-def absorbing(function: Callable[..., Any]) -> Callable[..., Any]:
+def propagate_pending(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap ``function`` to return ``PENDING`` if a positional argument is pending.
 
     Exceptions from the function are re-raised as ``CallError``.

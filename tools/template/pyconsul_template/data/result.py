@@ -58,7 +58,7 @@ class Outcome(Struct, Generic[Q], frozen=True):
         return not (self.waiting or self.missing or self.failed)
 
 
-class Made(Struct, frozen=True):
+class RenderedFiles(Struct, frozen=True):
     """The result of a ``for_each`` render; ``files`` holds only the complete files."""
 
     files: dict[Path, bytes]
@@ -76,13 +76,13 @@ class TemplateLike(Protocol):
         """The template's file or inline text, and its options."""
         ...
 
-    def render(self, variables: Mapping[str, Any] = ...) -> Rendered | Made:
+    def render(self, variables: Mapping[str, Any] = ...) -> Rendered | RenderedFiles:
         """Render with the currently available data; raise ``TemplateError`` on
         failure.
         """
         ...
 
-    def failed(self) -> Outcome[Entry]:
+    def failed_outcome(self) -> Outcome[Entry]:
         """Return the queries used by the render that just raised an error."""
         ...
 
@@ -90,11 +90,11 @@ class TemplateLike(Protocol):
         """Return the files that the last render read."""
         ...
 
-    def limits(self) -> Mapping[Entry, float]:
+    def key_timeouts(self) -> Mapping[Entry, float]:
         """Return the seconds for which each key with a timeout can be missing."""
         ...
 
-    def parts(self) -> frozenset[Path]:
+    def source_files(self) -> frozenset[Path]:
         """Return the template's source files, including any included files."""
         ...
 
@@ -103,7 +103,7 @@ class TemplateLike(Protocol):
         ...
 
 
-class OneTemplate(TemplateLike, Protocol):
+class SingleTemplate(TemplateLike, Protocol):
     """A template that renders a single output, unlike a ``for_each`` template."""
 
     def render(self, variables: Mapping[str, Any] = ...) -> Rendered:
@@ -118,4 +118,4 @@ class Output(Struct, frozen=True):
 
     index: int
     plan: TemplatePlan
-    made: Rendered | Made
+    result: Rendered | RenderedFiles

@@ -33,7 +33,7 @@ from pyconsul_template.data.records import (
 T = TypeVar("T")
 
 
-class Answer(Protocol):
+class QueryResult(Protocol):
     """The latest result of a watched query."""
 
     @property
@@ -60,7 +60,7 @@ class Answer(Protocol):
 class Reader(Protocol):
     """Provides the view of a query without blocking."""
 
-    def get(self, query: Query) -> Answer:
+    def get(self, query: Query) -> QueryResult:
         """Return the view of a query, starting it on first use."""
         ...
 
@@ -73,7 +73,7 @@ class NoData:
     error: Exception | None = None
     index = 0
 
-    def get(self, query: Query) -> Answer:
+    def get(self, query: Query) -> QueryResult:
         """Return a view that is never ready."""
         del query
         return self
@@ -84,7 +84,7 @@ class Entry:
 
     __slots__ = ("_cache", "changed_at", "is_live", "query", "view")
 
-    def __init__(self, query: Query, view: Answer) -> None:
+    def __init__(self, query: Query, view: QueryResult) -> None:
         self.query = query
         self.view = view
         self.is_live = True
@@ -298,7 +298,7 @@ SCHEMES = ("http://", "https://")
 """Path prefixes that mark a query as an external URL."""
 
 
-def shown(url: str) -> str:
+def redact_url(url: str) -> str:
     """Return a URL without its credentials and query string, which might be secret."""
     from urllib.parse import urlsplit
 
@@ -310,7 +310,7 @@ def describe(query: Query) -> str:
     """Describe a query for users, for example ``service web (passing)``."""
     label = _LABELS.get(query.kind)
     if label is None:
-        return shown(query.path) if query.path.startswith(SCHEMES) else query.path
+        return redact_url(query.path) if query.path.startswith(SCHEMES) else query.path
     detail = [value or name for name, value in query.params if name != "recurse"]
     detail = ["passing" if value == "1" else value for value in detail]
     name = _PATH.sub("", query.path, count=1)

@@ -25,11 +25,11 @@ from msgspec import Struct, field
 from pyconsul_template.data.result import Outcome, Q
 from pyconsul_template.settings.plans import Wait
 
-HELD_REPORT_AFTER_S = 10.0
+BLOCKED_REPORT_AFTER_S = 10.0
 """Seconds after which a blocked template is reported, with the data that it waits
 for.
 """
-HELD_REPORT_EVERY_S = 60.0
+BLOCKED_REPORT_EVERY_S = 60.0
 CAUSES_MAX = 8
 """Maximum number of changed queries to list in a render's log line."""
 
@@ -64,7 +64,7 @@ class Engine(Generic[Q]):
     def __init__(self, waits: Sequence[Wait | None], now: float) -> None:
         self._templates = [_Template[Q](wait, blocked_since=now) for wait in waits]
         for template in self._templates:
-            template.report_at = now + HELD_REPORT_AFTER_S
+            template.report_at = now + BLOCKED_REPORT_AFTER_S
         self._users: dict[Q, set[int]] = {}
         self._changed = set(range(len(waits)))
         self._unrendered = len(waits)
@@ -127,7 +127,7 @@ class Engine(Generic[Q]):
                 self._unrendered -= 1
         elif template.blocked_since is None:
             template.blocked_since = now
-            template.report_at = now + HELD_REPORT_AFTER_S
+            template.report_at = now + BLOCKED_REPORT_AFTER_S
         causes = tuple(template.causes)
         template.causes = {}
         return causes
@@ -171,7 +171,7 @@ class Engine(Generic[Q]):
             if template.missing or template.waiting
         }
 
-    def held_for(self, now: float) -> float:
+    def blocked_for(self, now: float) -> float:
         """Return the longest time, in seconds, that any template has been blocked."""
         since = [
             t.blocked_since for t in self._templates if t.blocked_since is not None
@@ -187,7 +187,7 @@ class Engine(Generic[Q]):
             needs = template.missing | template.waiting
             if template.blocked_since is None or not needs or template.report_at > now:
                 continue
-            template.report_at = now + HELD_REPORT_EVERY_S
+            template.report_at = now + BLOCKED_REPORT_EVERY_S
             due[index] = needs
         return due
 

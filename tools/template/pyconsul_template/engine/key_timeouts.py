@@ -10,7 +10,7 @@ NAMES_MAX = 20
 """Maximum number of missing queries to list in one message."""
 
 
-def named(entries: Iterable[Entry]) -> str:
+def describe_entries(entries: Iterable[Entry]) -> str:
     """Return a sorted, comma-separated list of up to ``NAMES_MAX`` query
     descriptions.
     """
@@ -19,14 +19,14 @@ def named(entries: Iterable[Entry]) -> str:
     return ", ".join(names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-class Limits:
+class KeyTimeouts:
     """Tracks the deadlines set by ``key(..., timeout=...)``. Times are in seconds."""
 
     def __init__(self) -> None:
         """Start without deadlines."""
         self._at: dict[tuple[int, Entry], tuple[float, float]] = {}
 
-    def note(
+    def update(
         self,
         index: int,
         absent: frozenset[Entry],
@@ -44,7 +44,7 @@ class Limits:
             if entry in absent:
                 self._at.setdefault((index, entry), (now + limit_s, limit_s))
 
-    def passed(self, now: float) -> str:
+    def expired(self, now: float) -> str:
         """Describe the keys whose deadline has passed; return ``""`` if there are
         none.
         """

@@ -20,7 +20,7 @@ from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_template.data.result import Rendered, TemplateLike
 from pyconsul_template.data.source import Entry, Source, ViewsLike, describe
 from pyconsul_template.engine.core import Engine
-from pyconsul_template.engine.key_timeouts import Limits, named
+from pyconsul_template.engine.key_timeouts import KeyTimeouts, describe_entries
 from pyconsul_template.errors import (
     ConfigError,
     DataError,
@@ -31,7 +31,7 @@ from pyconsul_template.languages import open_template
 from pyconsul_template.output.delivery import Delivery
 from pyconsul_template.output.variables import without_values
 from pyconsul_template.output.writer import TemplateState
-from pyconsul_template.settings.folders import listing
+from pyconsul_template.settings.directories import list_templates
 from pyconsul_template.settings.plans import Settings
 
 log = logging.getLogger("pyconsul_template")
@@ -59,9 +59,9 @@ class Runner:
         self._on_fetched = on_fetched
         self._on_pass = on_pass
         self._settings = settings
-        self._key_timeouts = Limits()
+        self._key_timeouts = KeyTimeouts()
         self._listings: dict[Path, frozenset[str]] = {}
-        self.on_folder: Callable[[], None] = lambda: None
+        self.on_directory_change: Callable[[], None] = lambda: None
         """Called when files are added to or removed from a template directory."""
         self._wake = anyio.Event()
         self._views: ViewsLike | None = None
@@ -77,7 +77,7 @@ class Runner:
         self._checks_at = 0.0
         self._failures: dict[Query, int] = {}
         self._fatal_error: str | None = None
-        self.goes_on = False
+        self.has_previous_output = False
         """Whether the files were already rendered by a run before the last reload."""
         self.renders = 0
         """The number of renders, including incomplete ones."""
@@ -115,19 +115,21 @@ class Runner:
         is_failing = found is not None and found.view.error is not None
         return self._failures.get(query, 0) if is_failing else 0
 
-    def follow(self, last: Runner) -> None:
+    def take_over(self, last: Runner) -> None:
         """Take over the state of the runner that a configuration reload replaced."""
-        self.goes_on = last.goes_on or last.engine.all_rendered()
+        self.has_previous_output = (
+            last.has_previous_output or last.engine.all_rendered()
+        )
         self.delivery.child_action = last.delivery.child_action
-        self.delivery.variables.follow(last.delivery.variables)
+        self.delivery.variables.inherit(last.delivery.variables)
 
     def _wake_up(self) -> None:
         self._wake.set()
 
     async def watch_files(self) -> None:
         """Watch the templates' source files and the files that they read."""
-        self._files.add(folder.path for folder in self._settings.folders)
-        await self._files.tell(self._note_files)
+        self._files.add(folder.path for folder in self._settings.directories)
+        await self._files.watch(self._note_files)
 
     def _note_files(self, changed: set[Path]) -> None:
         self._changed_files |= changed
@@ -151,7 +153,9 @@ class Runner:
 
     def _watched_sources(self, template: TemplateLike) -> frozenset[Path]:
         """Return the template's source files, if template watching is enabled."""
-        return template.parts() if self._settings.watch_templates else frozenset()
+        return (
+            template.source_files() if self._settings.watch_templates else frozenset()
+        )
 
     async def run(self) -> None:
         """Render indefinitely or, with ``once``, until every template is rendered.
@@ -162,7 +166,7 @@ class Runner:
             await self._run()
         except asyncio.CancelledError:
             with anyio.CancelScope(shield=True):
-                await self.delivery.run_held()
+                await self.delivery.run_deferred()
             raise
         finally:
             with anyio.CancelScope(shield=True):
@@ -186,7 +190,7 @@ class Runner:
             self._wake = anyio.Event()
             await self._pass()
             if self.engine.all_rendered():
-                if (action := self.delivery.action(self.engine)) is not None:
+                if (action := self.delivery.pop_child_action(self.engine)) is not None:
                     self._on_pass(action)
                 if self._settings.once:
                     return
@@ -224,9 +228,9 @@ class Runner:
             made = template.render()
         except TemplateError as raised:
             error = without_values(raised) if plan.variable else raised
-            self.engine.rendered(index, template.failed(), now)
+            self.engine.rendered(index, template.failed_outcome(), now)
             state.error = str(error)
-            had_output = state.rendered_at or self.goes_on
+            had_output = state.rendered_at or self.has_previous_output
             is_recoverable = isinstance(error, DataError) and had_output
             if self._settings.once or (plan.error_fatal and not is_recoverable):
                 raise error from None
@@ -235,7 +239,9 @@ class Runner:
         finally:
             self._files.add(template.files() | self._watched_sources(template))
         causes = self.engine.rendered(index, made.outcome, now)
-        self._key_timeouts.note(index, made.outcome.missing, template.limits(), now)
+        self._key_timeouts.update(
+            index, made.outcome.missing, template.key_timeouts(), now
+        )
         is_first = not state.rendered_at
         if made.outcome.complete:
             state.rendered_at = time.time()
@@ -244,7 +250,7 @@ class Runner:
             return
         state.error = ""
 
-        await self.delivery.take(index, made, causes, is_first=is_first)
+        await self.delivery.deliver(index, made, causes, is_first=is_first)
 
     # Timers
 
@@ -257,7 +263,7 @@ class Runner:
         times = [self._checks_at, *(timer for timer in timers if timer is not None)]
         if self._settings.missing_timeout_s:
             now = anyio.current_time()
-            held = self.engine.held_for(now)
+            held = self.engine.blocked_for(now)
             if held:
                 times.append(now + self._settings.missing_timeout_s - held)
         return min(times)
@@ -271,7 +277,7 @@ class Runner:
             raise RunError(self._fatal_error)
         for index, needs in self.engine.reports(now).items():
             name = self._settings.templates[index].name
-            log.warning("%s waits for %s", name, named(needs))
+            log.warning("%s waits for %s", name, describe_entries(needs))
         changed, self._changed_files = self._changed_files, set()
         if changed or now >= self._checks_at:
             self._scan_directories()
@@ -289,18 +295,18 @@ class Runner:
                 self.engine.touch(index, now)
 
     def _scan_directories(self) -> None:
-        for folder in self._settings.folders:
+        for folder in self._settings.directories:
             if not self._settings.watch_templates:
                 return
             try:
-                found = listing(folder.path, folder.exclude)
+                found = list_templates(folder.path, folder.exclude)
             except ConfigError as error:
                 log.error("%s", error)
                 continue
             if found != self._listings.get(folder.path, folder.found):
                 self._listings[folder.path] = found
                 log.warning("%s: templates were added or removed", folder.path)
-                self.on_folder()
+                self.on_directory_change()
 
     def _reload_template(self, index: int, now: float) -> None:
         assert self._source is not None
@@ -337,15 +343,16 @@ class Runner:
         if settings.fail_on_missing and engine.all_fetched() and engine.missing():
             raise RunError(self._describe_blocked())
         limit = settings.missing_timeout_s
-        if limit and engine.held_for(anyio.current_time()) >= limit:
+        if limit and engine.blocked_for(anyio.current_time()) >= limit:
             raise RunError(f"gave up after {limit:g}s; {self._describe_blocked()}")
-        if late := self._key_timeouts.passed(anyio.current_time()):
+        if late := self._key_timeouts.expired(anyio.current_time()):
             raise RunError(f"gave up: {late}")
 
     def _describe_blocked(self) -> str:
         """Describe the data that each blocked template is waiting for."""
         parts = [
-            f"{self._settings.templates[index].name} waits for {named(needs)}"
+            f"{self._settings.templates[index].name} waits for "
+            f"{describe_entries(needs)}"
             for index, needs in self.engine.missing().items()
         ]
         return "; ".join(parts)

@@ -20,7 +20,7 @@ from jinja2.sandbox import SandboxedEnvironment
 from msgspec import Struct
 
 from pyconsul_client.records import HealthCheck
-from pyconsul_template.data.lookup_types import Records
+from pyconsul_template.data.lookup_types import RecordType
 from pyconsul_template.data.pending import Pending
 from pyconsul_template.data.records import (
     Instance,
@@ -31,8 +31,8 @@ from pyconsul_template.data.records import (
     ServiceName,
     spellings,
 )
-from pyconsul_template.jinja.functions import Functions, OnlyCalled, refusal
-from pyconsul_template.jinja.loop_cache import LoopCache, lookup
+from pyconsul_template.jinja.functions import Functions, OnlyCalled, not_called_error
+from pyconsul_template.jinja.loop_cache import LoopCache, cacheable_lookup
 
 RECORDS: tuple[type[Struct], ...] = (
     *(Instance, ServiceName, Pair, NodeRecord, NodeService, NodeDetail),
@@ -88,7 +88,7 @@ class _Generator(CodeGenerator):
     _loops = 0
 
     def visit_For(self, node: For, frame: Frame) -> None:
-        called = lookup(node)
+        called = cacheable_lookup(node)
         if called is None or frame.buffer is not None or frame.require_output_check:
             super().visit_For(node, frame)
             return
@@ -261,7 +261,7 @@ class TemplateEnvironment(SandboxedEnvironment):
             )
         if callable(value):
             name = value.name if isinstance(value, Macro) else None
-            raise refusal(name or getattr(value, "__name__", "this"))
+            raise not_called_error(name or getattr(value, "__name__", "this"))
         if kind.__str__ is object.__str__ and kind.__repr__ is object.__repr__:
             raise TemplateRuntimeError(f"cannot print a {kind.__name__}")
         if issubclass(kind, (list, tuple, dict)):
@@ -302,12 +302,12 @@ class TemplateEnvironment(SandboxedEnvironment):
             if field is not None:
                 return getattr(obj, field)
         if isinstance(obj, OnlyCalled):
-            raise refusal(obj.__name__)
+            raise not_called_error(obj.__name__)
         value = super().getattr(obj, attribute)
         if type(value) is not Missing:
             return value
         if fields is not None and not value.is_denied:
-            return Missing(Records(kind, is_list=False).wrong_field(attribute))
+            return Missing(RecordType(kind, is_list=False).field_error(attribute))
         return self._softened(value)
 
     def getitem(self, obj: Any, argument: Any) -> Any:

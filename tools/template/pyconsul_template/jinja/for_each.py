@@ -17,14 +17,14 @@ from msgspec.structs import replace
 from pyconsul_client.limits import Limit
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Record
-from pyconsul_template.data.result import NO_VARIABLES, Made, Outcome, Written
+from pyconsul_template.data.result import NO_VARIABLES, Outcome, RenderedFiles, Written
 from pyconsul_template.data.source import Entry, Source
 from pyconsul_template.errors import TemplateError
 from pyconsul_template.jinja.template import Template
-from pyconsul_template.settings.plans import TemplateSource, fixed_folder
+from pyconsul_template.settings.plans import TemplateSource, fixed_directory
 
 if TYPE_CHECKING:
-    from pyconsul_template.data.result import OneTemplate
+    from pyconsul_template.data.result import SingleTemplate
 
 ITEMS_MAX = Limit(10_000, "template_items")
 """Files that one `for_each` template generates; more fail the render."""
@@ -59,7 +59,7 @@ class _Destinations(Template):
             )
         except Exception as error:
             raise self._template_error(error) from error
-        self.folder = fixed_folder(source.pattern)
+        self.folder = fixed_directory(source.pattern)
 
     def outcome(self) -> Outcome[Entry]:
         """Return the queries that the expression and the destination paths used."""
@@ -83,10 +83,10 @@ class _Destinations(Template):
                 )
             found = None if found is PENDING else list(cast("Iterable[Any]", found))
         except Exception as error:
-            if not lookups.is_held():
+            if not lookups.is_incomplete():
                 raise self._template_error(error) from error
             found = None
-        if lookups.is_held():
+        if lookups.is_incomplete():
             return None
         if found is not None and len(found) > ITEMS_MAX:
             raise TemplateError(self._label, None, f"for_each: over {ITEMS_MAX} items")
@@ -97,7 +97,7 @@ class _Destinations(Template):
         try:
             text = self._template.render(item=item)
         except Exception as error:
-            if not self._lookups.is_held():
+            if not self._lookups.is_incomplete():
                 raise self._template_error(error) from error
             return None
         parts = PurePosixPath(text).parts
@@ -109,22 +109,22 @@ class _Destinations(Template):
         return path
 
 
-class EachTemplate:
+class ForEachTemplate:
     """A template that renders one file for each item of its ``for_each`` expression."""
 
-    def __init__(self, source: TemplateSource, data: Source, body: OneTemplate):
+    def __init__(self, source: TemplateSource, data: Source, body: SingleTemplate):
         """``body`` is the template for each file. Raises ``TemplateError``."""
         self.source = source
         self.body = body
         self._names = _Destinations(source, data)
-        self._outcome: Outcome[Entry] = self._names.failed()
+        self._outcome: Outcome[Entry] = self._names.failed_outcome()
         self._files: frozenset[Path] = frozenset()
         self._limits: dict[Entry, float] = {}
 
-    def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> Made:
+    def render(self, variables: Mapping[str, Any] = NO_VARIABLES) -> RenderedFiles:
         """Render every file; raises ``TemplateError``."""
         del variables
-        self._outcome, self._files = self._names.failed(), frozenset()
+        self._outcome, self._files = self._names.failed_outcome(), frozenset()
         self._limits = {}
         items = self._names.items()
         files: dict[Path, bytes] = {}
@@ -143,11 +143,11 @@ class EachTemplate:
                 try:
                     rendered = self.body.render({"item": item})
                 except TemplateError:
-                    outcomes.append(self.body.failed())
+                    outcomes.append(self.body.failed_outcome())
                     raise
                 finally:
                     self._files |= self.body.files()
-                    self._limits |= self.body.limits()
+                    self._limits |= self.body.key_timeouts()
                 outcomes.append(rendered.outcome)
                 written += rendered.written
                 if rendered.outcome.complete:
@@ -157,12 +157,12 @@ class EachTemplate:
         outcome = self._outcome
         if outcome.waiting:
             # Another pass follows shortly, so write nothing and run commands only then.
-            return Made({}, outcome, None, tuple(written))
+            return RenderedFiles({}, outcome, None, tuple(written))
         is_known = items is not None and self._names.outcome().complete
         known = frozenset(names) if is_known else None
-        return Made(files, outcome, known, tuple(written))
+        return RenderedFiles(files, outcome, known, tuple(written))
 
-    def failed(self) -> Outcome[Entry]:
+    def failed_outcome(self) -> Outcome[Entry]:
         """Return the queries used by the render that just raised an error."""
         return replace(self._outcome, failed=True)
 
@@ -170,13 +170,13 @@ class EachTemplate:
         """Return the files that the last render read with ``file``."""
         return self._files | self._names.files()
 
-    def limits(self) -> Mapping[Entry, float]:
+    def key_timeouts(self) -> Mapping[Entry, float]:
         """Return the seconds for which each key with a timeout can be missing."""
-        return {**self._limits, **self._names.limits()}
+        return {**self._limits, **self._names.key_timeouts()}
 
-    def parts(self) -> frozenset[Path]:
+    def source_files(self) -> frozenset[Path]:
         """Return the template's source files, including any included files."""
-        return self.body.parts() | self._names.parts()
+        return self.body.source_files() | self._names.source_files()
 
     def lint(self) -> list[TemplateError]:
         """Return the template errors that can be found without data."""

@@ -17,7 +17,7 @@ from jinja2.defaults import DEFAULT_NAMESPACE
 from jinja2.sandbox import safe_range
 from msgspec import Struct
 
-from pyconsul_template.data.pending import absorbing
+from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.functions.helpers import (
     FUNCTIONS_ONLY,
     HELPERS,
@@ -30,7 +30,7 @@ from pyconsul_template.jinja.go_functions import FILTERS, FUNCTIONS, SPELLINGS
 Table = Mapping[str, Callable[..., Any]]
 
 
-def refusal(name: str) -> TemplateRuntimeError:
+def not_called_error(name: str) -> TemplateRuntimeError:
     """Return the error for a function that is used without being called."""
     return TemplateRuntimeError(f"{name} is a function: write {name}(...)")
 
@@ -41,7 +41,7 @@ class OnlyCalled(partial[Any]):
     __name__: str
 
     def _refuse(self, *_other: object) -> Any:
-        raise refusal(self.__name__)
+        raise not_called_error(self.__name__)
 
     __str__ = __repr__ = __bool__ = __len__ = __iter__ = __eq__ = _refuse
     __hash__ = object.__hash__
@@ -63,7 +63,7 @@ def only_called(table: Table) -> Functions:
     return Functions(found, frozenset(map(id, found.values())))
 
 
-def spelled(functions: Table, denied: tuple[str, ...]) -> Table:
+def with_aliases(functions: Table, denied: tuple[str, ...]) -> Table:
     """Return the functions under their snake_case and camelCase names.
 
     Functions that match ``denied`` are replaced by stubs that raise an error.
@@ -81,8 +81,8 @@ def spelled(functions: Table, denied: tuple[str, ...]) -> Table:
 @lru_cache(16)
 def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
     """Return the functions and filters that are independent of any one template."""
-    helpers = {name: absorbing(helper) for name, helper in HELPERS.items()}
-    more = {name: absorbing(helper) for name, helper in FUNCTIONS.items()}
+    helpers = {name: propagate_pending(helper) for name, helper in HELPERS.items()}
+    more = {name: propagate_pending(helper) for name, helper in FUNCTIONS.items()}
     filters = {
         name: as_filter(helper)
         for name, helper in helpers.items()
@@ -90,8 +90,8 @@ def shared(denied: tuple[str, ...]) -> tuple[Functions, Table]:
     }
     filters |= {name: as_filter(more[name]) for name in FILTERS}
     jinja = {**DEFAULT_NAMESPACE, "range": safe_range}
-    functions = {**jinja, **spelled(helpers | more, denied)}
-    return only_called(functions), spelled(filters, denied)
+    functions = {**jinja, **with_aliases(helpers | more, denied)}
+    return only_called(functions), with_aliases(filters, denied)
 
 
 def _denied_function(name: str) -> Callable[..., Any]:

@@ -13,8 +13,8 @@ from typing import TypeAlias
 from jinja2 import nodes
 from msgspec import Struct
 
-from pyconsul_template.data.lookup_types import GIVEN, Records
-from pyconsul_template.jinja.functions import refusal
+from pyconsul_template.data.lookup_types import RETURN_TYPES, RecordType
+from pyconsul_template.jinja.functions import not_called_error
 
 LIST_FILTERS = frozenset(
     (
@@ -33,12 +33,14 @@ class Function(Struct, frozen=True):
     name: str
 
 
-Kind: TypeAlias = Records | Function | None
+Kind: TypeAlias = RecordType | Function | None
 """The static type of an expression, or ``None`` if it is unknown."""
 Scope: TypeAlias = dict[str, Kind]
 
 
-def misuses(tree: nodes.Template, functions: Iterable[str]) -> list[tuple[int, str]]:
+def find_errors(
+    tree: nodes.Template, functions: Iterable[str]
+) -> list[tuple[int, str]]:
     """Return the line and message for each uncalled function and nonexistent field."""
     reader = _Reader()
     reader.body(tree.body, {name: Function(name) for name in functions})
@@ -71,7 +73,7 @@ class _Reader:
             case nodes.For():
                 own: Scope = {**scope, "loop": None}
                 items = _listed(self._value(node.iter, scope))
-                self._assign(node.target, items and items.one, own)
+                self._assign(node.target, items and items.element, own)
                 self._value(node.test, own)
                 self.body(node.body, own)
                 self.body(node.else_, dict(scope))
@@ -111,7 +113,7 @@ class _Reader:
         """Return an expression's type, and report it if it is an uncalled function."""
         kind = None if node is None else self._kind(node, scope)
         if node is not None and isinstance(kind, Function):
-            self.found.append((node.lineno, str(refusal(kind.name))))
+            self.found.append((node.lineno, str(not_called_error(kind.name))))
         return kind
 
     def _kind(self, node: nodes.Node, scope: Scope) -> Kind:
@@ -121,14 +123,14 @@ class _Reader:
             case nodes.Call():
                 own = self._kind(node.node, scope)
                 self._arguments(node, scope)
-                return GIVEN.get(own.name) if isinstance(own, Function) else None
+                return RETURN_TYPES.get(own.name) if isinstance(own, Function) else None
             case nodes.Filter():
                 if node.name in ("default", "d"):
                     return None
                 items = _listed(self._value(node.node, scope))
                 self._arguments(node, scope)
                 if items is not None and node.name in ELEMENT_FILTERS:
-                    return items.one
+                    return items.element
                 return items if node.name in LIST_FILTERS else None
             case nodes.Getattr():
                 return self._field(node, self._value(node.node, scope), node.attr)
@@ -136,7 +138,7 @@ class _Reader:
                 kind = self._value(node.node, scope)
                 self._kind(node.arg, scope)
                 if (items := _listed(kind)) is not None:
-                    return items if isinstance(node.arg, nodes.Slice) else items.one
+                    return items if isinstance(node.arg, nodes.Slice) else items.element
                 if isinstance(node.arg, nodes.Const) and isinstance(
                     node.arg.value, str
                 ):
@@ -159,12 +161,12 @@ class _Reader:
             self._kind(child, scope)
 
     def _field(self, node: nodes.Node, kind: Kind, name: str) -> Kind:
-        if not isinstance(kind, Records) or kind.is_list:
+        if not isinstance(kind, RecordType) or kind.is_list:
             return None
-        if reason := kind.wrong_field(name):
+        if reason := kind.field_error(name):
             self.found.append((node.lineno, reason))
         return kind.field(name)
 
 
-def _listed(kind: Kind) -> Records | None:
-    return kind if isinstance(kind, Records) and kind.is_list else None
+def _listed(kind: Kind) -> RecordType | None:
+    return kind if isinstance(kind, RecordType) and kind.is_list else None

@@ -30,7 +30,7 @@ PURE: tuple[type[nodes.Node], ...] = (
     *(nodes.Getitem, nodes.Compare, nodes.Operand, nodes.And, nodes.Or, nodes.Not),
     *(nodes.Concat, nodes.CondExpr, nodes.Add, nodes.Sub, nodes.Mul),
 )
-KEPT_MAX = 16_384
+ENTRIES_MAX = 16_384
 """Maximum number of entries in one template's cache; a full cache is cleared."""
 
 
@@ -43,13 +43,13 @@ class LoopCache(dict[Any, tuple[Any, str]]):
         """
         text = "".join(parts)
         if items.__class__ is list:
-            if len(self) >= KEPT_MAX:
+            if len(self) >= ENTRIES_MAX:
                 self.clear()
             self[key] = items, text
         return text
 
 
-def lookup(node: nodes.For) -> nodes.Call | None:
+def cacheable_lookup(node: nodes.For) -> nodes.Call | None:
     """Return the lookup that a loop iterates over if the loop is cacheable, else
     None.
     """

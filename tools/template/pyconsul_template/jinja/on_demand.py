@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from pyconsul_template.data.pending import absorbing
+from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.functions.grouping import HelperError
 from pyconsul_template.functions.helpers import as_filter
 
@@ -54,11 +54,13 @@ def named_in(text: str) -> tuple[Table, Table]:
     """Return the on-demand functions and filters that a template's text mentions."""
     words = set(_WORD.findall(text))
     functions: Table = {
-        word: absorbing(_lazy(_FUNCTIONS[word])) for word in words & _FUNCTIONS.keys()
+        word: propagate_pending(_lazy(_FUNCTIONS[word]))
+        for word in words & _FUNCTIONS.keys()
     }
     filters: Table = {name: as_filter(own) for name, own in functions.items()}
     filters |= {
-        word: absorbing(_lazy(_FILTERS[word])) for word in words & _FILTERS.keys()
+        word: propagate_pending(_lazy(_FILTERS[word]))
+        for word in words & _FILTERS.keys()
     }
     functions |= {word: _unsupported(word) for word in words & _NEEDS.keys()}
     return functions, filters

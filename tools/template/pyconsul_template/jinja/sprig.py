@@ -30,7 +30,7 @@ def sprigs_in(text: str) -> dict[str, Callable[..., Any]]:
 
 
 def _adapted(name: str) -> Callable[..., Any]:
-    from pyconsul_template.ctmpl.calls import Function, bound
+    from pyconsul_template.ctmpl.calls import Function, checked_call
     from pyconsul_template.ctmpl.sprig_all import TABLE
     from pyconsul_template.errors import GoExecError
 
@@ -43,9 +43,9 @@ def _adapted(name: str) -> Callable[..., Any]:
                 return value
         count = len(args)
         if count not in calls:
-            if wrong := function.wrong_count(function.name, count):
+            if wrong := function.arity_error(function.name, count):
                 raise HelperError(wrong)
-            calls[count] = bound(function, count)
+            calls[count] = checked_call(function, count)
         # Go has no undefined value, so pass nil.
         plain = (None if isinstance(value, Undefined) else value for value in args)
         try:

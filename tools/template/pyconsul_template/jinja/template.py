@@ -31,9 +31,9 @@ from jinja2.meta import find_undeclared_variables
 from jinja2.nodes import Name
 
 from pyconsul_client.system.text_file import decoded
-from pyconsul_template.data.extra_lookups import MoreLookups
+from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.lookups import LOOKUP_FILTERS
-from pyconsul_template.data.pending import absorbing
+from pyconsul_template.data.pending import propagate_pending
 from pyconsul_template.data.records import did_you_mean
 from pyconsul_template.data.result import (
     NO_VARIABLES,
@@ -48,7 +48,7 @@ from pyconsul_template.functions.helpers import (
     as_filter,
 )
 from pyconsul_template.jinja.environment import TemplateEnvironment
-from pyconsul_template.jinja.functions import only_called, shared, spelled
+from pyconsul_template.jinja.functions import only_called, shared, with_aliases
 from pyconsul_template.jinja.go_functions import (
     Scratch,
     Writes,
@@ -98,7 +98,7 @@ class Template:
         """
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
-        self._lookups = MoreLookups(data, source.file_root)
+        self._lookups = AllLookups(data, source.file_root)
         self._scratch = Scratch()
         self._writes = Writes(source.file_root)
         self._environment = self._make_environment()
@@ -124,13 +124,15 @@ class Template:
         environment.is_lenient = not source.error_on_missing_key
         functions, filters = shared(source.denied)
         environment.add(functions)
-        write = {"write_to_file": absorbing(self._writes.write_to_file)}
+        write = {"write_to_file": propagate_pending(self._writes.write_to_file)}
         lookups = self._lookups.table()
-        environment.add(only_called(spelled({**lookups, **write}, source.denied)))
+        environment.add(only_called(with_aliases({**lookups, **write}, source.denied)))
         names: dict[str, Any] = {"scratch": self._scratch}
         environment.globals.update(names)
         environment.filters.update(filters)
-        piped = spelled({name: lookups[name] for name in LOOKUP_FILTERS}, source.denied)
+        piped = with_aliases(
+            {name: lookups[name] for name in LOOKUP_FILTERS}, source.denied
+        )
         environment.filters.update(piped)
         environment.tests["key_exists"] = piped["key_exists"]
         return environment
@@ -141,8 +143,8 @@ class Template:
         functions, filters = named_in(text)
         filters |= {name: as_filter(function) for name, function in sprigs.items()}
         denied = self.source.denied
-        self._environment.add(only_called(spelled(sprigs | functions, denied)))
-        self._environment.filters.update(spelled(filters, denied))
+        self._environment.add(only_called(with_aliases(sprigs | functions, denied)))
+        self._environment.filters.update(with_aliases(filters, denied))
 
     def _load(self) -> JinjaTemplate:
         path = self.source.path
@@ -174,21 +176,21 @@ class Template:
             text = self._template.render(variables)
         except Exception as error:
             # Any exception from an expression is reported as a template error.
-            if not lookups.is_held():
+            if not lookups.is_incomplete():
                 raise self._template_error(error) from error
             text = ""
         content = text.encode("utf-8", "surrogateescape")
         if len(content) > OUTPUT_BYTES_MAX:
             raise TemplateError(self._label, None, f"over {OUTPUT_BYTES_MAX} bytes")
         written: tuple[Written, ...] = ()
-        if not (lookups.is_held() or self.source.is_dry):
+        if not (lookups.is_incomplete() or self.source.is_dry):
             try:
                 written = self._writes.commit()
             except Exception as error:
                 raise self._template_error(error) from error
         return Rendered(content, lookups.outcome(), written)
 
-    def failed(self) -> Outcome[Entry]:
+    def failed_outcome(self) -> Outcome[Entry]:
         """Return the queries used by the render that just raised an error."""
         return self._lookups.outcome(failed=True)
 
@@ -196,22 +198,22 @@ class Template:
         """Return the files that the last render read with ``file``."""
         return self._lookups.files
 
-    def limits(self) -> Mapping[Entry, float]:
+    def key_timeouts(self) -> Mapping[Entry, float]:
         """Return the seconds for which each key with a timeout can be missing."""
-        return self._lookups.limits
+        return self._lookups.key_timeouts
 
     def lint(self) -> list[TemplateError]:
         """Return the template errors that can be found without data."""
-        from pyconsul_template.jinja.lint import misuses
+        from pyconsul_template.jinja.lint import find_errors
 
         environment, own = self._environment, self.source.path
         text = self.source.contents if own is None else decoded(own.read_bytes())
         tree = environment.parse(text)
-        known = {*environment.globals, *(["item"] * self.source.is_many)}
+        known = {*environment.globals, *(["item"] * self.source.is_for_each)}
         functions = (n for n, own in environment.globals.items() if callable(own))
         problems = [
             TemplateError(self._label, line, text)
-            for line, text in misuses(tree, functions)
+            for line, text in find_errors(tree, functions)
         ]
         for name in sorted(find_undeclared_variables(tree) - known):
             lines = [n.lineno for n in tree.find_all(Name) if n.name == name]
@@ -221,7 +223,7 @@ class Template:
             )
         return problems
 
-    def parts(self) -> frozenset[Path]:
+    def source_files(self) -> frozenset[Path]:
         """Return the template's own file and the files that it includes."""
         own = self.source.path
         return frozenset(self._files.read if own is None else (own, *self._files.read))

@@ -18,14 +18,24 @@ from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Timers
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.actions.quiescence import Quiescence, limit_s
-from pyconsul_template.data.result import Made, Output
-from pyconsul_template.errors import CommandError, OutputError, RefusedError, RunError
-from pyconsul_template.output import folder_swap as swapping
+from pyconsul_template.data.result import Output, RenderedFiles
+from pyconsul_template.errors import (
+    CommandError,
+    OutputError,
+    RejectedOutputError,
+    RunError,
+)
+from pyconsul_template.output import directory_swap as swapping
+from pyconsul_template.output.directory_swap import FileContent, Swap
 from pyconsul_template.output.files import fix_attributes
-from pyconsul_template.output.folder_swap import Swap, Text
 from pyconsul_template.output.writer import TemplateState
 from pyconsul_template.settings.addresses import NO
-from pyconsul_template.settings.plans import Command, Settings, SwapPlan, TemplatePlan
+from pyconsul_template.settings.plans import (
+    AtomicDirPlan,
+    Command,
+    Settings,
+    TemplatePlan,
+)
 
 log = logging.getLogger("pyconsul_template")
 
@@ -33,15 +43,15 @@ log = logging.getLogger("pyconsul_template")
 class _FileSet(Struct):
     """The state of one ``atomic_dir`` set."""
 
-    plan: SwapPlan
+    plan: AtomicDirPlan
     members: dict[int, TemplatePlan]
     quiet: Quiescence
-    texts: dict[int, dict[str, Text]]
+    texts: dict[int, dict[str, FileContent]]
     """Each template's latest files, by path relative to the directory."""
     was_due: bool = False
 
 
-class Swaps:
+class AtomicDirs:
     """Manages all ``atomic_dir`` sets of a run. Times are monotonic seconds."""
 
     def __init__(
@@ -53,50 +63,54 @@ class Swaps:
         self._states = states
         self._commands = commands
         self._once = settings.once
-        self._records_output = settings.shows_renders != NO
+        self._records_output = settings.render_visibility != NO
         self._sets: dict[str, _FileSet] = {}
-        for swap in settings.swaps:
+        for swap in settings.atomic_dirs:
             plans = enumerate(settings.templates)
-            members = {index: p for index, p in plans if p.folder == swap.name}
+            members = {index: p for index, p in plans if p.atomic_dir == swap.name}
             waits = [p.wait.max_s for p in members.values() if p.wait is not None]
             quiet = Quiescence(members, swap.window_s, limit_s(swap.window_s, waits))
             self._sets[swap.name] = _FileSet(swap, members, quiet, {})
 
-    def take(self, output: Output, now: float) -> bool:
+    def accept(self, output: Output, now: float) -> bool:
         """Store a template's latest files; return ``False`` if it belongs to no set.
 
-        Raises ``RefusedError`` and keeps the previous files if ``on_empty`` or
+        Raises ``RejectedOutputError`` and keeps the previous files if ``on_empty`` or
         ``min_ratio`` rejects the output.
         """
-        index, plan, made = output.index, output.plan, output.made
+        index, plan, made = output.index, output.plan, output.result
         target = plan.target
-        if not plan.folder or target is None:
+        if not plan.atomic_dir or target is None:
             return False
         if not made.outcome.complete:
             return True
-        file_set = self._sets[plan.folder]
-        files = made.files if isinstance(made, Made) else {target.path: made.content}
+        file_set = self._sets[plan.atomic_dir]
+        files = (
+            made.files
+            if isinstance(made, RenderedFiles)
+            else {target.path: made.content}
+        )
         before = file_set.texts.get(index)
         live = None if before is not None else swapping.live_files(file_set.plan.path)
-        found: dict[str, Text] = {}
+        found: dict[str, FileContent] = {}
         encoded: dict[Path, bytes] = {}
         for path, content in files.items():
-            content = plan.shape.encoded(content)
+            content = plan.output_rules.encoded(content)
             name = str(path.relative_to(file_set.plan.path))
             old = _old_bytes(name, before, live)
-            if reason := plan.shape.refusal(old, content):
+            if reason := plan.output_rules.rejection_reason(old, content):
                 text = f"{path} was not updated: {reason}"
-                raise RefusedError(text, is_blank=not content.strip())
-            found[name] = Text(content, replace(target, path=path))
+                raise RejectedOutputError(text, is_blank=not content.strip())
+            found[name] = FileContent(content, replace(target, path=path))
             encoded[path] = content
         count = len(before or ())
-        if count and len(files) < count * plan.shape.min_ratio:
+        if count and len(files) < count * plan.output_rules.min_ratio:
             text = f"{len(files)} files instead of {count} are less than min_ratio"
             text = f"{file_set.plan.path} was not updated: {text}"
-            raise RefusedError(text, is_blank=not files)
-        if count and not files and plan.shape.on_empty != "render":
+            raise RejectedOutputError(text, is_blank=not files)
+        if count and not files and plan.output_rules.on_empty != "render":
             text = f"{file_set.plan.path} was not updated: there are no items"
-            raise RefusedError(text, is_blank=True)
+            raise RejectedOutputError(text, is_blank=True)
         if found != before:
             file_set.texts[index] = found
             file_set.quiet.changed(now)
@@ -109,7 +123,7 @@ class Swaps:
         times = [
             at
             for file_set in self._sets.values()
-            if file_set.was_due and (at := file_set.quiet.at(timers)) is not None
+            if file_set.was_due and (at := file_set.quiet.due_at(timers)) is not None
         ]
         return min(times, default=None)
 
@@ -120,7 +134,7 @@ class Swaps:
         """
         changes: list[Change] = []
         for file_set in self._sets.values():
-            at = file_set.quiet.at(timers)
+            at = file_set.quiet.due_at(timers)
             is_due = (
                 self._once or not file_set.was_due or (at is not None and at <= now)
             )
@@ -144,7 +158,7 @@ class Swaps:
 
     async def _switch(self, file_set: _FileSet) -> list[Change]:
         plan = file_set.plan
-        texts: dict[str, Text] = {}
+        texts: dict[str, FileContent] = {}
         for index, files in file_set.texts.items():
             for name in files.keys() & texts.keys():
                 where = file_set.members[index].name
@@ -175,8 +189,8 @@ class Swaps:
             swapping.discard(swap)
             raise
         swapping.switch(swap)
-        swapping.tidy(plan.path, plan.keep)
-        log.info("switched %s to %s", plan.path, swap.folder.name)
+        swapping.remove_old_versions(plan.path, plan.keep)
+        log.info("switched %s to %s", plan.path, swap.directory.name)
         for index, files in file_set.texts.items():
             if not files.keys().isdisjoint(changed):
                 self._states[index].error = ""
@@ -184,11 +198,11 @@ class Swaps:
         return self._changes(file_set, swap, changed)
 
     async def _check(self, file_set: _FileSet, check: Command, swap: Swap) -> None:
-        words = (word.replace("{{ path }}", str(swap.folder)) for word in check.argv)
+        words = (word.replace("{{ path }}", str(swap.directory)) for word in check.argv)
         environment = self._commands.environment(
             _as_plan(file_set), [file_set.plan.path]
         )
-        environment["CHECK_FILE"] = str(swap.folder)
+        environment["CHECK_FILE"] = str(swap.directory)
         await run_command(Command(tuple(words), check.timeout_s), environment)
 
     def _changes(
@@ -220,7 +234,7 @@ class Swaps:
 
 
 def _old_bytes(
-    name: str, before: Mapping[str, Text] | None, live: Mapping[str, Path] | None
+    name: str, before: Mapping[str, FileContent] | None, live: Mapping[str, Path] | None
 ) -> bytes | None:
     if before is not None:
         return before[name].content if name in before else None

@@ -1,7 +1,7 @@
 """Deliver rendered output to files, file sets and variables, and schedule commands.
 
-Output goes either to the ``Holder`` for its type or directly to its file. The command
-of a changed file runs immediately, or when its notify group is quiescent.
+Output goes either to the ``OutputBuffer`` for its type or directly to its file. The
+command of a changed file runs immediately, or when its notify group is quiescent.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from pyconsul_template.actions.commands import Change, Commands
 from pyconsul_template.actions.groups import Groups, Timers
 from pyconsul_template.actions.haproxy_socket import HaproxyError
 from pyconsul_template.actions.quiescence import WINDOW_S, Quiescence, limit_s
-from pyconsul_template.data.result import Made, Output, Rendered, Written
+from pyconsul_template.data.result import Output, Rendered, RenderedFiles, Written
 from pyconsul_template.data.source import Entry
-from pyconsul_template.errors import OutputError, RefusedError, RunError
-from pyconsul_template.output.atomic_dirs import Swaps
+from pyconsul_template.errors import OutputError, RejectedOutputError, RunError
+from pyconsul_template.output.atomic_dirs import AtomicDirs
 from pyconsul_template.output.files import restore
 from pyconsul_template.output.for_each import Ledger, write_all
 from pyconsul_template.output.variables import Variables
@@ -39,10 +39,10 @@ log = logging.getLogger("pyconsul_template")
 T = TypeVar("T", contravariant=True)
 
 
-class Holder(Protocol[T]):
+class OutputBuffer(Protocol[T]):
     """Buffers related outputs or changes until they are quiescent."""
 
-    def take(self, one: T, now: float, /) -> bool:
+    def accept(self, one: T, now: float, /) -> bool:
         """Buffer the latest item; return ``False`` if this holder does not handle
         it.
         """
@@ -74,9 +74,12 @@ class Delivery:
         self.writer = Writer(settings, self.commands, print_dry)
         self.variables = Variables(settings, states)
         self._groups = Groups(settings.groups, once=settings.once)
-        swaps = Swaps(settings, states, self.commands)
-        self._output_holders: tuple[Holder[Output], ...] = (self.variables, swaps)
-        self._holders: tuple[Holder[Any], ...] = (*self._output_holders, self._groups)
+        swaps = AtomicDirs(settings, states, self.commands)
+        self._output_holders: tuple[OutputBuffer[Output], ...] = (self.variables, swaps)
+        self._holders: tuple[OutputBuffer[Any], ...] = (
+            *self._output_holders,
+            self._groups,
+        )
         self._ledgers: dict[int, Ledger] = {}
         self.child_action = NONE
         """The action that the pending changes require of the children."""
@@ -86,10 +89,10 @@ class Delivery:
         self._children_started = False
         """Whether the children have received the initial output."""
 
-    async def take(
+    async def deliver(
         self,
         index: int,
-        made: Rendered | Made,
+        made: Rendered | RenderedFiles,
         causes: Iterable[Entry],
         *,
         is_first: bool,
@@ -107,8 +110,8 @@ class Delivery:
             self._states[index].error = str(error)
             once = self._settings.once
             is_fatal = once or plan.error_fatal
-            if isinstance(error, RefusedError):
-                is_fatal = error.ends(plan.shape.on_empty, once=once)
+            if isinstance(error, RejectedOutputError):
+                is_fatal = error.is_fatal(plan.output_rules.on_empty, once=once)
             if is_fatal:
                 raise RunError(str(error)) from error
             log.error("%s", error)
@@ -120,7 +123,7 @@ class Delivery:
         if await self._update_haproxy(index, change):
             return
         self._queue_child_action(change)
-        if not self._groups.take(change, anyio.current_time()):
+        if not self._groups.accept(change, anyio.current_time()):
             self.commands.add(change)
 
     def _queue_child_action(self, change: Change) -> None:
@@ -132,7 +135,7 @@ class Delivery:
         self,
         index: int,
         plan: TemplatePlan,
-        made: Rendered | Made,
+        made: Rendered | RenderedFiles,
         causes: Iterable[Entry],
         is_first: bool,
     ) -> list[Change]:
@@ -145,7 +148,7 @@ class Delivery:
             return []
         if not is_dry:
             output, now = Output(index, plan, made), anyio.current_time()
-            if any(holder.take(output, now) for holder in self._output_holders):
+            if any(holder.accept(output, now) for holder in self._output_holders):
                 return []
 
         async def write(plan: TemplatePlan, content: bytes) -> Change | None:
@@ -178,7 +181,9 @@ class Delivery:
         plan = change.plan
         if change.update is None:
             return False
-        if self._groups.holds(plan.group) or self.commands.is_owed(plan.command):
+        if self._groups.is_pending(plan.group) or self.commands.is_pending(
+            plan.command
+        ):
             return False  # HAProxy has not loaded the previous file yet.
         try:
             count = await self.commands.haproxy(plan.haproxy).apply(change.update)
@@ -204,19 +209,19 @@ class Delivery:
         times = [holder.next_timer(timers) for holder in self._holders]
         times.append(self.commands.next_retry())
         if self._children_started:
-            times.append(self._child_quiescence.at(timers))
+            times.append(self._child_quiescence.due_at(timers))
         return min((at for at in times if at is not None), default=None)
 
-    def action(self, timers: Timers) -> str | None:
+    def pop_child_action(self, timers: Timers) -> str | None:
         """Return and reset the action that the changed files require of the children.
 
         Returns ``None`` while a variable is withheld or related files might still
         change.
         """
         is_preview = self._settings.dry or self._settings.explain
-        if not (is_preview or self.variables.are_given):
+        if not (is_preview or self.variables.is_published):
             return None
-        at = self._child_quiescence.at(timers)
+        at = self._child_quiescence.due_at(timers)
         if self._children_started and at is not None and at > anyio.current_time():
             return None
         self._children_started = True
@@ -224,7 +229,7 @@ class Delivery:
         action, self.child_action = self.child_action, NONE
         return action
 
-    async def run_held(self) -> None:
+    async def run_deferred(self) -> None:
         """At shutdown, run the deferred commands of files that are already written."""
         for change in self._groups.release_all():
             self.commands.add(change)

@@ -12,7 +12,7 @@ _RED, _GREEN, _CYAN, _BOLD, _END = (f"\x1b[{code}m" for code in (31, 32, 36, 1, 
 NOT_A_FILE = "(no destination)"
 
 
-def whole(path: Path | None, content: bytes) -> str:
+def full_text(path: Path | None, content: bytes) -> str:
     """Format a file as consul-template's dry run does: ``> PATH``, then the text."""
     text = content.decode("utf-8", "surrogateescape").removesuffix("\n")
     return f"> {path or NOT_A_FILE}\n{text}"

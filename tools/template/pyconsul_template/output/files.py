@@ -25,7 +25,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from pyconsul_client.system.atomic_files import open_aside, sync_folder
+from pyconsul_client.system.atomic_files import open_temp_file, sync_directory
 from pyconsul_template.errors import OutputError
 from pyconsul_template.settings.plans import Target
 
@@ -113,7 +113,7 @@ def _create_temporary(
     """Create an empty temporary file, next to the target if possible."""
     # Keep the file private until its owner and mode are set: it might hold secrets.
     try:
-        descriptor, temporary = open_aside(str(final))
+        descriptor, temporary = open_temp_file(str(final))
     except OSError as error:
         can_be_written = previous is not None and os.access(final, os.W_OK)
         if (
@@ -188,7 +188,7 @@ def commit(staged: Staged) -> None:
                 in_place = True
         if in_place:
             _write_in_place(staged)
-        sync_folder(str(staged.final.parent))
+        sync_directory(str(staged.final.parent))
     except OSError as error:
         raise OutputError(f"{target.path}: {error.strerror}") from error
     finally:

@@ -12,14 +12,14 @@ from pathlib import Path, PurePosixPath
 from msgspec.structs import replace
 
 from pyconsul_template.actions.commands import Change
-from pyconsul_template.data.result import Made
-from pyconsul_template.errors import OutputError, RefusedError
+from pyconsul_template.data.result import RenderedFiles
+from pyconsul_template.errors import OutputError, RejectedOutputError
 from pyconsul_template.output.files import commit, restore, stage
 from pyconsul_template.settings.plans import (
     Target,
     TemplatePlan,
     TemplateSource,
-    fixed_folder,
+    fixed_directory,
 )
 
 RECORD_BYTES_MAX = 16 * 1024 * 1024
@@ -29,7 +29,7 @@ log = logging.getLogger("pyconsul_template")
 
 async def write_all(
     plan: TemplatePlan,
-    made: Made,
+    made: RenderedFiles,
     ledger: Ledger,
     write: Callable[[TemplatePlan, bytes], Awaitable[Change | None]],
     show_removal: Callable[[Path], None] | None,
@@ -46,8 +46,8 @@ async def write_all(
     known = ledger.known()
     if reason := _rejection_reason(plan, len(known), len(made.names)):
         text = f"{target.path}: {reason}; the files were not updated"
-        is_blank = not made.names and plan.shape.on_empty == "fail"
-        raise RefusedError(text, is_blank=is_blank)
+        is_blank = not made.names and plan.output_rules.on_empty == "fail"
+        raise RejectedOutputError(text, is_blank=is_blank)
     if show_removal is None:
         # Save first, so that the ledger lists a file even after a crash right after its
         # write.
@@ -76,20 +76,20 @@ async def write_all(
 
 def _check_directory(target: Target, ledger: Ledger) -> None:
     if target.root is not None:
-        real, root = os.path.realpath(ledger.folder), os.path.realpath(target.root)
+        real, root = os.path.realpath(ledger.directory), os.path.realpath(target.root)
         if not Path(real).is_relative_to(root):
             raise OutputError(f"{target.path}: {real} is outside of {target.root}")
 
 
 def _target_of(target: Target, path: Path, ledger: Ledger) -> Target:
-    return replace(target, path=path, root=ledger.folder)
+    return replace(target, path=path, root=ledger.directory)
 
 
 def _rejection_reason(plan: TemplatePlan, before: int, after: int) -> str:
     """Return why the drop in the item count is rejected, or ``""`` if it is
     accepted.
     """
-    shape = plan.shape
+    shape = plan.output_rules
     if before and not after and shape.on_empty != "render":
         return "for_each: there are no items left"
     if after < before * shape.min_ratio:
@@ -102,10 +102,10 @@ class Ledger:
 
     def __init__(self, source: TemplateSource) -> None:
         """Compute the ledger's path; the file is read on first use."""
-        self.folder = fixed_folder(source.pattern)
+        self.directory = fixed_directory(source.pattern)
         named = f"{source.path or source.contents}\0{source.pattern}"
         digest = hashlib.sha256(named.encode("utf-8", "surrogateescape")).hexdigest()
-        self.path = self.folder / f".pyconsul-template-{digest[:12]}"
+        self.path = self.directory / f".pyconsul-template-{digest[:12]}"
         self._known: frozenset[Path] | None = None
 
     def known(self) -> frozenset[Path]:
@@ -120,7 +120,7 @@ class Ledger:
             # delete other files.
             names = (PurePosixPath(line) for line in text.splitlines())
             self._known = frozenset(
-                self.folder / name
+                self.directory / name
                 for name in names
                 if name.parts and ".." not in name.parts and not name.is_absolute()
             )
@@ -130,7 +130,7 @@ class Ledger:
         """Replace the list with ``files``; raises ``OutputError``."""
         if files == self.known():
             return
-        names = sorted(str(path.relative_to(self.folder)) for path in files)
+        names = sorted(str(path.relative_to(self.directory)) for path in files)
         text = "".join(f"{name}\n" for name in names)
         commit(stage(Target(path=self.path, mode=0o600), os.fsencode(text)))
         self._known = files

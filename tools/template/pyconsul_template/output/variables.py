@@ -18,7 +18,7 @@ from pyconsul_template.errors import (
     CallError,
     DataError,
     OutputError,
-    RefusedError,
+    RejectedOutputError,
     TemplateError,
 )
 from pyconsul_template.output.writer import TemplateState
@@ -45,7 +45,7 @@ class Variables:
         self._new: dict[int, str] = {}
         self._published: dict[int, str] | None = None
 
-    def follow(self, last: Variables) -> None:
+    def inherit(self, last: Variables) -> None:
         """Inherit the values from before a reload until new ones are rendered."""
         old = {
             (plan.variable, plan.children): last._new[index]
@@ -56,26 +56,27 @@ class Variables:
             if (value := old.get((plan.variable, plan.children))) is not None:
                 self._new[index] = value
 
-    def take(self, one: Output, now: float) -> bool:
+    def accept(self, one: Output, now: float) -> bool:
         """Store a variable's latest output; return ``False`` if the output is for a
         file.
 
         One trailing newline is removed. Raises ``OutputError`` for a value that cannot
-        be put in an environment, and ``RefusedError`` if an output check rejects it.
+        be put in an environment, and ``RejectedOutputError`` if an output check rejects
+        it.
         """
         index, plan = one.index, one.plan
-        if not plan.variable or not isinstance(one.made, Rendered):
+        if not plan.variable or not isinstance(one.result, Rendered):
             return False
-        content = one.made.content.removesuffix(b"\n")
+        content = one.result.content.removesuffix(b"\n")
         before = self._new.get(index)
         if b"\0" in content:
             raise OutputError(f"${plan.variable}: the value has a NUL byte")
         if len(plan.variable) + 1 + len(content) > VARIABLE_BYTES_MAX:
             raise OutputError(f"${plan.variable}: over {VARIABLE_BYTES_MAX} bytes")
         old = None if before is None else before.encode("utf-8", "surrogateescape")
-        if reason := plan.shape.refusal(old, content):
+        if reason := plan.output_rules.rejection_reason(old, content):
             text = f"${plan.variable} was not updated: {reason}"
-            raise RefusedError(text, is_blank=not content.strip())
+            raise RejectedOutputError(text, is_blank=not content.strip())
         value = content.decode("utf-8", "surrogateescape")
         if value != before:
             self._new[index] = value
@@ -90,22 +91,22 @@ class Variables:
         The first values are published as soon as every template has been rendered.
         """
         if len(self._new) == len(self._plans) and timers.all_rendered():
-            at = self._quiet.at(timers)
+            at = self._quiet.due_at(timers)
             if self._once or self._published is None or (at is not None and at <= now):
                 self._published = dict(self._new)
                 self._quiet.done()
         return ()
 
     @property
-    def are_given(self) -> bool:
+    def is_published(self) -> bool:
         """Whether all variables are published and no change is pending."""
         return self._published is not None and not self._quiet.has_changed
 
     def next_timer(self, timers: Timers) -> float | None:
         """Return the earliest time at which ``release`` might publish values."""
-        return None if self._published is None else self._quiet.at(timers)
+        return None if self._published is None else self._quiet.due_at(timers)
 
-    def of(self, child: str) -> dict[str, str]:
+    def for_child(self, child: str) -> dict[str, str]:
         """Return the published variables for the named child."""
         return {
             plan.variable: value

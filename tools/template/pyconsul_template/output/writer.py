@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import Struct, field
 
 from pyconsul_template.actions.commands import Change, Commands
-from pyconsul_template.actions.haproxy import Update, update_of
+from pyconsul_template.actions.haproxy import Update, diff_configs
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.data.source import Entry, describe
 from pyconsul_template.errors import CommandError, OutputError, RunError
@@ -96,8 +96,8 @@ class Writer:
         ``RunError`` on a failure.
         """
         target = plan.target
-        content = plan.shape.encoded(content)
-        if self._settings.shows_renders != NO and target is not None:
+        content = plan.output_rules.encoded(content)
+        if self._settings.render_visibility != NO and target is not None:
             state.texts[target.path] = content
         current = None if target is None else read_current(target)
         if current == content and target is not None:
@@ -112,12 +112,16 @@ class Writer:
             if self.shows_diff:
                 self._print_dry(dry.diff(path, current, content))
             else:
-                self._print_dry(dry.whole(path, content))
+                self._print_dry(dry.full_text(path, content))
             return None
-        if reason := plan.shape.refusal(current, content):
+        if reason := plan.output_rules.rejection_reason(current, content):
             state.error = reason
             is_blank = not content.strip()
-            if plan.shape.on_empty == "fail" if is_blank else self._settings.once:
+            if (
+                plan.output_rules.on_empty == "fail"
+                if is_blank
+                else self._settings.once
+            ):
                 raise OutputError(f"{target.path}: {reason}")
             log.error("%s was not updated: %s", target.path, reason)
             return None
@@ -130,7 +134,7 @@ class Writer:
             log.info("wrote %s: +%d -%d lines (%s)", target.path, added, removed, why)
         update = None
         if plan.haproxy and current is not None:
-            update = update_of(current, content)
+            update = diff_configs(current, content)
         return _change(plan, target, current, update)
 
     async def _check_and_replace(

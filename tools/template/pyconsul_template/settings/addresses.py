@@ -13,13 +13,13 @@ NO, LOCAL, ALL = "no", "local", "all"
 """Rendered output is visible to no client, to local clients only, or to all clients."""
 
 
-def located(address: str) -> str:
+def normalize_address(address: str) -> str:
     """Normalize ``unix://PATH`` to ``unix:/PATH``; the ``//`` introduces no host."""
     path = address.removeprefix("unix://")
     return address if path == address else f"unix:/{path.lstrip('/')}"
 
 
-def shown_to(address: str, wanted: bool | None) -> str:
+def render_visibility(address: str, wanted: bool | None) -> str:
     """Return the visibility of rendered output: ``NO``, ``LOCAL`` or ``ALL``.
 
     The output might contain secrets. By default it is served only on loopback addresses

@@ -21,8 +21,8 @@ from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.addresses import (
     PREFIX,
     check_address,
-    located,
-    shown_to,
+    normalize_address,
+    render_visibility,
 )
 from pyconsul_template.settings.commands import (
     children,
@@ -31,21 +31,21 @@ from pyconsul_template.settings.commands import (
     parse_command,
     template_command,
 )
+from pyconsul_template.settings.directories import expand, is_directory
 from pyconsul_template.settings.files import KEYS
-from pyconsul_template.settings.folders import expand, is_folder
-from pyconsul_template.settings.output_checks import Shape, check_encoding
+from pyconsul_template.settings.output_checks import OutputRules, check_encoding
 from pyconsul_template.settings.plans import (
     DEFAULT_TIMEOUT_S,
     SYNTAXES,
     Command,
     DedupPlan,
-    FolderPlan,
+    DirectoryPlan,
     Settings,
     Target,
     TemplatePlan,
     TemplateSource,
     Wait,
-    fixed_folder,
+    fixed_directory,
 )
 from pyconsul_template.settings.schema import (
     DecimalMode,
@@ -54,9 +54,9 @@ from pyconsul_template.settings.schema import (
     TemplateBlock,
 )
 from pyconsul_template.settings.sets_and_variables import (
+    atomic_dir_plans,
     children_of,
-    placed,
-    sets,
+    resolve_destination,
     variables,
     with_commands,
 )
@@ -76,7 +76,7 @@ ONCE_ATTEMPTS = 12
 """Consecutive failures that end a run with ``once``, as in consul-template."""
 
 
-def settle(content: Mapping[str, Any], **options: Any) -> Settings:
+def settings_from_dict(content: Mapping[str, Any], **options: Any) -> Settings:
     """Build settings from a dict in configuration file form; raises ``ConfigError``."""
     return build(schema.check(dict(content), KEYS, "configuration"), **options)
 
@@ -103,7 +103,7 @@ def build(
         _plan(file, where, block, dry=dry or explain, error_fatal=error_fatal)
         for where, block in blocks
     ) + _variables(file, dry=dry or explain, error_fatal=error_fatal)
-    swaps = sets(file, plans, _check)
+    swaps = atomic_dir_plans(file, plans, _check)
     plans = with_commands(plans, swaps)
     shares = (
         dedup is not None
@@ -133,15 +133,15 @@ def build(
         pid_file=Path(file.pid_file) if file.pid_file else None,
         children=() if dry or explain else children(file),
         groups=groups(file.notify, plans),
-        folders=folders,
-        swaps=swaps,
+        directories=folders,
+        atomic_dirs=swaps,
         dedup=DedupPlan(prefix=dedup.prefix, ttl_s=_ttl(dedup.ttl))
         if shares and dedup is not None
         else None,
         stop_signals=_stop_signals(file, given="kill_signal" in values),
         reload_signal=file.reload_signal,
-        status_addr=located(file.status_addr),
-        shows_renders=shown_to(file.status_addr, file.status_render),
+        status_addr=normalize_address(file.status_addr),
+        render_visibility=render_visibility(file.status_addr, file.status_render),
         telemetry=file.telemetry,
         watch_templates=file.watch_templates,
         watch_config=file.watch_config,
@@ -170,7 +170,7 @@ def _shared_files(
     """
     writers: dict[Path, str] = {}
     for (where, _), plan in zip(blocks, plans, strict=False):
-        if plan.target is not None and not plan.folder:
+        if plan.target is not None and not plan.atomic_dir:
             first = writers.setdefault(plan.target.path, where)
             if first != where:
                 yield f"{where}: {first} also writes {plan.target.path}"
@@ -206,17 +206,17 @@ def _stop_signals(file: FileConfig, *, given: bool) -> dict[int, int]:
 
 def _expanded(
     file: FileConfig,
-) -> tuple[list[tuple[str, TemplateBlock]], tuple[FolderPlan, ...]]:
+) -> tuple[list[tuple[str, TemplateBlock]], tuple[DirectoryPlan, ...]]:
     """Return the template blocks with their config paths, and the source directories.
 
     A block whose source is a directory is expanded to one block per file.
     """
     found: list[tuple[str, TemplateBlock]] = []
-    folders: list[FolderPlan] = []
+    folders: list[DirectoryPlan] = []
     for index, given in enumerate(file.template):
         where = f"template[{index}]"
-        block = placed(file, where, given)
-        if is_folder(block):
+        block = resolve_destination(file, where, given)
+        if is_directory(block):
             folder, blocks = expand(where, block)
             folders.append(folder)
             found += [(where, one) for one in blocks]
@@ -294,18 +294,18 @@ def _plan(
         error_fatal=error_fatal,
         command_error_fatal=on_error == "exit",
         rolls_back=on_error == "rollback",
-        shape=_shape(where, block),
+        output_rules=_shape(where, block),
         group=notify,
         haproxy=haproxy,
         runs_at_start=block.run_at_start == "always",
         health=health(where, block.healthy or (group.healthy if group else None)),
         child_action=block.on_change,
-        folder=block.atomic_dir,
+        atomic_dir=block.atomic_dir,
     )
 
 
 def _command(command: str | list[str], timeout_s: float) -> ExecBlock:
-    return ExecBlock().having(command=command, timeout=timeout_s)
+    return ExecBlock().with_changes(command=command, timeout=timeout_s)
 
 
 def _wait(times: tuple[float, float]) -> Wait | None:
@@ -326,10 +326,10 @@ def _notify_targets(where: str, block: TemplateBlock) -> tuple[str, str]:
     return group, socket
 
 
-def _shape(where: str, block: TemplateBlock) -> Shape:
+def _shape(where: str, block: TemplateBlock) -> OutputRules:
     if not check_encoding(block.encoding):
         raise ConfigError(f"{where}: encoding {block.encoding!r} is not known")
-    return Shape(
+    return OutputRules(
         block.encoding, block.newline == "crlf", block.on_empty, block.min_ratio
     )
 
@@ -371,7 +371,7 @@ def _replace_placeholders(word: str, name: str) -> str:
 def _target(where: str, block: TemplateBlock, root: Path | None) -> Target:
     if block.for_each:
         try:
-            fixed_folder(block.destination)
+            fixed_directory(block.destination)
         except ValueError as error:
             raise ConfigError(f"{where}: {error}") from error
     return Target(

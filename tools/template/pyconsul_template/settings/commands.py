@@ -13,7 +13,7 @@ from pyconsul_template.settings.plans import (
     DEFAULT_TIMEOUT_S,
     ChildPlan,
     Command,
-    Filter,
+    EnvironmentFilter,
     GroupPlan,
     HealthPlan,
     TemplatePlan,
@@ -93,12 +93,12 @@ def health(where: str, block: HealthyBlock | None) -> HealthPlan | None:
     return plan
 
 
-def _filter(block: Child) -> Filter:
+def _filter(block: Child) -> EnvironmentFilter:
     env = block.env
     for item in env.custom:
         if not item.partition("=")[0] or "=" not in item:
             raise ConfigError(f"exec.env.custom: {item.partition('=')[0]!r} has no =")
-    return Filter(
+    return EnvironmentFilter(
         env.pristine,
         tuple(env.custom),
         (*env.allowlist, *env.whitelist),

@@ -29,7 +29,7 @@ _DECIMAL = re.compile(r"\bperms\s*[=:]\s*([1-9]\d*)\b")
 
 def load_files(paths: Sequence[str]) -> Values:
     """Return the files' merged values; raises ``ConfigError``."""
-    return schema.read(all_files(paths), KEYS, arranged)
+    return schema.read(all_files(paths), KEYS, normalize_values)
 
 
 def all_files(paths: Sequence[str]) -> list[str]:
@@ -56,7 +56,7 @@ def config_files(path: Path) -> list[Path]:
     return [path]
 
 
-def arranged(values: Values, text: str, name: str) -> Values:
+def normalize_values(values: Values, text: str, name: str) -> Values:
     """Move ``exec "name"`` blocks to ``execs`` and convert numeric modes to octal text.
 
     HCL and YAML parse ``0644`` as 420, but the schema expects octal digits.

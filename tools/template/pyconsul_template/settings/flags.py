@@ -17,13 +17,13 @@ from pyconsul_client.commandline import BOOL, FILE, Flag, Kind
 from pyconsul_client.tool import common, exits, schema
 from pyconsul_client.tool.commandline import (
     STATUS_FORMAT,
-    Call,
-    WrongCallError,
+    ToolArguments,
+    ToolUsageError,
     setting_flags,
 )
 from pyconsul_client.tool.schema import integer, number
 from pyconsul_template.settings.build import build, parse_template_flag
-from pyconsul_template.settings.files import KEYS, all_files, arranged
+from pyconsul_template.settings.files import KEYS, all_files, normalize_values
 from pyconsul_template.settings.plans import Settings
 from pyconsul_template.settings.schema import TemplateBlock
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pyconsul_client.tool.schema import Values
 
 
-class _WrongValueError(WrongCallError):
+class _WrongValueError(ToolUsageError):
     exit_code = exits.BAD_CONFIG
 
 
@@ -87,7 +87,7 @@ FLAGS = [
 
 
 def settings_of(
-    call: Call,
+    call: ToolArguments,
     environ: Mapping[str, str] | None = None,
     *,
     needs_template: bool = True,
@@ -98,7 +98,9 @@ def settings_of(
     """
     environ = os.environ if environ is None else environ
     paths = call.many("config")
-    values = common.load(all_files(paths), environ, _flag_values(call), KEYS, arranged)
+    values = common.load(
+        all_files(paths), environ, _flag_values(call), KEYS, normalize_values
+    )
     fatal = "template-error-fatal" in call.given
     settings = build(
         values,
@@ -117,7 +119,7 @@ def settings_of(
     )
 
 
-def _flag_values(call: Call) -> Values:
+def _flag_values(call: ToolArguments) -> Values:
     values = call.settings()
     blocks = [parse_template_flag(text) for text in call.many("template")]
     values["template"] = [

@@ -13,7 +13,7 @@ from pyconsul_template.errors import OutputError
 UTF_8 = "utf-8"
 
 
-class Shape(Struct, frozen=True):
+class OutputRules(Struct, frozen=True):
     """A template's output encoding, and the rules that reject suspiciously short
     output.
     """
@@ -41,7 +41,7 @@ class Shape(Struct, frozen=True):
             text = f"the text cannot be written as {self.encoding}: {error}"
             raise OutputError(text) from error
 
-    def refusal(self, old: bytes | None, new: bytes) -> str:
+    def rejection_reason(self, old: bytes | None, new: bytes) -> str:
         """Return why ``new`` must not replace ``old``, or ``""`` if it can."""
         if self.on_empty != "render" and not new.strip():
             return "the new text is empty"

@@ -13,7 +13,7 @@ from msgspec import Struct, field
 
 from pyconsul_client.options import Options
 from pyconsul_client.tool.common import Syslog
-from pyconsul_template.settings.output_checks import Shape
+from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import LogFileBlock, TelemetryBlock
 
 SYNTAXES = {
@@ -82,12 +82,12 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     """With ``for_each``, the template for the destination paths."""
 
     @property
-    def is_many(self) -> bool:
+    def is_for_each(self) -> bool:
         """Whether the template uses ``for_each`` to generate multiple files."""
         return bool(self.for_each)
 
 
-def fixed_folder(pattern: str) -> Path:
+def fixed_directory(pattern: str) -> Path:
     """Return the absolute directory that contains all files of a ``for_each`` pattern.
 
     Raises ``ValueError`` if the pattern has no placeholder.
@@ -99,7 +99,7 @@ def fixed_folder(pattern: str) -> Path:
     return Path(folder or ("/" if pattern.startswith("/") else ".")).absolute()
 
 
-class Filter(Struct, frozen=True):
+class EnvironmentFilter(Struct, frozen=True):
     """Filters a program's environment: deny overrides allow, and custom overrides
     both.
     """
@@ -140,7 +140,7 @@ class Command(Struct, frozen=True):
     """The delay between the kill signal and SIGKILL."""
     splay_s: float = 0.0
     """The longest random wait before the command."""
-    environment: Filter = Filter()
+    environment: EnvironmentFilter = EnvironmentFilter()
 
     def __str__(self) -> str:
         if self.argv[:2] == ("/bin/sh", "-c"):
@@ -191,7 +191,7 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
     command_error_fatal: bool
     rolls_back: bool = False
     """Whether a failed command restores the previous file."""
-    shape: Shape = Shape()
+    output_rules: OutputRules = OutputRules()
     group: str = ""
     """The notify group, empty for none."""
     runs_at_start: bool = False
@@ -206,7 +206,7 @@ class TemplatePlan(Struct, frozen=True, kw_only=True):
     """The child environment variable that the template renders instead of a file."""
     children: tuple[str, ...] = ()
     """Names of the children that get the variable; all when empty."""
-    folder: str = ""
+    atomic_dir: str = ""
     """The name of the ``atomic_dir`` set that the template belongs to, if any."""
 
     @property
@@ -235,7 +235,7 @@ class GroupPlan(Struct, frozen=True, kw_only=True):
     """Whether every member must be rendered once before any command runs."""
 
 
-class SwapPlan(Struct, frozen=True, kw_only=True):
+class AtomicDirPlan(Struct, frozen=True, kw_only=True):
     """The settings of an ``atomic_dir``: a set of files behind one symbolic link."""
 
     name: str
@@ -256,7 +256,7 @@ class SwapPlan(Struct, frozen=True, kw_only=True):
     """The directory that must contain the set, or ``None`` for no limit."""
 
 
-class FolderPlan(Struct, frozen=True, kw_only=True):
+class DirectoryPlan(Struct, frozen=True, kw_only=True):
     """A directory whose files are templates."""
 
     path: Path
@@ -325,8 +325,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     pid_file: Path | None = None
     children: tuple[ChildPlan, ...] = ()
     groups: tuple[GroupPlan, ...] = ()
-    folders: tuple[FolderPlan, ...] = ()
-    swaps: tuple[SwapPlan, ...] = ()
+    directories: tuple[DirectoryPlan, ...] = ()
+    atomic_dirs: tuple[AtomicDirPlan, ...] = ()
     dedup: DedupPlan | None = None
     stop_signals: Mapping[int, int] = field(default_factory=lambda: {signal.SIGINT: 0})
     """Maps stop signals to exit statuses. SIGTERM also stops the tool if it has no
@@ -334,7 +334,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     """
     reload_signal: int = signal.SIGHUP
     status_addr: str = ""
-    shows_renders: str = "no"
+    render_visibility: str = "no"
     """Which clients can read ``/render``: ``no``, ``local`` or ``all``."""
     telemetry: TelemetryBlock | None = None
     watch_config: bool = False

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.commands import health, parse_command
-from pyconsul_template.settings.plans import Command, SwapPlan, TemplatePlan
+from pyconsul_template.settings.plans import AtomicDirPlan, Command, TemplatePlan
 from pyconsul_template.settings.schema import (
     EnvTemplateBlock,
     FileConfig,
@@ -29,7 +29,9 @@ _DEFAULTS = TemplateBlock()
 Check = Callable[[str | list[str], float], Command | None]
 
 
-def placed(file: FileConfig, where: str, block: TemplateBlock) -> TemplateBlock:
+def resolve_destination(
+    file: FileConfig, where: str, block: TemplateBlock
+) -> TemplateBlock:
     """Return a template block with its destination resolved against its
     ``atomic_dir``.
     """
@@ -46,7 +48,7 @@ def placed(file: FileConfig, where: str, block: TemplateBlock) -> TemplateBlock:
         raise ConfigError(f"{where}: destination is missing")
     try:
         folder = _path(block.atomic_dir, one.path)
-        return block.having(destination=_inside(folder, block.destination))
+        return block.with_changes(destination=_inside(folder, block.destination))
     except ValueError as error:
         raise ConfigError(f"{where}: {error}") from error
 
@@ -72,24 +74,24 @@ def _path(name: str, path: str) -> Path:
     return found
 
 
-def sets(
+def atomic_dir_plans(
     file: FileConfig, plans: Sequence[TemplatePlan], check: Check
-) -> tuple[SwapPlan, ...]:
+) -> tuple[AtomicDirPlan, ...]:
     """Return the ``atomic_dir`` plans; raise ConfigError for an unused or invalid
     block.
     """
     root = Path(file.destination_root).absolute() if file.destination_root else None
-    found: list[SwapPlan] = []
+    found: list[AtomicDirPlan] = []
     for name, block in file.atomic_dir.items():
         where = f"atomic_dir {name!r}"
-        if not any(plan.folder == name for plan in plans):
+        if not any(plan.atomic_dir == name for plan in plans):
             raise ConfigError(f"{where}: no template has atomic_dir = {name!r}")
         if not 0 <= block.keep <= 1000:
             raise ConfigError(f"{where}: keep {block.keep} is not from 0 to 1000")
         timeout_s = block.command_timeout
         on_error = block.on_command_error or file.on_command_error
         found.append(
-            SwapPlan(
+            AtomicDirPlan(
                 name=name,
                 path=_path(name, block.path),
                 keep=block.keep,
@@ -110,12 +112,12 @@ def sets(
 
 
 def with_commands(
-    plans: Sequence[TemplatePlan], swaps: Sequence[SwapPlan]
+    plans: Sequence[TemplatePlan], swaps: Sequence[AtomicDirPlan]
 ) -> tuple[TemplatePlan, ...]:
     """Copy each set's command into its templates' plans, for the status report."""
     commands = {swap.name: swap.command for swap in swaps}
     return tuple(
-        replace(plan, command=commands[plan.folder]) if plan.folder else plan
+        replace(plan, command=commands[plan.atomic_dir]) if plan.atomic_dir else plan
         for plan in plans
     )
 
@@ -152,7 +154,7 @@ def _check_children(
 
 def _as_template(block: EnvTemplateBlock) -> TemplateBlock:
     own = {name: getattr(block, name) for name in SourceBlock.keys}
-    return TemplateBlock().having(**own)
+    return TemplateBlock().with_changes(**own)
 
 
 def children_of(file: FileConfig) -> Mapping[str, tuple[str, ...]]:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from pyconsul_client.tool.prometheus import CONTENT_TYPE, exposition
-from pyconsul_client.tool.status_http import JSON, PLAIN, Answer
+from pyconsul_client.tool.status_http import JSON, PLAIN, StatusResponse
 from pyconsul_template.settings.addresses import NO, may_read
 from pyconsul_template.status.report import Status, metrics
 
@@ -22,7 +22,7 @@ PREFIX = "pyconsul_template_"
 """The prefix of Prometheus metric names."""
 
 
-class Texts(Struct, frozen=True):
+class RenderedOutput(Struct, frozen=True):
     """The rendered output that ``/render`` serves, and its visibility."""
 
     shown: str = NO
@@ -32,12 +32,12 @@ class Texts(Struct, frozen=True):
     """The latest complete output of each file, by template."""
 
 
-def answer(
+def respond(
     path: str,
     host: str,
     status: Callable[[], Status | None],
-    texts: Callable[[], Texts] = Texts,
-) -> Answer:
+    texts: Callable[[], RenderedOutput] = RenderedOutput,
+) -> StatusResponse:
     """Return the response to a request with this path and ``Host`` header."""
     if path == "/render" or path.startswith("/render/"):
         return _rendered(path, host, texts())
@@ -55,7 +55,7 @@ def answer(
     return 200, JSON, msgspec.json.format(msgspec.json.encode(now), indent=1) + b"\n"
 
 
-def _rendered(path: str, host: str, texts: Texts) -> Answer:
+def _rendered(path: str, host: str, texts: RenderedOutput) -> StatusResponse:
     """Return the response to ``/render[/<n>[/<m>]]``: file ``m`` of template ``n``."""
     if not may_read(host, texts.shown):
         return 403, PLAIN, b"status_render does not show rendered texts here\n"

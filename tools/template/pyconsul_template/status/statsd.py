@@ -37,7 +37,9 @@ def lines_of(status: Status, prefix: str, last: dict[str, float]) -> list[str]:
     return lines
 
 
-async def tell(block: TelemetryBlock, status: Callable[[], Status | None]) -> None:
+async def report_metrics(
+    block: TelemetryBlock, status: Callable[[], Status | None]
+) -> None:
     """Send the metrics periodically until cancelled."""
     every = max(block.interval, 1.0)
     last: dict[str, float] = {}

@@ -146,7 +146,7 @@ def _read(flags: Flags) -> int:
 
 def _list(flags: Flags) -> int:
     failing = "Failed to retrieve the auth method list"
-    found = AgentClient(flags).get(METHOD.listing, failing=failing).records()
+    found = AgentClient(flags).get(METHOD.list_path, failing=failing).records()
     if wants_json(flags):
         return print_json(found)
     for method in found:

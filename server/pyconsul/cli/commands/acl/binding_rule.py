@@ -105,7 +105,7 @@ def _list(flags: Flags) -> int:
     failing = "Failed to retrieve the binding rule list"
     method = flags.text("method")
     query = {"authmethod": method} if method else {}
-    found = AgentClient(flags).get(RULE.listing, query, failing=failing).records()
+    found = AgentClient(flags).get(RULE.list_path, query, failing=failing).records()
     if wants_json(flags):
         return print_json(found)
     for rule in found:

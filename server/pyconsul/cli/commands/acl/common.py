@@ -39,58 +39,58 @@ IDENTITIES = (
 )
 
 
-class Kind:
+class RecordType:
     """A type of ACL record (such as policy or role) and its HTTP API paths."""
 
     def __init__(self, what: str, path: str, listing: str, key: str = "ID") -> None:
-        self.what = what
+        self.noun = what
         self.path = path
-        self.listing = listing
+        self.list_path = listing
         self.key = key
 
     def find(self, client: AgentClient, given: str) -> str:
         """Expand an ID prefix to the full ID of the only record that matches it."""
         if len(given) == ID_LENGTH:
             return given
-        failing = f"Error determining {self.what} ID"
+        failing = f"Error determining {self.noun} ID"
         found = [str(one.get(self.key)) for one in self._all(client, failing)]
         found = [one for one in found if one.startswith(given)]
         if not found:
             raise CommandError(
-                f"{failing}: No such {self.what.split()[-1]} ID with prefix: {given}"
+                f"{failing}: No such {self.noun.split()[-1]} ID with prefix: {given}"
             )
         if len(found) > 1:
-            raise CommandError(f"{failing}: Partial {self.what} ID is not unique")
+            raise CommandError(f"{failing}: Partial {self.noun} ID is not unique")
         return found[0]
 
-    def named(self, client: AgentClient, name: str) -> str:
+    def id_by_name(self, client: AgentClient, name: str) -> str:
         """Return the ID of the record with this name, ignoring case."""
-        failing = f"Error determining {self.what} ID"
+        failing = f"Error determining {self.noun} ID"
         for one in self._all(client, failing):
             if str(one.get("Name")).lower() == name.lower():
                 return str(one.get(self.key))
-        raise CommandError(f"{failing}: No such {self.what} with name {name}")
+        raise CommandError(f"{failing}: No such {self.noun} with name {name}")
 
-    def chosen(self, client: AgentClient, flags: Flags) -> str:
+    def selected_id(self, client: AgentClient, flags: Flags) -> str:
         """Return the ID of the record selected by ``-id`` or ``-name``."""
         if flags.text("id"):
             return self.find(client, flags.text("id"))
-        return self.named(client, flags.text("name"))
+        return self.id_by_name(client, flags.text("name"))
 
     def _all(self, client: AgentClient, failing: str) -> list[Record]:
-        return client.get(self.listing, failing=failing).records()
+        return client.get(self.list_path, failing=failing).records()
 
     def read(
         self, client: AgentClient, wanted: str, *, by_name: bool = False
     ) -> Record:
         """Fetch a record by its ID, or by its name if ``by_name`` is set."""
-        failing = f'Error reading {self.what} "{wanted}"'
+        failing = f'Error reading {self.noun} "{wanted}"'
         path = f"{self.path}/name/{wanted}" if by_name else f"{self.path}/{wanted}"
         response = client.get(path, failing=failing, absent_ok=True)
         found = None if response.status == 404 else response.record()
         if not found:
             key = "name" if by_name or self.key == "Name" else "ID"
-            what = self.what.capitalize()
+            what = self.noun.capitalize()
             raise CommandError(f'{what} not found with {key} "{wanted}"')
         return found
 
@@ -106,17 +106,19 @@ class Kind:
 
     def delete(self, client: AgentClient, wanted: str) -> int:
         """Delete a record, print a confirmation and return the exit status."""
-        failing = f'Error deleting {self.what} "{wanted}"'
+        failing = f'Error deleting {self.noun} "{wanted}"'
         client.delete(f"{self.path}/{wanted}", {}, failing=failing)
-        line(f'{self.what.capitalize()} "{wanted}" deleted successfully')
+        line(f'{self.noun.capitalize()} "{wanted}" deleted successfully')
         return 0
 
 
-POLICY = Kind("policy", "/v1/acl/policy", "/v1/acl/policies")
-ROLE = Kind("role", "/v1/acl/role", "/v1/acl/roles")
-METHOD = Kind("auth method", "/v1/acl/auth-method", "/v1/acl/auth-methods", "Name")
-RULE = Kind("binding rule", "/v1/acl/binding-rule", "/v1/acl/binding-rules")
-TOKEN = Kind("token", "/v1/acl/token", "/v1/acl/tokens", "AccessorID")
+POLICY = RecordType("policy", "/v1/acl/policy", "/v1/acl/policies")
+ROLE = RecordType("role", "/v1/acl/role", "/v1/acl/roles")
+METHOD = RecordType(
+    "auth method", "/v1/acl/auth-method", "/v1/acl/auth-methods", "Name"
+)
+RULE = RecordType("binding rule", "/v1/acl/binding-rule", "/v1/acl/binding-rules")
+TOKEN = RecordType("token", "/v1/acl/token", "/v1/acl/tokens", "AccessorID")
 
 
 def argument(given: str, failing: str) -> str:
@@ -133,11 +135,11 @@ def argument(given: str, failing: str) -> str:
 # -- links and identities
 
 
-def links(client: AgentClient, flags: Flags, kind: Kind) -> list[Record]:
+def links(client: AgentClient, flags: Flags, kind: RecordType) -> list[Record]:
     """Build the policy or role links given by the ``-*-name`` and ``-*-id`` flags."""
-    names: list[Record] = [{"Name": one} for one in flags.many(f"{kind.what}-name")]
+    names: list[Record] = [{"Name": one} for one in flags.many(f"{kind.noun}-name")]
     ids: list[Record] = [
-        {"ID": kind.find(client, one)} for one in flags.many(f"{kind.what}-id")
+        {"ID": kind.find(client, one)} for one in flags.many(f"{kind.noun}-id")
     ]
     return names + ids
 
@@ -174,7 +176,7 @@ def nodes(flags: Flags) -> list[Record]:
     return found
 
 
-def merged(current: object, more: list[Record]) -> list[Record]:
+def merge_links(current: object, more: list[Record]) -> list[Record]:
     """Append ``more`` to a list of links or identities, replacing duplicates."""
     known = cast("list[Record] | None", current) or []
     return [

@@ -12,7 +12,7 @@ from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import BOOL, Flag, words
 
 from .common import META, argument, show
-from .policy import old_rules, translated
+from .policy import legacy_token_rules, translate_legacy_rules
 from .token import pretty
 
 TYPE_CHECKING = False
@@ -64,8 +64,8 @@ def _translate_rules(flags: Flags) -> int:
     text = argument(given, "Error! ")
     by_secret = flags.switch("token-secret")
     if by_secret or flags.switch("token-accessor"):
-        text = old_rules(AgentClient(flags), text.strip(), by_secret)
-    for one in translated(text).split("\n"):
+        text = legacy_token_rules(AgentClient(flags), text.strip(), by_secret)
+    for one in translate_legacy_rules(text).split("\n"):
         line(one)
     return 0
 

@@ -68,27 +68,29 @@ def _rules(client: AgentClient, flags: Flags) -> str:
     if text:
         raise CommandError(f"{failing}Cannot specify both -rules and -from-token")
     secret = flags.switch("token-secret")
-    return translated(old_rules(client, argument(source, failing).strip(), secret))
+    return translate_legacy_rules(
+        legacy_token_rules(client, argument(source, failing).strip(), secret)
+    )
 
 
 def _warn_of_unknown(text: str) -> None:
     """Warn about unknown rule names, which agents would silently ignore."""
-    from pyconsul.acl.rules import unknown
+    from pyconsul.acl.rules import unknown_keys
     from pyconsul_client.formats.hcl import HclError
 
     try:
-        names = unknown(text)
+        names = unknown_keys(text)
     except HclError:  # The agent reports syntax errors.
         return
     for name in names:
         sys.stderr.write(f'Warning: unknown rule "{name}" is ignored\n')
 
 
-def old_rules(client: AgentClient, token: str, by_secret: bool) -> str:
+def legacy_token_rules(client: AgentClient, token: str, by_secret: bool) -> str:
     """Return the rules embedded in a legacy token (before Consul 1.4)."""
     failing = "Error reading token"
     if by_secret:
-        listed = client.get(TOKEN.listing, failing=failing).records()
+        listed = client.get(TOKEN.list_path, failing=failing).records()
         ids = [str(one["AccessorID"]) for one in listed if one.get("SecretID") == token]
         if not ids:
             raise CommandError(f"{failing}: no token has this SecretID")
@@ -102,7 +104,7 @@ def old_rules(client: AgentClient, token: str, by_secret: bool) -> str:
     return str(found["Rules"])
 
 
-def translated(text: str) -> str:
+def translate_legacy_rules(text: str) -> str:
     """Translate legacy ACL rules (before Consul 1.4) to the current syntax."""
     from pyconsul.acl.legacy_rules import translate
     from pyconsul.types.errors import ConsulError
@@ -135,7 +137,7 @@ def _require_id_or_name(flags: Flags) -> None:
 def _update(flags: Flags) -> int:
     _require_id_or_name(flags)
     client = AgentClient(flags)
-    policy_id = POLICY.chosen(client, flags)
+    policy_id = POLICY.selected_id(client, flags)
     current: Record = {}
     if not flags.switch("no-merge"):
         failing = f'Error reading policy "{policy_id}"'
@@ -158,7 +160,7 @@ def _update(flags: Flags) -> int:
 def _read(flags: Flags) -> int:
     _require_id_or_name(flags)
     client = AgentClient(flags)
-    policy_id = POLICY.chosen(client, flags)
+    policy_id = POLICY.selected_id(client, flags)
     failing = f'Error reading policy "{policy_id}"'
     found = client.get(f"{POLICY.path}/{policy_id}", failing=failing).record() or {}
     return show(flags, found, _pretty)
@@ -166,7 +168,7 @@ def _read(flags: Flags) -> int:
 
 def _list(flags: Flags) -> int:
     failing = "Failed to retrieve the policy list"
-    found = AgentClient(flags).get(POLICY.listing, failing=failing).records()
+    found = AgentClient(flags).get(POLICY.list_path, failing=failing).records()
     if wants_json(flags):
         return print_json(found)
     for policy in found:
@@ -180,7 +182,7 @@ def _list(flags: Flags) -> int:
 def _delete(flags: Flags) -> int:
     _require_id_or_name(flags)
     client = AgentClient(flags)
-    return POLICY.delete(client, POLICY.chosen(client, flags))
+    return POLICY.delete(client, POLICY.selected_id(client, flags))
 
 
 CREATE = Command(

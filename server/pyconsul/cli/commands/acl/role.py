@@ -17,7 +17,7 @@ from .common import (
     end_list,
     field,
     links,
-    merged,
+    merge_links,
     meta,
     nodes,
     references,
@@ -95,9 +95,11 @@ def _update(flags: Flags) -> int:
         "ID": role_id,
         "Name": flags.text("name") or current.get("Name", ""),
         "Description": flags.text("description") or current.get("Description", ""),
-        "Policies": merged(current.get("Policies"), links(client, flags, POLICY)),
-        "ServiceIdentities": merged(current.get("ServiceIdentities"), services(flags)),
-        "NodeIdentities": merged(current.get("NodeIdentities"), nodes(flags)),
+        "Policies": merge_links(current.get("Policies"), links(client, flags, POLICY)),
+        "ServiceIdentities": merge_links(
+            current.get("ServiceIdentities"), services(flags)
+        ),
+        "NodeIdentities": merge_links(current.get("NodeIdentities"), nodes(flags)),
     }
     changed = ROLE.write(client, role, f'Error updating role "{role_id}"', role_id)
     return show(flags, changed, _pretty)
@@ -111,7 +113,7 @@ def _read(flags: Flags) -> int:
 
 def _list(flags: Flags) -> int:
     failing = "Failed to retrieve the role list"
-    found = AgentClient(flags).get(ROLE.listing, failing=failing).records()
+    found = AgentClient(flags).get(ROLE.list_path, failing=failing).records()
     if wants_json(flags):
         return print_json(found)
     for role in found:
@@ -126,7 +128,7 @@ def _delete(flags: Flags) -> int:
     if not flags.text("id") and not flags.text("name"):
         raise CommandError("Must specify the -id or -name parameters")
     client = AgentClient(flags)
-    return ROLE.delete(client, ROLE.chosen(client, flags))
+    return ROLE.delete(client, ROLE.selected_id(client, flags))
 
 
 CREATE = Command(

@@ -17,7 +17,7 @@ from .common import (
     TOKEN,
     field,
     links,
-    merged,
+    merge_links,
     meta,
     nodes,
     references,
@@ -124,7 +124,9 @@ def _update(flags: Flags) -> int:
         ("merge-service-identities", "ServiceIdentities", services(flags)),
         ("merge-node-identities", "NodeIdentities", nodes(flags)),
     ):
-        token[name] = merged(token.get(name), more) if flags.switch(switch) else more
+        token[name] = (
+            merge_links(token.get(name), more) if flags.switch(switch) else more
+        )
     failing = f"Failed to update token {accessor_id}"
     return show(flags, TOKEN.write(client, token, failing, accessor_id), pretty)
 
@@ -158,7 +160,7 @@ def _clone(flags: Flags) -> int:
 
 def _list(flags: Flags) -> int:
     failing = "Failed to retrieve the token list"
-    found = AgentClient(flags).get(TOKEN.listing, failing=failing).records()
+    found = AgentClient(flags).get(TOKEN.list_path, failing=failing).records()
     if wants_json(flags):
         return print_json(found)
     for token in found:

@@ -11,9 +11,9 @@ from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, FILE, INT, SERVICE, Flag
 
-from .envoy_bootstrap import Start, bootstrap, host_port
-from .envoy_xds_address import agent_place
-from .proxy_lookup import gateway_of, inner, proxy, sidecar_of, text
+from .envoy_bootstrap import BootstrapInputs, bootstrap, host_port
+from .envoy_xds_address import find_xds_endpoint
+from .proxy_lookup import gateway_of, object_field, proxy, sidecar_of, text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -42,8 +42,10 @@ def _envoy(flags: Flags) -> int:
     client = AgentClient(flags)
     proxy_id = _proxy_id(client, flags)
     found = proxy(client, proxy_id, _FAILING)
-    settings = inner(found, "Proxy")
-    config = {} if flags.switch("no-central-config") else inner(settings, "Config")
+    settings = object_field(found, "Proxy")
+    config = (
+        {} if flags.switch("no-central-config") else object_field(settings, "Config")
+    )
     if config.get("envoy_bootstrap_json_tpl"):
         raise CommandError(
             "envoy_bootstrap_json_tpl is a Go template, which is not supported",
@@ -51,8 +53,8 @@ def _envoy(flags: Flags) -> int:
             "it with -no-central-config -bootstrap, edit it, and run 'envoy "
             "--config-path'.",
         )
-    target = agent_place(lambda: _ports(client), flags)
-    start = Start(
+    target = find_xds_endpoint(lambda: _ports(client), flags)
+    start = BootstrapInputs(
         proxy=proxy_id,
         service=text(settings, "DestinationServiceName") or text(found, "Service"),
         datacenter=text(found, "Datacenter"),
@@ -64,11 +66,11 @@ def _envoy(flags: Flags) -> int:
         config=config,
     )
     start.agent_tls = target.transport()
-    start.old_tags = not flags.switch("omit-deprecated-tags")
+    start.deprecated_tags = not flags.switch("omit-deprecated-tags")
     start.scrape_path = flags.text("prometheus-scrape-path")
     start.backend_port = flags.number("prometheus-backend-port")
     if found.get("Kind") == _KINDS["ingress"]:
-        lan = inner(inner(found, "TaggedAddresses"), "lan")
+        lan = object_field(object_field(found, "TaggedAddresses"), "lan")
         port = lan.get("Port") or found.get("Port")
         host = text(lan, "Address") or text(found, "Address") or "127.0.0.1"
         if flags.text("gateway") and isinstance(port, int):
@@ -77,7 +79,7 @@ def _envoy(flags: Flags) -> int:
     if flags.switch("bootstrap"):
         line(bootstrap_json)
         return 0
-    target.look()
+    target.warn_if_unreachable()
     _run(flags.text("envoy-binary") or "envoy", bootstrap_json, flags.operands)
 
 
@@ -90,7 +92,7 @@ def _ports(client: AgentClient) -> Record:
         about = client.get("/v1/agent/self", failing=_FAILING).record() or {}
     except CommandError:
         return {}
-    return inner(about, "DebugConfig")
+    return object_field(about, "DebugConfig")
 
 
 def _proxy_id(client: AgentClient, flags: Flags) -> str:
@@ -118,7 +120,7 @@ def _proxy_id(client: AgentClient, flags: Flags) -> str:
 
 def _register(client: AgentClient, flags: Flags, kind: str) -> str:
     name = flags.text("service") or kind
-    member = inner(
+    member = object_field(
         client.get("/v1/agent/self", failing=_FAILING).record() or {}, "Member"
     )
     lan_address = flags.text("address") or f"{text(member, 'Addr')}:{_GATEWAY_PORT}"

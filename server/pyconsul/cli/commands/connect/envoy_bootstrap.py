@@ -60,11 +60,11 @@ _RUNTIME: Record = {
 """Enables path normalization, so intentions and routes see ``/x/../a`` as ``/a``."""
 
 
-Place = tuple[str, int] | str
+SocketAddress = tuple[str, int] | str
 """A ``(host, port)`` pair, or the path of a Unix socket."""
 
 
-class Start:
+class BootstrapInputs:
     """The inputs from which Envoy's bootstrap configuration is generated."""
 
     def __init__(
@@ -73,7 +73,7 @@ class Start:
         proxy: str,
         service: str,
         datacenter: str,
-        agent: Place,
+        agent: SocketAddress,
         token: str,
         admin: tuple[str, int],
         admin_log: str,
@@ -94,13 +94,13 @@ class Start:
         """Envoy's TLS transport socket for the agent connection, if TLS is used."""
         self.ready: tuple[str, int] | None = None
         """The address of an ingress gateway's ``/ready`` listener."""
-        self.old_tags = True
+        self.deprecated_tags = True
         self.scrape_path = "/metrics"
         self.backend_port = 0
         """A local port that serves Prometheus scrapes instead of Envoy, or 0."""
 
 
-def bootstrap(start: Start) -> Record:
+def bootstrap(start: BootstrapInputs) -> Record:
     """Return Envoy's bootstrap configuration; raise CommandError if it is invalid."""
     config = start.config
     agent: Record = {
@@ -177,7 +177,7 @@ def host_port(text: str, what: str) -> tuple[str, int]:
 # -- static listeners for metrics and readiness
 
 
-def _static_listeners(start: Start) -> Iterator[Record]:
+def _static_listeners(start: BootstrapInputs) -> Iterator[Record]:
     config = start.config
     if endpoint_address := _text(config, "envoy_prometheus_bind_addr"):
         to: Record = {"cluster": _ADMIN, "prefix_rewrite": "/stats/prometheus"}
@@ -242,12 +242,12 @@ def _cluster(name: str, endpoint_address: tuple[str, int]) -> Record:
     }
 
 
-def _single_endpoint(name: str, endpoint_address: Place) -> Record:
+def _single_endpoint(name: str, endpoint_address: SocketAddress) -> Record:
     endpoint: Record = {"endpoint": {"address": _address(endpoint_address)}}
     return {"clusterName": name, "endpoints": [{"lbEndpoints": [endpoint]}]}
 
 
-def _address(endpoint_address: Place) -> Record:
+def _address(endpoint_address: SocketAddress) -> Record:
     if isinstance(endpoint_address, str):
         return {"pipe": {"path": endpoint_address}}
     host, port = endpoint_address
@@ -257,7 +257,7 @@ def _address(endpoint_address: Place) -> Record:
 # -- metrics
 
 
-def _statistics(start: Start) -> Record:
+def _statistics(start: BootstrapInputs) -> Record:
     tags: list[Record] = []
     given = start.config.get("envoy_stats_tags")
     for one in given if isinstance(given, list) else ():  # pyright: ignore[reportUnknownVariableType]
@@ -267,7 +267,7 @@ def _statistics(start: Start) -> Record:
     for name, pattern in _UPSTREAMS:
         regex = r"^(?:tcp|http)\.upstream\." + pattern
         tags.append({"regex": regex, "tag_name": f"consul.upstream.{name}"})
-    if start.old_tags:
+    if start.deprecated_tags:
         tags += _patterns("consul.", r"^cluster\.")
     for name, value in (
         ("local_cluster", start.service),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from pyconsul.cli.errors import CommandError
-from pyconsul_client.options import authorities, from_flags
+from pyconsul_client.options import from_flags, read_ca_directory
 
 from .envoy_bootstrap import host_port
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
     from pyconsul_client.options import Options
 
-    from .envoy_bootstrap import Place
+    from .envoy_bootstrap import SocketAddress
 
 _GRPC_PORT = 8502
 _PROBE_TIMEOUT_S = 2
@@ -26,10 +26,10 @@ _CA_MAX = 1 << 20
 _CONTEXT = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
 
 
-class AgentPlace:
+class XdsEndpoint:
     """The address of the agent's xDS server and the settings to verify it over TLS."""
 
-    def __init__(self, address: Place, options: Options, ca: str) -> None:
+    def __init__(self, address: SocketAddress, options: Options, ca: str) -> None:
         self.address = address
         self._options = options
         self._ca = ca
@@ -79,7 +79,7 @@ class AgentPlace:
             typed["sni"] = name
         return {"name": "envoy.transport_sockets.tls", "typed_config": typed}
 
-    def look(self) -> None:
+    def warn_if_unreachable(self) -> None:
         """Warn if the xDS server is unreachable, because Envoy would retry silently."""
         from pyconsul_client.system.terminal import hint
 
@@ -111,7 +111,7 @@ class AgentPlace:
         context.wrap_socket(sock, server_hostname=name or None).close()
 
 
-def _connection(at: Place) -> socket.socket:
+def _connection(at: SocketAddress) -> socket.socket:
     import socket
 
     if not isinstance(at, str):
@@ -126,7 +126,7 @@ def _connection(at: Place) -> socket.socket:
     return sock
 
 
-def agent_place(fetch_ports: Callable[[], Record], flags: Flags) -> AgentPlace:
+def find_xds_endpoint(fetch_ports: Callable[[], Record], flags: Flags) -> XdsEndpoint:
     """Return the xDS address from the flags, the environment or the agent's ports."""
     options = from_flags(flags, os.environ)
     given = flags.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR", "")
@@ -141,7 +141,7 @@ def agent_place(fetch_ports: Callable[[], Record], flags: Flags) -> AgentPlace:
     secured = scheme == "https" or (
         scheme != "http" and bool(file or path or options.tls)
     )
-    address: Place
+    address: SocketAddress
     if scheme == "unix":
         address = rest
     elif given:
@@ -160,7 +160,7 @@ def agent_place(fetch_ports: Callable[[], Record], flags: Flags) -> AgentPlace:
             secured = secured and _port(ports, "HTTPSPort", 1) > 0
         address = "127.0.0.1", tls if secured and tls > 0 else plain
     if not secured:
-        return AgentPlace(address, options, "")
+        return XdsEndpoint(address, options, "")
     if bool(options.client_cert) != bool(options.client_key):
         raise CommandError("both client cert and client key must be provided")
     if not (file or path):
@@ -176,7 +176,7 @@ def agent_place(fetch_ports: Callable[[], Record], flags: Flags) -> AgentPlace:
             "The agent's gRPC port uses TLS: specify its CA certificate with "
             "-grpc-ca-file"
         )
-    target = AgentPlace(address, options, ca)
+    target = XdsEndpoint(address, options, ca)
     target.tls = True
     return target
 
@@ -184,7 +184,7 @@ def agent_place(fetch_ports: Callable[[], Record], flags: Flags) -> AgentPlace:
 def _read_ca(file: str, path: str) -> str:
     try:
         if not file:
-            return authorities(path) if path else ""
+            return read_ca_directory(path) if path else ""
         with open(file, encoding="utf-8", errors="replace") as opened:
             text = opened.read(_CA_MAX)
     except OSError as error:

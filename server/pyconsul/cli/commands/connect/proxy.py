@@ -7,7 +7,7 @@ import sys
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly
+from pyconsul.cli.base import Command, require_arguments
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import BOOL, SERVICE, Flag, Kind, words
@@ -36,7 +36,7 @@ _UPSTREAM = Kind("name:addr", _read_upstream)
 
 
 def _proxy(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     level = flags.text("log-level").upper()
     if level not in _LEVELS:
         known = " ".join(_LEVELS)
@@ -86,7 +86,7 @@ def _plan(flags: Flags) -> Plan | str:
 
 
 def _plan_from_flags(flags: Flags) -> Plan:
-    from pyconsul.proxy.config import LOOPBACK, Plan, Public, UpstreamListener
+    from pyconsul.proxy.config import LOOPBACK, Plan, PublicListener, UpstreamListener
     from pyconsul_client.formats.host_port import split_host_port
 
     service = flags.text("service")
@@ -110,7 +110,7 @@ def _plan_from_flags(flags: Flags) -> Plan:
             local_host, local_port = split_host_port(address)
         except ValueError as error:
             raise _config_error(str(error)) from None
-        public = Public(
+        public = PublicListener(
             # Consul binds all addresses if the host is empty; here that requires
             # 0.0.0.0.
             host=host or LOOPBACK,
@@ -121,7 +121,7 @@ def _plan_from_flags(flags: Flags) -> Plan:
     _print_setting(
         "Public listener", f"{listen} => {address}" if public else "Disabled"
     )
-    return Plan(service=service, public=public, entrances=tuple(entrances))
+    return Plan(service=service, public=public, upstreams=tuple(entrances))
 
 
 def _print_setting(label: str, value: str) -> None:

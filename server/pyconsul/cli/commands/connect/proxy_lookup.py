@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from pyconsul.cli.agent_client import AgentClient, Record
 
 
-def inner(record: Record, name: str) -> Record:
+def object_field(record: Record, name: str) -> Record:
     """Return the nested JSON object ``record[name]``, or ``{}`` if there is none."""
     found = record.get(name)
     return found if isinstance(found, dict) else {}  # pyright: ignore[reportUnknownVariableType]
@@ -25,7 +25,7 @@ def services(client: AgentClient) -> dict[str, Record]:
     """Return the agent's services, keyed by service ID."""
     failing = "failed looking up sidecar proxy info"
     listed = client.get("/v1/agent/services", failing=failing).record() or {}
-    return {name: inner(listed, name) for name in listed}
+    return {name: object_field(listed, name) for name in listed}
 
 
 def sidecar_of(client: AgentClient, service: str) -> str:
@@ -34,7 +34,8 @@ def sidecar_of(client: AgentClient, service: str) -> str:
         name
         for name, one in services(client).items()
         if one.get("Kind") == "connect-proxy"
-        and text(inner(one, "Proxy"), "DestinationServiceID").lower() == service.lower()
+        and text(object_field(one, "Proxy"), "DestinationServiceID").lower()
+        == service.lower()
     ]
     if not found:
         raise CommandError(f"No sidecar proxy registered for {service}")

@@ -9,12 +9,12 @@ from __future__ import annotations
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly
+from pyconsul.cli.base import Command, require_arguments
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line
 from pyconsul_client.commandline import TEXT, UINT, Flag
 
-from .proxy_lookup import inner, proxy, text
+from .proxy_lookup import object_field, proxy, text
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class Redirection:
 
 
 def _redirect(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     redirection = _from_flags(flags)
     redirection.inbound_ports += flags.many("exclude-inbound-port")
     redirection.outbound_ports += flags.many("exclude-outbound-port")
@@ -112,9 +112,9 @@ def _from_registration(user: str, found: Record) -> Redirection:
         raise CommandError(
             f"{_FAILING}: service {text(found, 'Service')} is not a proxy service"
         )
-    settings = inner(found, "Proxy")
-    config = inner(settings, "Config")
-    outbound = inner(settings, "TransparentProxy").get("OutboundListenerPort")
+    settings = object_field(found, "Proxy")
+    config = object_field(settings, "Config")
+    outbound = object_field(settings, "TransparentProxy").get("OutboundListenerPort")
     result = Redirection(
         user,
         _number(config.get("bind_port")) or _number(found.get("Port")),
@@ -123,7 +123,7 @@ def _from_registration(user: str, found: Record) -> Redirection:
     for key in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr"):
         if port := text(config, key).rpartition(":")[2]:
             result.inbound_ports.append(port)
-    paths = cast("list[Record]", inner(settings, "Expose").get("Paths") or [])
+    paths = cast("list[Record]", object_field(settings, "Expose").get("Paths") or [])
     for path in paths:
         if port := _number(path.get("ListenerPort")):
             result.inbound_ports.append(str(port))

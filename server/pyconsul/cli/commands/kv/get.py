@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul.cli.agent_client import AgentClient
 from pyconsul.cli.base import Command, wants_json
 from pyconsul.cli.errors import CommandError
-from pyconsul.cli.output import in_columns, line, print_json
+from pyconsul.cli.output import align_columns, line, print_json
 from pyconsul_client.commandline import BOOL, KEY, Flag
 from pyconsul_client.system.terminal import hint, write
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from pyconsul.cli.agent_client import Record
     from pyconsul_client.commandline import Flags
 
-FAILING = "Error querying Consul agent"
+QUERY_ERROR = "Error querying Consul agent"
 _FIELD_WIDTH = 17
 
 
@@ -50,8 +50,8 @@ def _get(flags: Flags) -> int:
 
 def _list_keys(client: AgentClient, prefix: str, flags: Flags) -> int:
     query = {"keys": "", "separator": flags.text("separator")}
-    response = client.get(f"/v1/kv/{prefix}", query, failing=FAILING, terse=True)
-    names = response.texts() if response.status == 200 else []
+    response = client.get(f"/v1/kv/{prefix}", query, failing=QUERY_ERROR, terse=True)
+    names = response.strings() if response.status == 200 else []
     if wants_json(flags):
         return print_json(names)
     if not names:
@@ -63,7 +63,7 @@ def _list_keys(client: AgentClient, prefix: str, flags: Flags) -> int:
 
 def _get_prefix(client: AgentClient, prefix: str, flags: Flags) -> int:
     response = client.get(
-        f"/v1/kv/{prefix}", {"recurse": ""}, failing=FAILING, terse=True
+        f"/v1/kv/{prefix}", {"recurse": ""}, failing=QUERY_ERROR, terse=True
     )
     entries = response.records() if response.status == 200 else []
     if wants_json(flags):
@@ -86,7 +86,7 @@ def _get_key(client: AgentClient, key: str, flags: Flags) -> int:
     base64, detailed = flags.switch("base64"), flags.switch("detailed")
     # ?raw avoids JSON decoding.
     query = {} if detailed or wants_json(flags) else {"raw": ""}
-    response = client.get(f"/v1/kv/{key}", query, failing=FAILING, terse=True)
+    response = client.get(f"/v1/kv/{key}", query, failing=QUERY_ERROR, terse=True)
     if response.status == 404:
         advice = (
             f"Use 'kv get -recurse {key}' to print the keys under this prefix."
@@ -117,7 +117,7 @@ def _show(entry: Record, base64: bool) -> None:
     if any(mark in value for mark in (b"\t", b"\v", b"\f")):
         # Consul prints through a tabwriter, so tabs in the value become columns.
         text = value.decode("utf-8", "surrogateescape")
-        line(in_columns(f"CreateIndex\t\nValue\t{text}").partition("\n")[2])
+        line(align_columns(f"CreateIndex\t\nValue\t{text}").partition("\n")[2])
         return
     head = b"Value".ljust(_FIELD_WIDTH) if value else b"Value"
     line(head + value)

@@ -8,7 +8,7 @@ from pyconsul.cli.errors import CommandError
 from pyconsul.cli.output import line, print_json
 from pyconsul_client.commandline import KEY, Flag
 
-from .get import FAILING
+from .get import QUERY_ERROR
 from .put_delete import read_data
 
 TYPE_CHECKING = False
@@ -22,7 +22,7 @@ def _export(flags: Flags) -> int:
         raise CommandError(f"Too many arguments (expected 1, got {len(operands)})")
     prefix = (operands[0] if operands else "").removeprefix("/")
     response = AgentClient(flags).get(
-        f"/v1/kv/{prefix}", {"recurse": ""}, failing=FAILING, terse=True
+        f"/v1/kv/{prefix}", {"recurse": ""}, failing=QUERY_ERROR, terse=True
     )
     entries = response.records() if response.status == 200 else []
     exported = [

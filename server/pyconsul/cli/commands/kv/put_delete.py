@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly
+from pyconsul.cli.base import Command, require_arguments
 from pyconsul.cli.errors import CommandError
 from pyconsul.cli.input_files import read_file
 from pyconsul.cli.output import line
@@ -139,7 +139,7 @@ def _delete(flags: Flags) -> int:
     if recurse and not flags.operands:
         key = ""
     else:
-        (key,) = exactly(flags, 1, "Error! Missing KEY argument")
+        (key,) = require_arguments(flags, 1, "Error! Missing KEY argument")
     key = key.removeprefix("/")
     if not key and not recurse:
         raise CommandError("Error! Missing KEY argument")

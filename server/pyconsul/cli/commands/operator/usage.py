@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
-from pyconsul.cli.base import Command, exactly, wants_json
+from pyconsul.cli.base import Command, require_arguments, wants_json
 from pyconsul.cli.output import line, print_json, table
 from pyconsul_client.commandline import BOOL, Flag
 
@@ -25,7 +25,7 @@ _FLAGS = (
 
 
 def _instances(flags: Flags) -> int:
-    exactly(flags, 0)
+    require_arguments(flags, 0)
     all_datacenters = flags.switch("all-datacenters")
     query = {"global": ""} if all_datacenters else {}
     failing = "Error fetching usage information"

@@ -30,7 +30,7 @@ _USAGES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class PemPair:
     """A certificate and its private key, both PEM-encoded."""
 
     certificate: bytes
@@ -38,21 +38,21 @@ class Pair:
 
 
 @dataclass(frozen=True, slots=True)
-class Authority:
+class CertificateAuthority:
     """A CA certificate together with its private signing key."""
 
     certificate: x509.Certificate
     key: PrivateKey
 
 
-def make_authority(
+def create_ca(
     domain: str,
     days: int,
     *,
     common_name: str = DEFAULT_COMMON_NAME,
     cluster_id: str = "",
     constraints: Sequence[str] = (),
-) -> Pair:
+) -> PemPair:
     """Generate a self-signed CA, limited to the DNS names in ``constraints`` if any.
 
     Raises ``ValueError`` for a name that is not valid in a certificate.
@@ -85,17 +85,17 @@ def make_authority(
     return _pair(builder.sign(key, hashes.SHA256()), key)
 
 
-def read_authority(certificate: bytes, key: bytes) -> Authority:
+def load_ca(certificate: bytes, key: bytes) -> CertificateAuthority:
     """Load a CA from its PEM certificate and key; raise ``ValueError`` if invalid."""
     found = x509.load_pem_x509_certificate(certificate)
     private = read_key(key.decode("ascii", "replace"))
     if private.public_key() != found.public_key():
         raise ValueError("the key does not match the certificate")
-    return Authority(found, private)
+    return CertificateAuthority(found, private)
 
 
-def make_certificate(
-    authority: Authority,
+def issue_certificate(
+    authority: CertificateAuthority,
     kind: str,
     datacenter: str,
     domain: str,
@@ -104,7 +104,7 @@ def make_certificate(
     node: str = "",
     dns_names: Sequence[str] = (),
     addresses: Sequence[str] = (),
-) -> Pair:
+) -> PemPair:
     """Issue a certificate of the given ``kind``: server, client or cli.
 
     Raises ``ValueError`` if a name or address is invalid, if the CA has expired, or if
@@ -213,8 +213,8 @@ def _key_usage(*, signs: bool) -> x509.KeyUsage:
     )
 
 
-def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> Pair:
-    return Pair(
+def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> PemPair:
+    return PemPair(
         certificate.public_bytes(serialization.Encoding.PEM),
         key_pem(key).encode("ascii"),
     )

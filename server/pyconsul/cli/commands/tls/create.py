@@ -17,7 +17,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from pyconsul_client.commandline import Flags
 
-    from .certificates import Authority, Pair
+    from .certificates import CertificateAuthority, PemPair
 
 _MAX_FILE = 1 << 20
 _COMMON_NAME = "Consul Agent CA"
@@ -53,7 +53,7 @@ _CA_FLAGS = (
 
 
 def _create_ca(flags: Flags) -> int:
-    from .certificates import make_authority
+    from .certificates import create_ca
 
     domain = flags.text("domain")
     certificate = f"{domain}-agent-ca.pem"
@@ -66,7 +66,7 @@ def _create_ca(flags: Flags) -> int:
         more = flags.many("additional-name-constraint")
         constraints = [*more, "localhost", domain]
     try:
-        pair = make_authority(
+        pair = create_ca(
             domain,
             _days(flags),
             common_name=flags.text("common-name"),
@@ -115,7 +115,7 @@ _CERT_FLAGS = (
 
 
 def _create_cert(flags: Flags) -> int:
-    from .certificates import make_certificate
+    from .certificates import issue_certificate
 
     kinds = [kind for kind in _KINDS if flags.switch(kind)]
     if len(kinds) != 1:
@@ -132,7 +132,7 @@ def _create_cert(flags: Flags) -> int:
         line(_SERVER_WARNING)
     line(f"==> Using {ca} and {ca_key}")
     try:
-        pair = make_certificate(
+        pair = issue_certificate(
             authority,
             kind,
             flags.text("dc"),
@@ -148,13 +148,13 @@ def _create_cert(flags: Flags) -> int:
     return 0
 
 
-def _load_ca(certificate: str, key: str) -> Authority:
-    from .certificates import read_authority
+def _load_ca(certificate: str, key: str) -> CertificateAuthority:
+    from .certificates import load_ca
 
     text = _read(certificate, "Error reading CA")
     private = _read(key, "Error reading CA key")
     try:
-        return read_authority(text, private)
+        return load_ca(text, private)
     except ValueError as error:
         raise CommandError(f"Error reading CA: {error}") from None
 
@@ -178,7 +178,7 @@ def _free_names(stem: str) -> tuple[str, str]:
         number += 1
 
 
-def _save(pair: Pair, certificate: str, key: str) -> None:
+def _save(pair: PemPair, certificate: str, key: str) -> None:
     _write(certificate, pair.certificate, 0o644)
     _write(key, pair.key, 0o600)
 

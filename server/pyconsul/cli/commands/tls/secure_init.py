@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from pyconsul_client.commandline import Flags
 
-    from .certificates import Authority
+    from .certificates import CertificateAuthority
     from .secure_init_files import Cluster
 
 KEEP = "keep"
@@ -70,7 +70,7 @@ def _run(flags: Flags) -> int:
 def _create_cluster(
     directory: str, flags: Flags, addresses: list[str], days: int
 ) -> None:
-    from .certificates import make_authority, read_authority
+    from .certificates import create_ca, load_ca
     from .secure_init_files import (
         CA,
         SETTINGS,
@@ -88,8 +88,8 @@ def _create_cluster(
         servers=addresses,
         signs_clients=True,
     )
-    pair = make_authority(cluster.domain, _CA_DAYS)
-    authority = read_authority(pair.certificate, pair.key)
+    pair = create_ca(cluster.domain, _CA_DAYS)
+    authority = load_ca(pair.certificate, pair.key)
     _write_servers(directory, cluster, authority, pair.certificate, addresses, days)
     _write(
         os.path.join(directory, _CLIENT),
@@ -119,7 +119,7 @@ def _update_cluster(
     directory: str, addresses: list[str], days: int, *, renew: bool
 ) -> None:
     """Add servers to an existing cluster, or renew all of its certificates."""
-    from .certificates import read_authority
+    from .certificates import load_ca
     from .secure_init_files import (
         CA,
         SETTINGS,
@@ -128,13 +128,13 @@ def _update_cluster(
         client_config,
         client_tokens,
         environment,
-        server_folder,
+        server_directory,
     )
 
     keep = os.path.abspath(os.path.join(directory, KEEP))
     cluster = Cluster.load(_read(keep, SETTINGS))
     ca = _read(keep, CA)
-    authority = read_authority(ca, _read(keep, _CA_KEY))
+    authority = load_ca(ca, _read(keep, _CA_KEY))
     added = [one for one in addresses if one not in cluster.servers]
     if not added and not renew:
         raise CommandError(
@@ -145,7 +145,7 @@ def _update_cluster(
     if renew:
         for one in old:
             issued = certificate(cluster, authority, "server", days, one)
-            _write(os.path.join(directory, server_folder(one)), issued)
+            _write(os.path.join(directory, server_directory(one)), issued)
         kinds = {KEEP: "cli"} | ({} if cluster.signs_clients else {_CLIENT: "client"})
         for name, kind in kinds.items():
             issued = certificate(cluster, authority, kind, days)
@@ -185,17 +185,17 @@ def _update_cluster(
 def _write_servers(
     directory: str,
     cluster: Cluster,
-    authority: Authority,
+    authority: CertificateAuthority,
     ca: bytes,
     addresses: Sequence[str],
     days: int,
 ) -> None:
-    from .secure_init_files import CA, certificate, server_config, server_folder
+    from .secure_init_files import CA, certificate, server_config, server_directory
 
     for one in addresses:
         files = {"pyconsul.hcl": server_config(cluster, one), CA: ca}
         files |= certificate(cluster, authority, "server", days, one)
-        _write(os.path.join(directory, server_folder(one)), files)
+        _write(os.path.join(directory, server_directory(one)), files)
 
 
 def _print_next_steps(directory: str, cluster: Cluster) -> None:
@@ -209,7 +209,7 @@ def _print_next_steps(directory: str, cluster: Cluster) -> None:
     line("Then load the admin credentials into this shell:")
     line(f"  . {directory}/{KEEP}/env.sh")
     line("  pyconsul members")
-    if not cluster.tried_out:
+    if not cluster.is_local_trial:
         line("")
         line(
             "Open ports 8300/tcp, 8301/tcp and 8301/udp between the machines, and "
@@ -221,16 +221,16 @@ def _print_next_steps(directory: str, cluster: Cluster) -> None:
 def _print_install_steps(
     directory: str, cluster: Cluster, addresses: Sequence[str]
 ) -> None:
-    from .secure_init_files import server_folder
+    from .secure_init_files import server_directory
 
     for one in addresses:
-        name = f"{directory}/{server_folder(one)}"
-        if cluster.tried_out:
+        name = f"{directory}/{server_directory(one)}"
+        if cluster.is_local_trial:
             line(f"  pyconsul agent -config-dir={name} -data-dir={name}/data &")
         else:
             host = f"[{one}]" if ":" in one else one
             line(f"  scp -r {name}/. root@{host}:/etc/pyconsul/")
-    if not cluster.tried_out:
+    if not cluster.is_local_trial:
         line("  and on each machine:")
         line("  chown -R pyconsul: /etc/pyconsul && systemctl restart pyconsul")
 

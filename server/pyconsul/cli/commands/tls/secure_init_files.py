@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from .certificates import Authority, make_certificate
+from .certificates import CertificateAuthority, issue_certificate
 
 SETTINGS = "cluster.json"
 CA = "tls/ca.pem"
@@ -86,7 +86,7 @@ class Cluster:
             raise ValueError(str(error)) from None
 
     @property
-    def tried_out(self) -> bool:
+    def is_local_trial(self) -> bool:
         """Whether all servers have loopback addresses, as in a single-machine trial."""
         return all(map(is_loopback, self.servers))
 
@@ -105,17 +105,21 @@ def is_loopback(text: str) -> bool:
     return is_address(text) and ipaddress.ip_address(text).is_loopback
 
 
-def server_folder(address: str) -> str:
+def server_directory(address: str) -> str:
     """Return the name of the directory that contains a server's files."""
     return f"server-{address.replace(':', '-')}"
 
 
 def certificate(
-    cluster: Cluster, authority: Authority, kind: str, days: int, host: str = ""
+    cluster: Cluster,
+    authority: CertificateAuthority,
+    kind: str,
+    days: int,
+    host: str = "",
 ) -> Files:
     """Issue a certificate and key; ``host`` adds a server's name or IP address."""
     by_address = is_address(host)
-    pair = make_certificate(
+    pair = issue_certificate(
         authority,
         kind,
         cluster.datacenter,
@@ -178,7 +182,7 @@ def _common(cluster: Cluster, address: str) -> Iterator[str]:
         yield f"bind_addr = {_text(address)}"
     if is_loopback(address):
         yield f"client_addr = {_text(address)}"
-        yield f"node_name = {_text(server_folder(address).replace('.', '-'))}"
+        yield f"node_name = {_text(server_directory(address).replace('.', '-'))}"
     yield f"retry_join = {json.dumps(cluster.servers)}"
     yield ""
     yield "# Gossip is encrypted, and agents verify each other with TLS certificates."

@@ -15,7 +15,7 @@ from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.http.reads import token_of
-from pyconsul.http.routing import Answer, Handler, Request, Response, StreamSink
+from pyconsul.http.routing import Handler, HandlerResult, Request, Response, StreamSink
 from pyconsul.lib.futures import succeed, then
 from pyconsul.mesh.intentions import Decision
 from pyconsul.types.errors import PermissionDeniedError
@@ -39,7 +39,7 @@ class AgentApi(Protocol):
         """Name of the agent's node."""
         ...
 
-    def rights(self, token: str) -> Authorizer | asyncio.Future[Authorizer]:
+    def get_authorizer(self, token: str) -> Authorizer | asyncio.Future[Authorizer]:
         """Resolve a token to its authorizer, or raise ``PermissionDeniedError``."""
         ...
 
@@ -219,43 +219,43 @@ class AgentApi(Protocol):
         ...
 
 
-Judged = Callable[[Request, Authorizer], Answer]
+AuthorizedHandler = Callable[[Request, Authorizer], HandlerResult]
 """A handler that also receives the authorizer of the request's token."""
 
 
-def with_authorizer(agent: AgentApi, handler: Judged) -> Handler:
+def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
     """Wrap a handler so that it receives the authorizer of the request's token."""
 
-    def resolve_token(request: Request) -> Answer:
-        authz = agent.rights(token_of(request))
+    def resolve_token(request: Request) -> HandlerResult:
+        authz = agent.get_authorizer(token_of(request))
         if isinstance(authz, Authorizer):
             return run_handler(request, authz)
         return then(authz, lambda authz: run_handler(request, authz))
 
-    def run_handler(request: Request, authz: Authorizer) -> Answer:
-        authz.refused = None
+    def run_handler(request: Request, authz: Authorizer) -> HandlerResult:
+        authz.last_denied = None
         try:
             return handler(request, authz)
         except PermissionDeniedError:
-            denial_log.tell(authz, f"{request.method} {request.path}")
+            denial_log.log_denial(authz, f"{request.method} {request.path}")
             raise
 
     return resolve_token
 
 
-def allow(allowed: bool, missing: str = "") -> None:
+def require(allowed: bool, missing: str = "") -> None:
     """Raise ``PermissionDeniedError``, naming ``missing``, unless ``allowed``."""
     if not allowed:
         text = f"Permission denied: Missing {missing}" if missing else ""
         raise PermissionDeniedError(*([text] if text else []))
 
 
-def allow_service(authz: Authorizer, name: str) -> None:
+def require_service_write(authz: Authorizer, name: str) -> None:
     """Raise ``PermissionDeniedError`` unless the token has ``service:write``."""
-    allow(authz.service_write(name), f"service:write on {name}")
+    require(authz.service_write(name), f"service:write on {name}")
 
 
-def empty_when(done: Done | None) -> Answer:
+def empty_response_after(done: Done | None) -> HandlerResult:
     """Return an empty 200 response after ``done`` completes, or now for ``None``."""
     return Response(200) if done is None else then(done, lambda _: Response(200))
 

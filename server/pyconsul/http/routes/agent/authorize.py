@@ -8,8 +8,8 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.decoding import STRING, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import token_of
-from pyconsul.http.routes.agent.api import AgentApi, allow, with_authorizer
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routes.agent.api import AgentApi, require, with_authorizer
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.mesh.intentions import NotAServiceError, caller
 from pyconsul.types.errors import BadRequestError, ConnectDisabledError
 
@@ -22,7 +22,7 @@ _REQUEST = Shape(
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the ``agent/connect/authorize`` route."""
 
-    def authorize(request: Request, authz: Authorizer) -> Answer:
+    def authorize(request: Request, authz: Authorizer) -> HandlerResult:
         if not agent.has_mesh:
             raise ConnectDisabledError
         prefix = "Bad request: Request decode failed: "
@@ -34,7 +34,7 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
             caller(uri)
         except NotAServiceError as error:
             raise BadRequestError(f"Bad request: {error}") from None
-        allow(authz.service_write(target))
+        require(authz.service_write(target))
 
         async def respond() -> Response:
             decision = await agent.authorize(target, uri, token_of(request))

@@ -8,19 +8,19 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.config.definitions import CHECK_STATES, CheckDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import check_view
-from pyconsul.http.bodies.json_stream import map_listing
+from pyconsul.http.bodies.json_stream import object_stream
 from pyconsul.http.reads import check_edition, token_of
 from pyconsul.http.routes.agent.api import (
     AgentApi,
-    Judged,
-    allow,
-    allow_service,
-    empty_when,
+    AuthorizedHandler,
+    empty_response_after,
+    require,
+    require_service_write,
     with_authorizer,
 )
 from pyconsul.http.routes.agent.filter import filtered
 from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
-from pyconsul.http.routing import Answer, Request, Routes
+from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.errors import BadRequestError, ConsulError
 
 
@@ -34,14 +34,14 @@ class _Checks:
         """
         check = self._agent.check(check_id)
         if check is not None and check.service_name:
-            allow_service(authz, check.service_name)
+            require_service_write(authz, check.service_name)
         elif check is not None:
             node = self._agent.node_name
-            allow(authz.node_write(node), f"node:write on {node}")
+            require(authz.node_write(node), f"node:write on {node}")
         elif self._agent.acl_enabled:
             raise ConsulError(f'Unknown check "{check_id}"')
 
-    def listed(self, request: Request, authz: Authorizer) -> Answer:
+    def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
         """List the local checks that the token can read, by ID."""
         check_edition(request)
         visible = {
@@ -54,9 +54,9 @@ class _Checks:
             )
         }
         found = filtered(request, visible, "checks")
-        return map_listing(found, check_view).answer(request)
+        return object_stream(found, check_view).respond(request)
 
-    def register(self, request: Request, authz: Authorizer) -> Answer:
+    def register(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Add or replace a check."""
         check_edition(request)
         definition = build(decode(request.body, CHECK), CheckDefinition)
@@ -65,39 +65,41 @@ class _Checks:
         if definition.status and definition.status not in CHECK_STATES:
             raise BadRequestError("Bad check status")
         self._authorize_registration(definition, authz)
-        return empty_when(self._agent.register_check(definition, token_of(request)))
+        return empty_response_after(
+            self._agent.register_check(definition, token_of(request))
+        )
 
     def _authorize_registration(
         self, definition: CheckDefinition, authz: Authorizer
     ) -> None:
         service = self._agent.service(definition.service_id)
         if service is not None:
-            allow_service(authz, service.service)
+            require_service_write(authz, service.service)
         else:
             node = self._agent.node_name
-            allow(authz.node_write(node), f"node:write on {node}")
+            require(authz.node_write(node), f"node:write on {node}")
         known = definition.key or definition.name
         if self._agent.check(known) is not None:
             self._require_write(authz, known)
 
-    def deregister(self, request: Request, authz: Authorizer) -> Answer:
+    def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a check."""
         check_edition(request)
         if not request.argument:
             raise ConsulError("CheckID missing")
         self._require_write(authz, request.argument)
-        return empty_when(
+        return empty_response_after(
             self._agent.deregister_check(request.argument, token_of(request))
         )
 
-    def report(self, status: str) -> Judged:
+    def report(self, status: str) -> AuthorizedHandler:
         """Return a handler that sets a TTL check to ``status`` (pass, warn or fail)."""
 
-        def handler(request: Request, authz: Authorizer) -> Answer:
+        def handler(request: Request, authz: Authorizer) -> HandlerResult:
             check_edition(request)
             self._require_write(authz, request.argument)
             note = request.query.get("note")
-            return empty_when(
+            return empty_response_after(
                 self._agent.update_ttl(
                     request.argument, status, note, token_of(request)
                 )
@@ -105,7 +107,7 @@ class _Checks:
 
         return handler
 
-    def update(self, request: Request, authz: Authorizer) -> Answer:
+    def update(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Set a TTL check's status and output from the request body."""
         body = decode(request.body, CHECK_UPDATE)
         status = str(body.get("Status", ""))
@@ -114,7 +116,7 @@ class _Checks:
         output = str(body.get("Output", ""))
         check_edition(request)
         self._require_write(authz, request.argument)
-        return empty_when(
+        return empty_response_after(
             self._agent.update_ttl(request.argument, status, output, token_of(request))
         )
 

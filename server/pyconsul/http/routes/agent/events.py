@@ -9,7 +9,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import token_of, wait_options
 from pyconsul.http.routes.agent.api import AgentApi, wait_for, with_authorizer
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
@@ -46,7 +46,7 @@ class _Events:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def fire(self, request: Request) -> Answer:
+    def fire(self, request: Request) -> HandlerResult:
         """Fire a user event. The response does not include its Lamport time."""
         if not request.argument:
             raise BadRequestError("Missing name")
@@ -61,7 +61,7 @@ class _Events:
         fired = self._agent.fire_event(event, query.get("dc"), token_of(request))
         return then(fired, lambda sent: json_response(request, event_view(sent)))
 
-    def listed(self, request: Request, authz: Authorizer) -> Answer:
+    def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
         """List received events, blocking while the list's index equals ``?index``."""
         options = wait_options(request)
         index: int = options.get("min_query_index", 0)

@@ -8,10 +8,15 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.decoding import decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import bool_parameter, token_of
-from pyconsul.http.routes.agent.api import AgentApi, allow, empty_when, with_authorizer
+from pyconsul.http.routes.agent.api import (
+    AgentApi,
+    empty_response_after,
+    require,
+    with_authorizer,
+)
 from pyconsul.http.routes.agent.schemas import TOKEN
 from pyconsul.http.routing import (
-    Answer,
+    HandlerResult,
     Request,
     Response,
     Routes,
@@ -28,12 +33,12 @@ class _Info:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def self_(self, request: Request, authz: Authorizer) -> Answer:
+    def self_(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the agent's configuration, membership, coordinate and statistics."""
-        allow(authz.agent_read(self._agent.node_name))
+        require(authz.agent_read(self._agent.node_name))
         return json_response(request, self._agent.self_view(token_of(request)))
 
-    def members(self, request: Request, authz: Authorizer) -> Answer:
+    def members(self, request: Request, authz: Authorizer) -> HandlerResult:
         """List the members of a LAN segment, or of the WAN pool with ``?wan``."""
         wan = bool(request.query.get("wan"))
         segment = request.query.get("segment")
@@ -46,9 +51,9 @@ class _Info:
         # The result is null without a WAN pool, as on client agents.
         return json_response(request, visible if members else None)
 
-    def metrics(self, request: Request, authz: Authorizer) -> Answer:
+    def metrics(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the agent's metrics as JSON or in Prometheus format."""
-        allow(authz.agent_read(self._agent.node_name))
+        require(authz.agent_read(self._agent.node_name))
         accept = request.header(b"accept")
         if (
             request.query.get("format") == "prometheus"
@@ -65,71 +70,73 @@ class _Info:
             return Response(200, text.encode(), EXPOSITION)
         return json_response(request, self._agent.metrics_view())
 
-    def metrics_stream(self, request: Request, authz: Authorizer) -> Answer:
+    def metrics_stream(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Stream the metrics of each interval as it ends."""
-        allow(authz.agent_read(self._agent.node_name))
+        require(authz.agent_read(self._agent.node_name))
         return Response(200, stream=self._agent.metrics_stream())
 
-    def host(self, request: Request, authz: Authorizer) -> Answer:
+    def host(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return information about the host."""
-        allow(authz.operator_read())
+        require(authz.operator_read())
         return json_response(request, self._agent.host_view())
 
-    def version(self, request: Request) -> Answer:
+    def version(self, request: Request) -> HandlerResult:
         """Return the agent's version."""
         return json_response(request, self._agent.version_view())
 
-    def monitor(self, request: Request, authz: Authorizer) -> Answer:
+    def monitor(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Stream the agent's log."""
-        allow(authz.agent_read(self._agent.node_name))
+        require(authz.agent_read(self._agent.node_name))
         level = request.query.get("loglevel") or "info"
         if level.lower() not in LEVELS:
             raise BadRequestError(f"Bad request: Unknown log level: {level}")
         as_json = "logjson" in request.query
         return Response(200, stream=self._agent.monitor(level.upper(), as_json))
 
-    def maintenance(self, request: Request, authz: Authorizer) -> Answer:
+    def maintenance(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Enable or disable maintenance mode for the node."""
-        allow(authz.node_write(self._agent.node_name))
+        require(authz.node_write(self._agent.node_name))
         enable = bool_parameter(request, "enable")
         reason = request.query.get("reason")
-        return empty_when(
+        return empty_response_after(
             self._agent.node_maintenance(enable, reason, token_of(request))
         )
 
-    def token(self, request: Request, authz: Authorizer) -> Answer:
+    def token(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Set one of the agent's own tokens."""
         if not self._agent.acl_enabled:
             raise AclDisabledError
-        allow(authz.agent_write(self._agent.node_name))
+        require(authz.agent_write(self._agent.node_name))
         secret = str(decode(request.body, TOKEN).get("Token", ""))
         self._agent.set_token(request.argument, secret, token_of(request))
         return Response(200)
 
-    def join(self, request: Request, authz: Authorizer) -> Answer:
+    def join(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Join another agent."""
-        allow(authz.agent_write(self._agent.node_name))
+        require(authz.agent_write(self._agent.node_name))
         wan = bool(request.query.get("wan"))
-        return empty_when(self._agent.join(request.argument, wan, token_of(request)))
+        return empty_response_after(
+            self._agent.join(request.argument, wan, token_of(request))
+        )
 
-    def leave(self, request: Request, authz: Authorizer) -> Answer:
+    def leave(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Leave the cluster gracefully and shut down."""
-        allow(authz.agent_write(self._agent.node_name))
-        return empty_when(self._agent.leave(token_of(request)))
+        require(authz.agent_write(self._agent.node_name))
+        return empty_response_after(self._agent.leave(token_of(request)))
 
-    def force_leave(self, request: Request, authz: Authorizer) -> Answer:
+    def force_leave(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Force a failed member into the "left" state."""
-        allow(authz.operator_write())
+        require(authz.operator_write())
         prune = "prune" in request.query
         wan = bool(request.query.get("wan"))
-        return empty_when(
+        return empty_response_after(
             self._agent.force_leave(request.argument, prune, wan, token_of(request))
         )
 
-    def reload(self, request: Request, authz: Authorizer) -> Answer:
+    def reload(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Reload the agent's configuration."""
-        allow(authz.agent_write(self._agent.node_name))
-        return empty_when(self._agent.reload(token_of(request)))
+        require(authz.agent_write(self._agent.node_name))
+        return empty_response_after(self._agent.reload(token_of(request)))
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:

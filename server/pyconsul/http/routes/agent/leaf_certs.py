@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul.http.bodies.encoding import json_response, time_text
 from pyconsul.http.reads import read_options
 from pyconsul.http.routes.agent.api import AgentApi
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import IssuedCert
 
@@ -31,7 +31,7 @@ class _LeafHandlers:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def leaf(self, request: Request) -> Answer:
+    def leaf(self, request: Request) -> HandlerResult:
         """Return a service's leaf certificate and key. ``?index`` waits for a new
         one.
         """

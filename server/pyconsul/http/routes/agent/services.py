@@ -18,7 +18,7 @@ from pyconsul.http.bodies.encoding import (
     sorted_map,
     weights_view,
 )
-from pyconsul.http.bodies.json_stream import map_listing
+from pyconsul.http.bodies.json_stream import object_stream
 from pyconsul.http.reads import (
     bool_parameter,
     check_edition,
@@ -27,9 +27,9 @@ from pyconsul.http.reads import (
 )
 from pyconsul.http.routes.agent.api import (
     AgentApi,
-    allow,
-    allow_service,
-    empty_when,
+    empty_response_after,
+    require,
+    require_service_write,
     wait_for,
     with_authorizer,
 )
@@ -38,7 +38,7 @@ from pyconsul.http.routes.agent.filter import filtered
 from pyconsul.http.routes.agent.schemas import SERVICE
 from pyconsul.http.routing import (
     PLAIN,
-    Answer,
+    HandlerResult,
     Request,
     Response,
     Routes,
@@ -142,7 +142,7 @@ class _Services:
     def __init__(self, agent: AgentApi) -> None:
         self._agent = agent
 
-    def listed(self, request: Request, authz: Authorizer) -> Answer:
+    def listed(self, request: Request, authz: Authorizer) -> HandlerResult:
         """List the local services that the token can read, by ID."""
         check_edition(request)
         dc = self._agent.datacenter
@@ -152,10 +152,10 @@ class _Services:
             if authz.service_read(service.service)
         }
         found = filtered(request, visible, "services")
-        listing = map_listing(found, lambda one: agent_service_view(one, dc))
-        return listing.answer(request)
+        listing = object_stream(found, lambda one: agent_service_view(one, dc))
+        return listing.respond(request)
 
-    def read(self, request: Request, authz: Authorizer) -> Answer:
+    def read(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return a local service. With ``?hash``, block until its content hash
         changes.
         """
@@ -164,7 +164,7 @@ class _Services:
         name = request.argument
         wanted = request.query.get("hash")
         service = self._agent.service(name)
-        allow(service is None or authz.service_read(service.service))
+        require(service is None or authz.service_read(service.service))
         if service is None:
             return self._service_response(request)
 
@@ -174,7 +174,7 @@ class _Services:
                 now is None or content_hash(self._agent.configured_now(now)) != wanted
             )
 
-        def answer(_: object) -> Answer:
+        def answer(_: object) -> HandlerResult:
             if not wanted or changed():
                 return self._service_response(request)
             waiting = wait_for(self._agent.on_service_change, changed, seconds)
@@ -192,7 +192,7 @@ class _Services:
         header = f"X-Consul-Contenthash: {known}\r\n".encode()
         return json_response(request, view, header)
 
-    def register(self, request: Request, authz: Authorizer) -> Answer:
+    def register(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Add or replace a service."""
         check_edition(request)
         definition = build(decode(request.body, SERVICE), ServiceDefinition)
@@ -200,7 +200,7 @@ class _Services:
         query = request.query
         name = "replace-existing-checks"
         replace = name in query and query.get(name) in ("", "true")
-        return empty_when(
+        return empty_response_after(
             self._agent.register_service(
                 definition, token_of(request), replace_checks=replace
             )
@@ -215,9 +215,9 @@ class _Services:
         destination and its sidecar.
         """
         old = self._agent.service(given.id or given.name)
-        allow_service(authz, given.name)
+        require_service_write(authz, given.name)
         if old is not None:
-            allow(authz.service_write(old.service), f"service:write on {given.name}")
+            require(authz.service_write(old.service), f"service:write on {given.name}")
         names: list[str] = []
         if given.kind == "connect-proxy":
             names.append((given.proxy or {}).get("DestinationServiceName") or "")
@@ -225,26 +225,26 @@ class _Services:
         if sidecar is not None:
             names.append(sidecar.name or given.name + SIDECAR)
         for name in names:
-            allow_service(authz, name)
+            require_service_write(authz, name)
 
     def _require_write(self, service_id: str, authz: Authorizer) -> None:
         service = self._agent.service(service_id)
         if service is not None:
-            allow_service(authz, service.service)
+            require_service_write(authz, service.service)
         elif self._agent.acl_enabled:
             raise ConsulError(f'Unknown service "{service_id}"')
 
-    def deregister(self, request: Request, authz: Authorizer) -> Answer:
+    def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a service."""
         check_edition(request)
         if not request.argument:
             raise ConsulError("ServiceID missing")
         self._require_write(request.argument, authz)
-        return empty_when(
+        return empty_response_after(
             self._agent.deregister_service(request.argument, token_of(request))
         )
 
-    def maintenance(self, request: Request, authz: Authorizer) -> Answer:
+    def maintenance(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Enable or disable maintenance mode for a service."""
         if not request.argument:
             raise BadRequestError("Missing service ID")
@@ -252,13 +252,13 @@ class _Services:
         check_edition(request)
         self._require_write(request.argument, authz)
         reason = request.query.get("reason")
-        return empty_when(
+        return empty_response_after(
             self._agent.service_maintenance(
                 request.argument, enable, reason, token_of(request)
             )
         )
 
-    def health_by_id(self, request: Request, authz: Authorizer) -> Answer:
+    def health_by_id(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the aggregated health of a local service instance."""
         name = request.argument
         if not name:
@@ -277,12 +277,12 @@ class _Services:
                 "Checks": None,
             }
             return _health_response(request, 404, reason, empty)
-        allow(authz.service_read(service.service))
+        require(authz.service_read(service.service))
         view = self._health(service)
         status: str = view["AggregatedStatus"]
         return _health_response(request, _CODES[status], status, view)
 
-    def health_by_name(self, request: Request, authz: Authorizer) -> Answer:
+    def health_by_name(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return the health of a service's local instances; the worst sets the
         status.
         """
@@ -290,7 +290,7 @@ class _Services:
         if not name:
             raise ConsulError("Bad request: Missing service Name")
         check_edition(request)
-        allow(authz.service_read(name))
+        require(authz.service_read(name))
         views = [
             self._health(service)
             for _, service in sorted(self._agent.services().items())

@@ -12,9 +12,9 @@ from pyconsul.http.bodies.encoding import (
     stored_service_view,
     time_text,
 )
-from pyconsul.http.bodies.json_stream import JsonStream, list_listing
+from pyconsul.http.bodies.json_stream import JsonStream, array_stream
 from pyconsul.http.reads import listing_view, read, read_options, value_view
-from pyconsul.http.routing import Answer, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
 from pyconsul.types.config_entries import GatewayService
@@ -87,18 +87,18 @@ _nodes = listing_view(_all_parts)
 _one_node = listing_view(lambda found: JsonStream(_parts(found[0]), _write, b"", b""))
 
 
-def nodes(request: Request) -> Answer:
+def nodes(request: Request) -> HandlerResult:
     """Return every node with its services and checks."""
     args = DCSpecificRequest(**read_options(request, filtered=True))
     return read(request, "Internal.NodeDump", args, _nodes)
 
 
-def node(request: Request) -> Answer:
+def node(request: Request) -> HandlerResult:
     """Return one node; 404 when it is unknown."""
     if not request.argument:
         raise BadRequestError("Missing node name")
 
-    def view(request: Request, reply: Reply, headers: bytes) -> Answer:
+    def view(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
         if not reply.value:
             return Response(404, headers=headers)
         return _one_node(request, reply, headers)
@@ -107,7 +107,7 @@ def node(request: Request) -> Answer:
     return read(request, "Internal.NodeInfo", args, view)
 
 
-def services(request: Request) -> Answer:
+def services(request: Request) -> HandlerResult:
     """Return a summary of each service, by name."""
     args = DCSpecificRequest(**read_options(request, filtered=True))
     return read(request, "Internal.ServiceDump", args, _services)
@@ -222,10 +222,10 @@ def _add_distinct(summary: dict[str, Any], name: str, values: Sequence[str]) -> 
 
 def _summary_stream(dump: ServiceDump) -> SlicedWork[JsonStream[dict[str, Any]]]:
     found = yield from summarise(dump.rows, dump.gateways)
-    return list_listing(found, dict)
+    return array_stream(found, dict)
 
 
-def _services(request: Request, reply: Reply, headers: bytes) -> Answer:
+def _services(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
     """Return the service summaries, computed once for identical waiters."""
     encoded: tuple[object, LazyValue[JsonStream[Any]]] | None = reply.encoded
     if encoded is None or encoded[0] is not summarise:
@@ -233,11 +233,11 @@ def _services(request: Request, reply: Reply, headers: bytes) -> Answer:
         reply.encoded = encoded
     listing = encoded[1].make()
     if isinstance(listing, JsonStream):
-        return listing.answer(request, headers)
+        return listing.respond(request, headers)
     return then_shielded(listing, lambda found: found.answer(request, headers))
 
 
-def changes(request: Request) -> Answer:
+def changes(request: Request) -> HandlerResult:
     """Return the recent changes that the queried server has recorded."""
     args = DCSpecificRequest(**read_options(request))
     return read(request, "Internal.Changes", args, _changes)

@@ -11,7 +11,7 @@ import mimetypes
 import os
 from functools import partial
 
-from pyconsul.http.routing import Answer, Request, Response, Routes, header_line
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, header_line
 from pyconsul_client.limits import Limit
 
 FILE_BYTES_MAX = Limit(32 << 20, "ui_file_bytes")
@@ -27,7 +27,7 @@ def add_routes(routes: Routes, path: str, folder: str) -> None:
     routes.add(path, GET=files, HEAD=files)
 
 
-def serve(folder: str, request: Request) -> Answer:
+def serve(folder: str, request: Request) -> HandlerResult:
     """Serve a file from the UI directory, reading it in a thread."""
     wanted = request.argument
     return asyncio.ensure_future(asyncio.to_thread(_read, folder, wanted))

@@ -28,8 +28,8 @@ from pyconsul.types.acl import (
     ACLRole,
     ACLToken,
     ACLTokenListStub,
-    TokenAnswer,
-    TokenBatchAnswer,
+    TokenBatchResponse,
+    TokenResponse,
 )
 from pyconsul.types.gomsgpack import from_plain, to_plain
 
@@ -51,7 +51,7 @@ _authorized = bare(
 )
 _policies, _roles = record_list("Policies", ACLPolicy), record_list("Roles", ACLRole)
 
-ANSWERS: dict[str, ReplyFormat] = {
+REPLY_FORMATS: dict[str, ReplyFormat] = {
     "ACL.Apply": TEXT,
     "ACL.AuthMethodDelete": BOOLEAN,
     "ACL.AuthMethodList": record_list("AuthMethods", ACLAuthMethodListStub),
@@ -81,11 +81,11 @@ ANSWERS: dict[str, ReplyFormat] = {
     "ACL.RoleRead": _optional_record("Role", ACLRole),
     "ACL.RoleResolve": _roles,
     "ACL.RoleSet": record(ACLRole),
-    "ACL.TokenBatchRead": meta_record(TokenBatchAnswer),
+    "ACL.TokenBatchRead": meta_record(TokenBatchResponse),
     "ACL.TokenClone": record(ACLToken),
     "ACL.TokenDelete": TEXT,
     "ACL.TokenList": record_list("Tokens", ACLTokenListStub),
-    "ACL.TokenRead": meta_record(TokenAnswer),
+    "ACL.TokenRead": meta_record(TokenResponse),
     "ACL.TokenSet": record(ACLToken),
 }
 """The reply format of each ACL method."""

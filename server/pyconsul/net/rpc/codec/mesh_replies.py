@@ -7,14 +7,14 @@ from typing import Any, cast
 
 from pyconsul.net.rpc.codec.reply_formats import (
     ReplyFormat,
-    as_it_is,
     bare,
+    identity,
     indexed,
     meta,
     meta_record,
     record,
     record_list,
-    replied,
+    reply_from_meta,
     with_meta,
 )
 from pyconsul.net.rpc.codec.values import (
@@ -23,12 +23,12 @@ from pyconsul.net.rpc.codec.values import (
     as_map,
     as_text,
     as_uint,
+    check_service_node_from_plain,
+    check_service_node_to_plain,
     checks_from_plain,
     config_entry_from_plain,
     gateway_service_from_plain,
     gateway_service_to_plain,
-    healthy_from_plain,
-    healthy_to_plain,
     items,
     pack_parts,
     plain_list,
@@ -52,7 +52,7 @@ from pyconsul.types.mesh import (
     SignedResponse,
 )
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.passthrough import PASSED
+from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 from pyconsul.types.records import CheckServiceNode, Node, NodeService
 from pyconsul.types.topology import IndexedServiceTopology
 
@@ -78,7 +78,7 @@ def _entries_from_plain(plain: Any, args: Any) -> Reply:
         Row(config_entry_from_plain(as_text(kind, "Kind"), entry))
         for kind, entry in zip(parts[1:-1:2], parts[2:-1:2], strict=True)
     ]
-    return replied(rows, as_map(parts[-1], "reply"), args)
+    return reply_from_meta(rows, as_map(parts[-1], "reply"), args)
 
 
 def _chain_to_plain(reply: Reply, args: Any) -> Plain:
@@ -98,7 +98,7 @@ def _config_from_plain(plain: Any, args: Any) -> Reply:
     if len(parts) != 1:
         raise MsgpackError("msgpack decode error: reply: expected one value")
     body = as_map(parts[0], "reply")
-    return replied(from_plain(body, ServiceConfig), body, args)
+    return reply_from_meta(from_plain(body, ServiceConfig), body, args)
 
 
 # -- gateways
@@ -137,12 +137,12 @@ def _state_from_plain(plain: Any, args: Any) -> Reply:
     body = as_map(plain, "reply")
     state = body.get("State")
     found = None if state is None else from_plain(state, FederationState)
-    return replied(found, body, args)
+    return reply_from_meta(found, body, args)
 
 
 def _gateways_to_plain(value: dict[str, list[CheckServiceNode]]) -> Plain | None:
     return {
-        datacenter: plain_list(found, healthy_to_plain)
+        datacenter: plain_list(found, check_service_node_to_plain)
         for datacenter, found in value.items()
     } or None
 
@@ -150,7 +150,7 @@ def _gateways_to_plain(value: dict[str, list[CheckServiceNode]]) -> Plain | None
 def _gateways_from_plain(plain: Any) -> dict[str, list[CheckServiceNode]]:
     return {
         as_text(datacenter, "DatacenterNodes"): items(
-            found, "DatacenterNodes", healthy_from_plain
+            found, "DatacenterNodes", check_service_node_from_plain
         )
         for datacenter, found in as_map(plain, "DatacenterNodes").items()
     }
@@ -237,11 +237,11 @@ def _auto_config_from_plain(plain: Any) -> AutoConfigResponse:
 
 
 _names = indexed("Services", _names_to_plain, _names_from_plain)
-_passed = bare(as_it_is, as_it_is)
+_passed = bare(identity, identity)
 _intentions = meta_record(Intentions)
 
-ANSWERS: dict[str, ReplyFormat] = {
-    **dict.fromkeys(PASSED, _passed),
+REPLY_FORMATS: dict[str, ReplyFormat] = {
+    **dict.fromkeys(PASSTHROUGH_METHODS, _passed),
     "AutoConfig.InitialConfiguration": bare(
         _auto_config_to_plain, _auto_config_from_plain
     ),
@@ -252,14 +252,14 @@ ANSWERS: dict[str, ReplyFormat] = {
         _config_to_plain, _config_from_plain
     ),
     "ConnectCA.ConfigurationGet": record(CAConfiguration),
-    "ConnectCA.ConfigurationSet": bare(as_it_is, as_it_is),
+    "ConnectCA.ConfigurationSet": bare(identity, identity),
     "ConnectCA.Roots": meta_record(CARoots),
     "ConnectCA.Sign": record(IssuedCert),
-    "ConnectCA.SignIntermediate": bare(as_it_is, as_it_is),
+    "ConnectCA.SignIntermediate": bare(identity, identity),
     "DiscoveryChain.Get": ReplyFormat(
         _chain_to_plain, meta_record(DiscoveryChain).read
     ),
-    "FederationState.Apply": bare(as_it_is, as_it_is),
+    "FederationState.Apply": bare(identity, identity),
     "FederationState.Get": ReplyFormat(_states_to_plain, _state_from_plain),
     "FederationState.List": record_list("States", FederationState),
     "FederationState.ListMeshGateways": indexed(

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from pyconsul.net.rpc.codec.replies import ANSWERS
+from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
 from pyconsul.net.rpc.codec.reply_formats import QUERY_NOT_FOUND
 from pyconsul.net.rpc.codec.requests import ARGUMENTS
 from pyconsul.types.messages import Reply
@@ -102,10 +102,10 @@ def _methods() -> dict[str, RpcMethod]:
             reads=name not in _CHANGES,
             args_to_plain=arguments.write,
             args_from_plain=arguments.read,
-            reply_to_plain=ANSWERS[name].write,
-            reply_from_plain=ANSWERS[name].read,
-            absent=ANSWERS[name].absent,
-            many=ANSWERS[name].many,
+            reply_to_plain=REPLY_FORMATS[name].write,
+            reply_from_plain=REPLY_FORMATS[name].read,
+            absent=REPLY_FORMATS[name].absent,
+            many=REPLY_FORMATS[name].many,
         )
         for name, arguments in ARGUMENTS.items()
     }

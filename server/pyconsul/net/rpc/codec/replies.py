@@ -19,30 +19,30 @@ from pyconsul.net.rpc.codec.reply_formats import (
     TEXT,
     TEXTS,
     ReplyFormat,
-    as_it_is,
     bare,
+    identity,
     indexed,
     meta,
     meta_record,
     record,
     record_list,
     record_rows,
-    replied,
+    reply_from_meta,
     with_meta,
 )
 from pyconsul.net.rpc.codec.values import (
-    RowMemo,
+    RowCache,
     as_bool,
     as_list,
     as_map,
     as_text,
     as_uint,
+    check_service_node_from_plain,
+    check_service_node_to_plain,
     checks_from_plain,
     config_entry_from_plain,
     gateway_service_from_plain,
     gateway_service_to_plain,
-    healthy_from_plain,
-    healthy_to_plain,
     instance_from_plain,
     instance_to_plain,
     items,
@@ -62,7 +62,7 @@ from pyconsul.net.rpc.codec.values import (
 )
 from pyconsul.state.tables.config_entries import wire_entry
 from pyconsul.types.areas import Area, AreaJoin, AreaMember
-from pyconsul.types.coordinates import Coordinate, DatacenterMap, MeasuredTrips
+from pyconsul.types.coordinates import Coordinate, DatacenterMap, RttStats
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, to_plain
 from pyconsul.types.gotime import write_time
@@ -119,7 +119,7 @@ def _healthy_from_plain(plain: Any, args: Any) -> Reply:
     found = _read_healthy(held.get("Nodes"))
     if args.passing_only:
         found = [row for row in found if _passes(row.record.checks)]
-    return replied(found, held, args)
+    return reply_from_meta(found, held, args)
 
 
 def _passes(checks: list[HealthCheck]) -> bool:
@@ -134,9 +134,11 @@ def _instance_key(plain: Plain) -> object:
     return plain["Node"], plain["ServiceID"]
 
 
-_read_healthy = RowMemo(healthy_from_plain, _health_key).rows
-_read_instances = RowMemo(instance_from_plain, _instance_key).rows
-_healthy = indexed("Nodes", lambda v: plain_rows(v, healthy_to_plain), _read_healthy)
+_read_healthy = RowCache(check_service_node_from_plain, _health_key).rows
+_read_instances = RowCache(instance_from_plain, _instance_key).rows
+_healthy = indexed(
+    "Nodes", lambda v: plain_rows(v, check_service_node_to_plain), _read_healthy
+)
 
 
 def _dump_to_plain(reply: Reply, args: Any) -> Plain:
@@ -144,7 +146,7 @@ def _dump_to_plain(reply: Reply, args: Any) -> Plain:
     return with_meta(
         reply,
         Gateways=plain_list(dump.gateways, gateway_service_to_plain),
-        Nodes=plain_rows(dump.rows, healthy_to_plain),
+        Nodes=plain_rows(dump.rows, check_service_node_to_plain),
     )
 
 
@@ -154,7 +156,7 @@ def _dump_from_plain(plain: Any, args: Any) -> Reply:
         _read_healthy(held.get("Nodes")),
         items(held.get("Gateways"), "Gateways", gateway_service_from_plain),
     )
-    return replied(dump, held, args)
+    return reply_from_meta(dump, held, args)
 
 
 # -- sessions
@@ -182,7 +184,7 @@ def _result_to_plain(reply: Reply, args: Any) -> Plain:
     return with_meta(
         reply,
         Service=found.service,
-        Nodes=plain_list(found.nodes, healthy_to_plain),
+        Nodes=plain_list(found.nodes, check_service_node_to_plain),
         DNS=to_plain(found.dns),
         Datacenter=found.datacenter,
         Failovers=found.failovers,
@@ -194,12 +196,12 @@ def _result_from_plain(plain: Any, args: Any) -> Reply:
     get = held.get
     result = QueryResult(
         service=as_text(get("Service"), "Service"),
-        nodes=items(get("Nodes"), "Nodes", healthy_from_plain),
+        nodes=items(get("Nodes"), "Nodes", check_service_node_from_plain),
         dns=from_plain(as_map(get("DNS"), "DNS"), QueryDns),
         datacenter=as_text(get("Datacenter"), "Datacenter"),
         failovers=as_uint(get("Failovers"), "Failovers"),
     )
-    return replied(result, held, args)
+    return reply_from_meta(result, held, args)
 
 
 def _explained_to_plain(reply: Reply, args: Any) -> Plain:
@@ -211,7 +213,7 @@ def _explained_to_plain(reply: Reply, args: Any) -> Plain:
 def _explained_from_plain(plain: Any, args: Any) -> Reply:
     held = as_map(plain, "reply")
     query = from_plain(as_map(held.get("Query"), "Query"), PreparedQuery)
-    return replied(query, held, args)
+    return reply_from_meta(query, held, args)
 
 
 _queries = record_list("Queries", PreparedQuery)
@@ -239,7 +241,7 @@ def _txn_read_to_plain(reply: Reply, args: Any) -> Plain:
 
 def _txn_read_from_plain(plain: Any, args: Any) -> Reply:
     held = as_map(plain, "reply")
-    return replied(from_plain(held, TxnResponse), held, args)
+    return reply_from_meta(from_plain(held, TxnResponse), held, args)
 
 
 # -- config entries, encoded in one msgpack raw value
@@ -260,7 +262,7 @@ def _entry_from_plain(plain: Any, args: Any) -> Reply:
         raise MsgpackError("msgpack decode error: reply: too few values")
     kind = as_text(parts[0], "Kind")
     row = Row(config_entry_from_plain(kind, parts[1])) if kind else None
-    return replied(row, as_map(parts[-1], "reply"), args)
+    return reply_from_meta(row, as_map(parts[-1], "reply"), args)
 
 
 def _entries_to_plain(reply: Reply, args: Any) -> bytes:
@@ -278,7 +280,7 @@ def _entries_from_plain(plain: Any, args: Any) -> Reply:
     found = items(
         held.get("Entries"), "Entries", lambda one: config_entry_from_plain(kind, one)
     )
-    return replied([Row(entry) for entry in found], held, args)
+    return reply_from_meta([Row(entry) for entry in found], held, args)
 
 
 # -- events, keyrings, autopilot
@@ -289,7 +291,7 @@ def _fired_to_plain(reply: Reply, args: Any) -> Plain:
 
 
 def _fired_from_plain(plain: Any, args: Any) -> Reply:
-    return replied(True, as_map(plain, "reply"), args)
+    return reply_from_meta(True, as_map(plain, "reply"), args)
 
 
 def _keyring_to_plain(reply: Reply, args: Any) -> Plain:
@@ -417,9 +419,9 @@ _sessions = record_list("Sessions", Session)
 _coordinates = record_list("Coordinates", Coordinate)
 _infos = record_list("Dump", NodeInfo)
 
-ANSWERS: dict[str, ReplyFormat] = {
-    **acl_replies.ANSWERS,
-    **rpc_mesh.ANSWERS,
+REPLY_FORMATS: dict[str, ReplyFormat] = {
+    **acl_replies.REPLY_FORMATS,
+    **rpc_mesh.REPLY_FORMATS,
     "Area.Apply": TEXT,
     "Area.Join": _bare_list(AreaJoin),
     "Area.List": record_list("Areas", Area),
@@ -432,7 +434,7 @@ ANSWERS: dict[str, ReplyFormat] = {
     ),
     "Catalog.ListDatacenters": TEXTS,
     "Catalog.ListNodes": record_rows("Nodes", Node),
-    "Catalog.ListServices": indexed("Services", as_it_is, tags_by_name),
+    "Catalog.ListServices": indexed("Services", identity, tags_by_name),
     "Catalog.NodeServiceList": indexed(
         "NodeServices", services_listed, node_services_from_plain
     ),
@@ -452,7 +454,7 @@ ANSWERS: dict[str, ReplyFormat] = {
     "Coordinate.ListDatacenters": _bare_list(DatacenterMap),
     "Coordinate.ListNodes": _coordinates,
     "Coordinate.Node": _coordinates,
-    "Coordinate.RoundTrips": record(MeasuredTrips),
+    "Coordinate.RoundTrips": record(RttStats),
     "Coordinate.Update": DONE,
     "Health.ChecksInState": _checks,
     "Health.NodeChecks": _checks,

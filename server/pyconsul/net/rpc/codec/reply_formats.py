@@ -66,7 +66,7 @@ def with_meta(reply: Reply, **members: Any) -> Plain:
     return dict(sorted({**meta(reply), **members}.items()))
 
 
-def replied(value: Any, plain: Plain, args: Any) -> Reply:
+def reply_from_meta(value: Any, plain: Plain, args: Any) -> Reply:
     """Build a ``Reply`` from a value, its ``QueryMeta`` and the request."""
     get = plain.get
     reply = Reply(value, as_uint(get("Index"), "Index"))
@@ -108,7 +108,7 @@ def indexed(
 
     def from_wire(plain: Any, args: Any) -> Reply:
         body = as_map(plain, "reply")
-        return replied(read(body.get(member)), body, args)
+        return reply_from_meta(read(body.get(member)), body, args)
 
     return ReplyFormat(to_wire, from_wire, many=member)
 
@@ -134,7 +134,7 @@ def meta_record(kind: type[Any]) -> ReplyFormat:
 
     def from_wire(plain: Any, args: Any) -> Reply:
         body = as_map(plain, "reply")
-        return replied(from_plain(body, kind), body, args)
+        return reply_from_meta(from_plain(body, kind), body, args)
 
     return ReplyFormat(
         lambda reply, args: with_meta(reply, **to_plain(reply.value)), from_wire
@@ -156,14 +156,14 @@ def _read_done(plain: Any) -> bool:
     return True
 
 
-def as_it_is(value: Any) -> Any:
+def identity(value: Any) -> Any:
     """Return the value unchanged (the identity codec)."""
     return value
 
 
 DONE = bare(lambda value: {}, _read_done)
 BOOLEAN = bare(bool, lambda plain: as_bool(plain, "reply"))
-TEXT = bare(as_it_is, lambda plain: as_text(plain, "reply"))
+TEXT = bare(identity, lambda plain: as_text(plain, "reply"))
 TEXTS = bare(lambda value: value or None, lambda plain: texts(plain, "reply"))
 
 

@@ -95,7 +95,7 @@ from pyconsul.types.operator import (
     RaftRemovePeerRequest,
     RaftTransferLeaderRequest,
 )
-from pyconsul.types.passthrough import PASSED, PassthroughRequest
+from pyconsul.types.passthrough import PASSTHROUGH_METHODS, PassthroughRequest
 from pyconsul.types.prepared_queries import (
     PreparedQueryExecuteRemoteRequest,
     PreparedQueryExecuteRequest,
@@ -306,7 +306,7 @@ _config_entry = Arguments(
 _remove_peer = _whole(RaftRemovePeerRequest)
 
 ARGUMENTS: dict[str, Arguments] = {
-    **dict.fromkeys(PASSED, _passed),
+    **dict.fromkeys(PASSTHROUGH_METHODS, _passed),
     "ACL.Apply": _whole(ACLRequest),
     "ACL.AuthMethodDelete": _whole(ACLAuthMethodDeleteRequest),
     "ACL.AuthMethodList": _datacenter,

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from pyconsul.state.tables.config_entries import entry_of
+from pyconsul.state.tables.config_entries import entry_from_wire
 from pyconsul.types.config_entries import ConfigEntry, GatewayService
 from pyconsul.types.gomsgpack import (
     MsgpackError,
@@ -43,7 +43,7 @@ RAW_LIMIT = 64 << 20
 """Maximum size in bytes of a value nested inside a msgpack raw value."""
 
 
-def wrong(what: str, value: Any, wanted: str) -> MsgpackError:
+def wrong_type_error(what: str, value: Any, wanted: str) -> MsgpackError:
     """Return the decode error for a field whose value has the wrong type."""
     return MsgpackError(f"msgpack decode error: {what}: {_name(value)} for {wanted}")
 
@@ -57,7 +57,7 @@ def as_map(value: Any, what: str) -> Plain:
     if value is None:
         return {}
     if value.__class__ is not dict:
-        raise wrong(what, value, "map")
+        raise wrong_type_error(what, value, "map")
     return cast(Plain, value)
 
 
@@ -66,7 +66,7 @@ def as_list(value: Any, what: str) -> list[Any]:
     if value is None:
         return []
     if value.__class__ is not list:
-        raise wrong(what, value, "list")
+        raise wrong_type_error(what, value, "list")
     return cast("list[Any]", value)
 
 
@@ -75,7 +75,7 @@ def as_text(value: Any, what: str) -> str:
     if value is None:
         return ""
     if value.__class__ is not str:
-        raise wrong(what, value, "str")
+        raise wrong_type_error(what, value, "str")
     return cast(str, value)
 
 
@@ -84,7 +84,7 @@ def as_bool(value: Any, what: str) -> bool:
     if value is None:
         return False
     if value.__class__ is not bool:
-        raise wrong(what, value, "bool")
+        raise wrong_type_error(what, value, "bool")
     return cast(bool, value)
 
 
@@ -93,7 +93,7 @@ def as_uint(value: Any, what: str) -> int:
     if value is None:
         return 0
     if value.__class__ is not int or value < 0:
-        raise wrong(what, value, "uint")
+        raise wrong_type_error(what, value, "uint")
     return cast(int, value)
 
 
@@ -128,7 +128,7 @@ def rows(what: str, read: Read) -> Callable[[Any], list[Row]]:
     ]
 
 
-class RowMemo:
+class RowCache:
     """A cache of decoded service instances, which mostly recur unchanged in replies.
 
     Rows are keyed by node and service. A cached row, including its JSON, is reused if
@@ -247,7 +247,7 @@ def instance_from_plain(plain: Any) -> ServiceInstance:
     )
 
 
-def healthy_to_plain(found: CheckServiceNode) -> Plain:
+def check_service_node_to_plain(found: CheckServiceNode) -> Plain:
     """Encode a ``CheckServiceNode``: a service instance with its node and checks."""
     return {
         "Checks": plain_list(found.checks, to_plain),
@@ -256,7 +256,7 @@ def healthy_to_plain(found: CheckServiceNode) -> Plain:
     }
 
 
-def healthy_from_plain(plain: Any) -> CheckServiceNode:
+def check_service_node_from_plain(plain: Any) -> CheckServiceNode:
     """Decode a ``CheckServiceNode``: a service instance with its node and checks."""
     get = as_map(plain, "Nodes").get
     return CheckServiceNode(
@@ -329,7 +329,7 @@ def time_from_plain(value: Any) -> int:
     if value is None:
         return 0
     if not isinstance(value, str | bytes):
-        raise wrong("time", value, "time")
+        raise wrong_type_error("time", value, "time")
     try:
         return read_time(raw_bytes(value))
     except ValueError as error:
@@ -342,7 +342,7 @@ def time_from_plain(value: Any) -> int:
 def raw_parts(value: Any, what: str) -> list[Any]:
     """Decode the concatenated msgpack values inside a raw value."""
     if not isinstance(value, str | bytes):
-        raise wrong(what, value, "raw")
+        raise wrong_type_error(what, value, "raw")
     return list(unpack_stream([raw_bytes(value)], RAW_LIMIT))
 
 
@@ -362,7 +362,7 @@ def config_entry_from_plain(kind: str, value: Any) -> ConfigEntry:
     if not kind:
         # Only mesh entries have no Kind field.
         kind = as_text(plain.get("Kind"), "Kind") or "mesh"
-    return entry_of(kind, plain)
+    return entry_from_wire(kind, plain)
 
 
 def single_floats(entry: ConfigEntry) -> bool:

@@ -87,7 +87,7 @@ class Call:
 
     def send(self, message: bytes) -> None:
         """Send a message, buffering it if the client is not ready to read."""
-        self._connection.say(self._stream_id, message)
+        self._connection.send_message(self._stream_id, message)
 
     def end(self, status: Status, text: str = "") -> None:
         """End the call with a gRPC status and an optional message."""
@@ -198,7 +198,7 @@ class GrpcConnection:
             _log.exception("rpc: gRPC: call failed: path=%s", stream.path)
             self.end(stream_id, Status.UNKNOWN, "internal error")
 
-    def say(self, stream_id: int, message: bytes) -> None:
+    def send_message(self, stream_id: int, message: bytes) -> None:
         """Send a message on a bidirectional stream; drop it if the call has ended."""
         stream = self._streams.get(stream_id)
         if stream is None or stream.trailers is not None:

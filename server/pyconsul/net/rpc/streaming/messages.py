@@ -66,7 +66,7 @@ def instance_event(index: int, instance: CheckServiceNode) -> bytes:
     return number(1, index) + message(10, message(2, _instance(instance)))
 
 
-def gone_event(index: int, instance: CheckServiceNode) -> bytes:
+def deregister_event(index: int, instance: CheckServiceNode) -> bytes:
     """Encode the event for a deregistered service instance."""
     service = instance.service
     node = message(1, _node(Node(node=instance.node.node, id=instance.node.id)))

@@ -20,8 +20,8 @@ from pyconsul.net.rpc.streaming.messages import (
     SERVICE_HEALTH,
     SERVICE_HEALTH_CONNECT,
     batch,
+    deregister_event,
     end_of_snapshot,
-    gone_event,
     instance_event,
     new_snapshot,
     read_subscription,
@@ -95,7 +95,9 @@ def _differences(old: Rows, new: Rows, index: int) -> list[bytes]:
     An unchanged row is usually the same object, which avoids comparing its fields.
     """
     events = [
-        gone_event(index, row.record) for key, row in old.items() if key not in new
+        deregister_event(index, row.record)
+        for key, row in old.items()
+        if key not in new
     ]
     for key, row in new.items():
         before = old.get(key)

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from pyconsul_client.system.atomic_files import sync_folder
+from pyconsul_client.system.atomic_files import sync_directory
 from pyconsul_template.errors import OutputError
 from pyconsul_template.output.files import NEW_DIRECTORY_MODE, NEW_FILE_MODE
 from pyconsul_template.settings.plans import Target
@@ -29,7 +29,7 @@ FILES_MAX = 100_000
 _VERSION = r"\.{}\.\d{{8}}T\d{{6}}\.\d{{6}}-[0-9a-f]{{12}}"
 
 
-class Text(Struct, frozen=True):
+class FileContent(Struct, frozen=True):
     """The content and attributes of one file in a new directory."""
 
     content: bytes
@@ -62,7 +62,7 @@ def live_files(path: Path) -> dict[str, Path] | None:
 
 
 def changed_names(
-    live: Mapping[str, Path] | None, texts: Mapping[str, Text]
+    live: Mapping[str, Path] | None, texts: Mapping[str, FileContent]
 ) -> list[str]:
     """Return the sorted names of the files that were added, removed or modified."""
     found = set(live or ()) - set(texts)
@@ -88,14 +88,14 @@ class Swap(Struct, frozen=True):
 
     path: Path
     """The path of the symbolic link."""
-    folder: Path
+    directory: Path
     before: str | None
     """The link's previous target, or ``None`` if the link did not exist."""
 
 
 def prepare(
     path: Path,
-    texts: Mapping[str, Text],
+    texts: Mapping[str, FileContent],
     live: Mapping[str, Path] | None,
     *,
     mode: int = NEW_DIRECTORY_MODE,
@@ -123,7 +123,7 @@ def prepare(
             _write(file, text, None if live is None else live.get(name))
         for one in folders:
             one.chmod(mode)
-            sync_folder(one)
+            sync_directory(one)
     except OSError as error:
         discard(swap)
         raise OutputError(f"{path}: {error.strerror}") from error
@@ -133,7 +133,7 @@ def prepare(
     return swap
 
 
-def _write(path: Path, text: Text, before: Path | None) -> None:
+def _write(path: Path, text: FileContent, before: Path | None) -> None:
     target, old = text.target, None
     if before is not None:
         with contextlib.suppress(OSError):
@@ -160,7 +160,7 @@ def _write(path: Path, text: Text, before: Path | None) -> None:
 def switch(swap: Swap) -> None:
     """Atomically point the link to the new directory; raises ``OutputError``."""
     try:
-        _point(swap.path, swap.folder.name)
+        _point(swap.path, swap.directory.name)
     except OSError as error:
         discard(swap)
         raise OutputError(f"{swap.path}: {error.strerror}") from error
@@ -169,7 +169,7 @@ def switch(swap: Swap) -> None:
 def undo(swap: Swap) -> None:
     """Restore the link's previous target, unless the link has changed again."""
     try:
-        if not swap.path.is_symlink() or os.readlink(swap.path) != swap.folder.name:
+        if not swap.path.is_symlink() or os.readlink(swap.path) != swap.directory.name:
             return
         if swap.before is None:
             swap.path.unlink()
@@ -187,15 +187,15 @@ def _point(path: Path, target: str) -> None:
     except BaseException:
         link.unlink(missing_ok=True)
         raise
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def discard(swap: Swap) -> None:
     """Remove the new directory and leave the link unchanged."""
-    shutil.rmtree(swap.folder, ignore_errors=True)
+    shutil.rmtree(swap.directory, ignore_errors=True)
 
 
-def tidy(path: Path, keep: int) -> None:
+def remove_old_versions(path: Path, keep: int) -> None:
     """Remove the directories of earlier sets, except the newest ``keep``.
 
     Only directories that match this module's naming pattern are removed, and never the

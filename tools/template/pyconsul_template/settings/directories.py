@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 
 from pyconsul_client.limits import Limit
 from pyconsul_template.errors import ConfigError
-from pyconsul_template.settings.plans import FolderPlan
+from pyconsul_template.settings.plans import DirectoryPlan
 from pyconsul_template.settings.schema import TemplateBlock
 
 FILES_MAX = Limit(10_000, "template_folder_files")
@@ -20,12 +20,12 @@ SUFFIXES = frozenset((".j2", ".jinja", ".jinja2", ".ctmpl", ".tmpl", ".tpl"))
 _MARK = re.compile(r"\{\{\s*(\w+)\s*\}\}")
 
 
-def is_folder(block: TemplateBlock) -> bool:
+def is_directory(block: TemplateBlock) -> bool:
     """Return whether the block's source is a directory."""
     return bool(block.source) and os.path.isdir(block.source)
 
 
-def listing(path: Path, exclude: Sequence[str]) -> frozenset[str]:
+def list_templates(path: Path, exclude: Sequence[str]) -> frozenset[str]:
     """Return the relative paths under a directory, except hidden and excluded files."""
     found: set[str] = set()
     for directory, subdirectories, names in os.walk(path):
@@ -46,7 +46,9 @@ def listing(path: Path, exclude: Sequence[str]) -> frozenset[str]:
     return frozenset(found)
 
 
-def expand(where: str, block: TemplateBlock) -> tuple[FolderPlan, list[TemplateBlock]]:
+def expand(
+    where: str, block: TemplateBlock
+) -> tuple[DirectoryPlan, list[TemplateBlock]]:
     """Return the directory's plan and a block for each of its files, in lexical order.
 
     ``destination`` is a directory or a pattern. A pattern can use ``{{ path }}``, ``{{
@@ -58,8 +60,8 @@ def expand(where: str, block: TemplateBlock) -> tuple[FolderPlan, list[TemplateB
     if not block.destination:
         raise ConfigError(f"{where}: destination is missing")
     path = Path(block.source)
-    found = listing(path, block.exclude)
-    plan = FolderPlan(path=path, exclude=tuple(block.exclude), found=found)
+    found = list_templates(path, block.exclude)
+    plan = DirectoryPlan(path=path, exclude=tuple(block.exclude), found=found)
     blocks: list[TemplateBlock] = []
     made: dict[str, str] = {}
     for relative in sorted(found):
@@ -68,7 +70,7 @@ def expand(where: str, block: TemplateBlock) -> tuple[FolderPlan, list[TemplateB
         if other != relative:
             raise ConfigError(f"{where}: {other} and {relative} are both {destination}")
         source = str(path / relative)
-        blocks.append(block.having(source=source, destination=destination))
+        blocks.append(block.with_changes(source=source, destination=destination))
     return plan, blocks
 
 
