@@ -9,7 +9,8 @@
 #   make lint       ruff and pyright
 #   make bench      the benchmarks
 #   make soak       fuzzing of the listeners (DOORS_SEEDS or DOORS_SECONDS), then
-#                   simulated clusters (SOAK_SEEDS or SOAK_SECONDS)
+#                   simulated clusters (SOAK_SEEDS or SOAK_SECONDS), then real
+#                   agents under churn, to find leaks (CHURN_SECONDS)
 
 PYTHON ?= python3
 VENV := .venv
@@ -106,6 +107,7 @@ bench: $(VENV)/.dev
 soak: $(VENV)/.dev
 	$(BIN)/python tests/simulation/soak_doors.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
+	$(BIN)/python tests/bench/churn.py
 
 bench-cluster: $(VENV)/.dev
 	$(BIN)/python tests/bench/cluster.py $(ARGS)
