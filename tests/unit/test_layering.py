@@ -69,13 +69,14 @@ INNER = {
     "pyconsul_client": {
         "errors": "",
         "limits": "",
+        "backoff": "",
         "formats": "errors",
         "filter": "formats",
         "system": "errors limits formats",
         "http": "errors limits .",
         "api": "errors http .",
-        "blocking": "errors http .",
-        "tool": "errors limits formats system .",
+        "blocking": "errors backoff http .",
+        "tool": "errors limits backoff formats system .",
         "mesh": "errors limits formats system .",
         "watches": "errors limits formats tool .",
         ".": ALL,  # the documented modules

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.token_rules import TokenRules
+from pyconsul.calls.watch import await_call
 from pyconsul.types.acl import (
     ACLPolicy,
     ACLPolicyBatchGetRequest,
@@ -233,8 +234,7 @@ class CachingAclResolver:
         return parts
 
     async def _call(self, method: str, args: Any) -> Reply:
-        reply = self._caller.call(method, args)
-        return reply if isinstance(reply, Reply) else await reply
+        return await await_call(self._caller, method, args)
 
     def _apply_down_policy(self, token: str) -> Authorizer:
         """Return the authorizer that ``down_policy`` prescribes during an outage."""

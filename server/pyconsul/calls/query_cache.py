@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec import json
-from msgspec.structs import replace
 
+from pyconsul.calls.watch import Watch
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, Reply
 from pyconsul_client.limits import Limit
@@ -29,7 +29,6 @@ lookups go to a server each time.
 """
 
 IDLE_S = 600.0
-RETRY_MAX_S = 60.0
 
 
 class VersionCell:
@@ -74,24 +73,24 @@ class CachedQuery:
 
     async def refresh_loop(self) -> None:
         """Refresh the reply with blocking queries until it is unused for ``IDLE_S``."""
-        clock, pause = self._owner.clock, 0.0
-        seen_at = clock()
-        while clock() - self.used_at < IDLE_S:
-            again = replace(self._args, min_query_index=max(self.reply.index, 1))
-            began = clock()
-            try:
-                fresh = self._owner.caller.call(self._method, again)
-                if isinstance(fresh, Future):
-                    fresh = await fresh
-            except ConsulError:
-                self.stale_since = seen_at
-                self.version.fire()
-                pause = min(max(2 * pause, 1.0), RETRY_MAX_S)
-                await asyncio.sleep(pause)
-                continue
-            pause, seen_at = 0.0, clock()
+        owner = self._owner
+        confirmed_at = owner.clock()
+
+        def failed(error: ConsulError) -> None:
+            self.stale_since = confirmed_at
+            self.version.fire()
+
+        async for fresh in Watch(
+            owner.caller,
+            self._method,
+            self._args,
+            index=max(self.reply.index, 1),
+            on_error=failed,
+            while_=lambda: owner.clock() - self.used_at < IDLE_S,
+            min_interval_s=owner.pause_s,
+        ):
+            confirmed_at = owner.clock()
             self._update(fresh)
-            await asyncio.sleep(max(self._owner.pause_s - (clock() - began), 0.0))
 
     def _update(self, fresh: Reply) -> None:
         changed = fresh.index != self.reply.index or self.stale_since is not None

@@ -8,6 +8,7 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.calls.watch import await_call
 from pyconsul.endpoints.catalog import apply_filter, can_read_instance
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import (
@@ -176,8 +177,7 @@ async def _on_datacenter(
     """Run a keyring operation in another datacenter; an RPC error becomes a result."""
     request = replace(args, datacenter=name, forwarded=True)
     try:
-        response = server.call("Internal.KeyringOperation", request)
-        reply = response if isinstance(response, Reply) else await response
+        reply = await await_call(server, "Internal.KeyringOperation", request)
     except ConsulError as error:
         return [KeyringResponse(datacenter=name, error=str(error))]
     return reply.value

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-from asyncio import Future
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from pyconsul.calls.watch import await_call
 from pyconsul.endpoints.federation.datacenters import (
     FederationContext,
     known_datacenters,
@@ -61,9 +61,7 @@ async def execute_failover(
             require_consistent=args.require_consistent,
         )
         try:
-            reply = server.call("PreparedQuery.ExecuteRemote", request)
-            if isinstance(reply, Future):
-                reply = await reply
+            reply = await await_call(server, "PreparedQuery.ExecuteRemote", request)
         except ConsulError as error:
             _log.warning(
                 "Failed querying for service in datacenter: service=%s datacenter=%s "

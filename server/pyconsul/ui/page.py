@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from pyconsul.calls.watch import await_call
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Query
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
@@ -173,8 +174,7 @@ class PageRequest:
 
     async def _call(self, method: str, args: Any, rule: str) -> Reply:
         try:
-            reply = self.caller.call(method, args)
-            return reply if isinstance(reply, Reply) else await reply
+            return await await_call(self.caller, method, args)
         except PermissionDeniedError as error:
             if rule and type(error) is PermissionDeniedError:
                 raise DeniedError(rule) from error

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.calls.watch import Watch
 from pyconsul.types.messages import Caller, Cell, Reply
 from pyconsul.ui.page import Download, PageRequest, Redirect
 from pyconsul.ui.rendering import Rendered
@@ -224,18 +225,11 @@ class CachedPage:
         for method, args, reply in visit.replies:
             if reply.cells:
                 continue
-            wait = replace(
-                args,
-                min_query_index=reply.index,
-                max_query_time=int(REFRESH_S * 1e9),
-                allow_stale=True,
-            )
-            call = self._caller.call(method, wait)
-            if isinstance(call, Reply):
-                self.fire()
-            else:
-                self._calls.append(call)
-                call.add_done_callback(self._on_query_done)
+            wait = replace(args, max_query_time=int(REFRESH_S * 1e9), allow_stale=True)
+            watch = Watch(self._caller, method, wait, index=reply.index)
+            call = self._loop.create_task(watch.query())
+            self._calls.append(call)
+            call.add_done_callback(self._on_query_done)
 
     def _on_query_done(self, call: Future[Reply]) -> None:
         if not call.cancelled() and call in self._calls:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future
+from itertools import pairwise
 from random import Random
 from typing import Any
 
+import jumping_time
 import pytest
 from local_fakes import local_state
 
-from pyconsul.agent.checks.alias import LocalAlias, RemoteAlias, retry_after
+from pyconsul.agent.checks.alias import LocalAlias, RemoteAlias
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
 from pyconsul.agent.checks.runner import ProbeLimiter, TimedRunner
 from pyconsul.agent.checks.ttl import TtlRunner
@@ -242,11 +244,20 @@ def test_a_remote_alias_of_what_is_not_there_is_critical(
     assert asyncio.run(run()) == expected
 
 
-def test_a_remote_alias_waits_longer_and_longer() -> None:
-    assert [retry_after(failures) for failures in (1, 3, 4, 6, 99)] == [
-        1.0,
-        1.0,
-        2.0,
-        8.0,
-        60.0,
-    ]
+def test_a_remote_alias_backs_off_after_three_failures() -> None:
+    times: list[float] = []
+
+    class Unreachable:
+        def call(self, method: str, args: Any) -> Reply:
+            times.append(asyncio.get_running_loop().time())
+            raise ConsulError("unreachable")
+
+    async def run() -> None:
+        alias = RemoteAlias("a", "n2", "web", Unreachable(), lambda *_: None)
+        alias.start()
+        await asyncio.sleep(200)
+        alias.stop()
+
+    jumping_time.run(run)
+    delays = [round(later - earlier) for earlier, later in pairwise(times)]
+    assert delays == [1, 1, 1, 2, 4, 8, 16, 32, 60, 60]

@@ -19,13 +19,13 @@ from pyconsul.agent.api.events import EventLog, is_for, validate_event
 from pyconsul.agent.api.registrations import Registrations, subscribe
 from pyconsul.agent.api.remote_exec import EVENT as REMOTE_EXEC
 from pyconsul.agent.api.remote_exec import RemoteExec
-from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.agent.local.from_files import (
     naming_check,
     naming_service,
     validate_definitions,
     with_token,
 )
+from pyconsul.calls.watch import await_call
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.config.model import AgentConfig
 from pyconsul.serf.consul import encode_user_event

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul.agent.local.anti_entropy import await_call
+from pyconsul.calls.watch import await_call
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.messages import Caller, KeyRequest, KVSRequest
 from pyconsul.types.records import DirEntry, UserEvent

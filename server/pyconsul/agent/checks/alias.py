@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from pyconsul.agent.checks.status import Notify
-from pyconsul.agent.local.anti_entropy import await_call
 from pyconsul.agent.local.state import LocalState
+from pyconsul.calls.watch import Watch, await_call, default_backoff
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import Caller, NodeSpecificRequest, Row
 from pyconsul.types.records import HealthCheck
@@ -17,7 +17,6 @@ REFRESH_S = 60.0
 """Seconds after which a local alias is reevaluated even without a change."""
 WAIT_NS = 60_000_000_000
 STALE_NS = 15_000_000_000
-RETRY_MAX_S = 60.0
 FREE_RETRIES = 3
 """The number of failures before a remote alias starts exponential backoff."""
 
@@ -130,30 +129,37 @@ class RemoteAlias:
             self._task.cancel()
 
     async def _watch(self) -> None:
-        index = failures = 0
-        while True:
-            args = NodeSpecificRequest(
+        failures, backoff = 0, default_backoff()
+
+        def args() -> NodeSpecificRequest:
+            return NodeSpecificRequest(
                 node=self._node,
                 token=self._token(),
-                min_query_index=index,
                 max_query_time=WAIT_NS,
                 allow_stale=True,
                 max_stale_duration=STALE_NS,
             )
+
+        def failed(error: ConsulError) -> None:
+            nonlocal failures
+            failures += 1
+            if failures <= FREE_RETRIES:
+                backoff.reset()
+            if failures > 1:
+                text = f"Failure checking aliased node or service: {error}"
+                self._notify("critical", text)
+
+        watch = Watch(
+            self._caller, "Health.NodeChecks", args, on_error=failed, backoff=backoff
+        )
+        async for reply in watch:
+            records: list[HealthCheck] = [_record(row) for row in reply.value]
             try:
-                reply = await await_call(self._caller, "Health.NodeChecks", args)
-                records: list[HealthCheck] = [_record(row) for row in reply.value]
                 missing = await self._missing(records)
             except ConsulError as error:
-                index = 0
-                failures += 1
-                if failures > 1:
-                    text = f"Failure checking aliased node or service: {error}"
-                    self._notify("critical", text)
-                await asyncio.sleep(retry_after(failures))
+                watch.fail(error)
                 continue
             failures = 0
-            index = reply.index if reply.index >= index else 0
             if missing:
                 self._notify("critical", missing)
             else:
@@ -180,11 +186,6 @@ class RemoteAlias:
         if found and any(service.id == wanted for service in found.services):
             return ""
         return f"Service {wanted} could not be found on node {self._node}"
-
-
-def retry_after(failures: int) -> float:
-    """Return the backoff in seconds after this many consecutive failures."""
-    return min(2.0 ** max(failures - FREE_RETRIES, 0), RETRY_MAX_S)
 
 
 def _record(value: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul.agent.local.anti_entropy import await_call
+from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
 from pyconsul.http.routes.config_entries import decode_entry
 from pyconsul.types.config_entries import (

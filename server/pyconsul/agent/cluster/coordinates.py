@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from pyconsul.agent.local.anti_entropy import await_call
+from pyconsul.calls.watch import await_call
 from pyconsul.config.model import AgentConfig
 from pyconsul.types.coordinates import CoordinateUpdateRequest
 from pyconsul.types.errors import ConsulError

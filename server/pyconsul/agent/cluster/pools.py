@@ -32,6 +32,7 @@ from pyconsul.net.gossip.pool import GossipPool
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import ConsulError, StartError
+from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.formats.host_port import join_host_port
 
 log = logging.getLogger("agent")
@@ -47,7 +48,7 @@ def pause_s(attempt: int, most: float) -> float:
     The first delays are short because agents that start together miss each other only
     briefly.
     """
-    return min(FIRST_RETRY_S * 2 ** min(attempt - 1, 20), most)
+    return backoff_delay(attempt, FIRST_RETRY_S, most)
 
 
 class Pools:

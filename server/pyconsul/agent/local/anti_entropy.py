@@ -21,6 +21,7 @@ from typing import Any
 from pyconsul.acl.denial_log import explain_hint
 from pyconsul.agent.local.entries import CheckEntry, ServiceEntry, Step
 from pyconsul.agent.local.state import LocalState
+from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import succeed
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
 from pyconsul.types.errors import ConsulError, NoLeaderError, PermissionDeniedError
@@ -31,6 +32,7 @@ from pyconsul.types.messages import (
     Row,
 )
 from pyconsul.types.records import HealthCheck, NodeService, NodeServices
+from pyconsul_client.backoff import Backoff
 
 FULL_SYNC_S = 60.0
 RETRY_S = 1.0
@@ -52,12 +54,6 @@ def scale(members: int) -> int:
     if members <= SCALE_FROM:
         return 1
     return math.ceil(math.log2(members) - math.log2(SCALE_FROM)) + 1
-
-
-async def await_call(caller: Caller, method: str, args: Any) -> Reply:
-    """Make an RPC call and return its reply, whether it is immediate or a future."""
-    reply = caller.call(method, args)
-    return reply if isinstance(reply, Reply) else await reply
 
 
 class AntiEntropy:
@@ -83,7 +79,7 @@ class AntiEntropy:
         """Returns the number of members in the LAN pool."""
         self._pusher = Pusher(local, caller)
         self._paused = 0
-        self._retry_s = RETRY_S
+        self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
 
     def trigger(self) -> None:
         """Schedule a push of the local changes."""
@@ -158,10 +154,8 @@ class AntiEntropy:
 
     def _next_full(self, ok: bool) -> float:
         if ok:
-            self._retry_s = RETRY_S
-        base = FULL_SYNC_S if ok else self._retry_s
-        if not ok:
-            self._retry_s = min(2 * base, RETRY_MAX_S)
+            self._backoff.reset()
+        base = FULL_SYNC_S if ok else self._backoff.next_delay()
         spread = base * scale(self.members())
         return self._clock() + base + self._random.random() * spread
 

@@ -6,13 +6,14 @@ import asyncio
 from asyncio import Future, Task
 from random import Random
 
+from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.lib.futures import succeed
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import CARoots
-from pyconsul.types.messages import Caller, DCSpecificRequest, Reply
+from pyconsul.types.messages import Caller, DCSpecificRequest
 
-_RETRY_S, _RETRY_S_MAX = 1.0, 60.0
+_WAIT = 10 * MINUTE
 _CA_INIT_WAIT = 5 * SECOND
 """How long to wait for a new cluster to create its first CA root."""
 
@@ -34,13 +35,17 @@ class RootsWatcher:
 
         In a new cluster, this waits briefly for the leader to initialize the CA.
         """
-        reply = await self._query(0)
-        until = asyncio.get_running_loop().time() + _CA_INIT_WAIT / SECOND
-        while not reply.value.active_root_id:
-            if asyncio.get_running_loop().time() >= until:
-                raise ConsulError("CA has not finished initializing")
-            reply = await self._query(reply.index, _CA_INIT_WAIT)
-        return reply.value
+        loop = asyncio.get_running_loop()
+        until = loop.time() + _CA_INIT_WAIT / SECOND
+        args = DCSpecificRequest(
+            datacenter=self._datacenter, max_query_time=_CA_INIT_WAIT
+        )
+        async for reply in Watch(self._caller, "ConnectCA.Roots", args):
+            if reply.value.active_root_id:
+                return reply.value
+            if loop.time() >= until:
+                break
+        raise ConsulError("CA has not finished initializing")
 
     async def wait_for_rotation(self, root: str, wait_s: float) -> bool:
         """Wait until a root other than ``root`` is active; return ``False`` on
@@ -68,27 +73,15 @@ class RootsWatcher:
             self._task.cancel()
 
     async def _watch(self) -> None:
-        index, pause_s = 0, _RETRY_S
-        while True:
-            try:
-                reply = await self._query(index)
-            except ConsulError:  # the servers log the cause
-                await asyncio.sleep(self._random.uniform(pause_s / 2, pause_s))
-                index, pause_s = 0, min(2 * pause_s, _RETRY_S_MAX)
-                continue
-            # The index can go backwards after a snapshot restore.
-            index, pause_s = (reply.index if reply.index >= index else 0), _RETRY_S
+        async for reply in Watch(
+            self._caller,
+            "ConnectCA.Roots",
+            DCSpecificRequest(datacenter=self._datacenter, max_query_time=_WAIT),
+            on_error=lambda _: None,  # the servers log the cause
+            backoff=default_backoff(self._random),
+        ):
             roots: CARoots = reply.value
             if roots.active_root_id != self._active:
                 self._active = roots.active_root_id
                 for waiting in self._waiting:
                     succeed(waiting, None)
-
-    async def _query(self, index: int, wait: int = 10 * MINUTE) -> Reply:
-        args = DCSpecificRequest(
-            datacenter=self._datacenter,
-            min_query_index=index,
-            max_query_time=wait if index else 0,
-        )
-        reply = self._caller.call("ConnectCA.Roots", args)
-        return await reply if isinstance(reply, Future) else reply

@@ -20,12 +20,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
+from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import fail, succeed
 from pyconsul.mesh.names import ServiceName, SpiffeError, parse_spiffe_uri
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import ConsulError, TooManyRequestsError
 from pyconsul.types.mesh import CASignRequest, IssuedCert
 from pyconsul.types.messages import Caller
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("agent.leaf-certs")
@@ -138,7 +140,7 @@ class LeafCertCache:
         Raises ``ConsulError`` if the first certificate cannot be issued.
         """
         loop = asyncio.get_running_loop()
-        key, pause_s = entry.key, _RETRY_S
+        key, backoff = entry.key, Backoff(_RETRY_S, _RETRY_S_MAX, self._random.random)
         while loop.time() - entry.last_used < UNUSED_S:
             try:
                 entry.issued, root = await self._issue(key)
@@ -146,10 +148,9 @@ class LeafCertCache:
                 if entry.issued is None:
                     raise
                 _log.warning('failed to renew: service=%s error="%s"', key[0], error)
-                await asyncio.sleep(self._random.uniform(pause_s / 2, pause_s))
-                pause_s = min(2 * pause_s, _RETRY_S_MAX)
+                await asyncio.sleep(backoff.next_delay())
                 continue
-            pause_s = _RETRY_S
+            backoff.reset()
             for waiting in entry.waiting:
                 succeed(waiting, None)
             await self._until_due(key.datacenter, entry.issued, root)
@@ -172,8 +173,7 @@ class LeafCertCache:
             _make_request, name.uri, key.dns_names
         )
         args = CASignRequest(csr=csr, datacenter=key.datacenter, token=key.token)
-        reply = self._caller.call("ConnectCA.Sign", args)
-        issued = (await reply if isinstance(reply, Future) else reply).value
+        issued = (await await_call(self._caller, "ConnectCA.Sign", args)).value
         return replace(issued, private_key_pem=private_key), roots.active_root_id
 
     async def _until_due(self, datacenter: str, issued: IssuedCert, root: str) -> None:

@@ -15,17 +15,17 @@ from random import Random
 
 from msgspec.structs import replace
 
+from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.lib.futures import succeed, then_shielded
 from pyconsul.mesh.proxy_settings import configured, service_config_request
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.mesh import ServiceConfig, ServiceConfigRequest
-from pyconsul.types.messages import Caller, Reply
+from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
 
 _log = logging.getLogger("agent.proxy-settings")
 _WAIT = 10 * MINUTE
-_RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 _FIRST_WAIT_S = 2.0
 """Seconds that the first request waits for the servers."""
 _UNUSED_S = 3600.0
@@ -112,33 +112,27 @@ class ProxySettings:
 
     async def _run(self, service_id: str, watch: _Watch) -> None:
         loop = asyncio.get_running_loop()
-        index, pause_s = 0, _RETRY_S
-        while loop.time() - watch.last_used < _UNUSED_S:
-            try:
-                reply = await self._query(watch.request, index)
-            except ConsulError as error:
-                _log.warning(
-                    "cannot read the central configuration of a proxy: service=%s "
-                    'error="%s"',
-                    service_id,
-                    error,
-                )
-                succeed(watch.first, None)
-                await asyncio.sleep(self._random.uniform(pause_s / 2, pause_s))
-                index, pause_s = 0, min(2 * pause_s, _RETRY_S_MAX)
-                continue
-            # The index can go backwards after a snapshot restore.
-            index, pause_s = (reply.index if reply.index >= index else 0), _RETRY_S
+
+        def failed(error: ConsulError) -> None:
+            _log.warning(
+                "cannot read the central configuration of a proxy: service=%s "
+                'error="%s"',
+                service_id,
+                error,
+            )
+            succeed(watch.first, None)
+
+        async for reply in Watch(
+            self._caller,
+            "ConfigEntry.ResolveServiceConfig",
+            replace(watch.request, max_query_time=_WAIT),
+            on_error=failed,
+            backoff=default_backoff(self._random),
+            while_=lambda: loop.time() - watch.last_used < _UNUSED_S,
+        ):
             if reply.value != watch.config:
                 watch.config = reply.value
                 succeed(watch.first, None)
                 for changed in list(self.on_change):
                     changed()
         self._watches.pop(service_id, None)
-
-    async def _query(self, request: ServiceConfigRequest, index: int) -> Reply:
-        args = replace(
-            request, min_query_index=index, max_query_time=_WAIT if index else 0
-        )
-        reply = self._caller.call("ConfigEntry.ResolveServiceConfig", args)
-        return await reply if isinstance(reply, Future) else reply

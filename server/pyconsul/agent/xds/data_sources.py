@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import Future, TimerHandle
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from random import Random
 from typing import Any, Protocol
 
@@ -19,12 +19,13 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafKey
 from pyconsul.agent.mesh.service_config import ProxySettings
 from pyconsul.agent.xds.queries import InputQuery, input_query
+from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.mesh.envoy.inputs import Exposed, InputKey, Proxy
 from pyconsul.mesh.envoy.settings import nested, text
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ServiceConfig
-from pyconsul.types.messages import Caller, Reply
+from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
 
 _log = logging.getLogger("agent.envoy")
@@ -37,7 +38,6 @@ _PERMISSION_POLL_S = 3.0
 """Seconds between checks that a token is still authorized for its proxy."""
 _REFRESH_S = 1200.0
 """The maximum seconds between refreshes of a proxy's unchanged settings."""
-_RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 
 _ANY = ("", "0.0.0.0", "::")
 """Unspecified bind addresses, which do not locate a proxy."""
@@ -98,103 +98,58 @@ class _Watch(Protocol):
     def stop(self) -> None: ...
 
 
-class _Query:
-    """Keeps one input up to date with a blocking or polling RPC query."""
+class _TaskWatch:
+    """A watch that runs as a task."""
 
-    __slots__ = (
-        "_caller",
-        "_found",
-        "_future",
-        "_index",
-        "_key",
-        "_pause_s",
-        "_query",
-        "_random",
-        "_timer",
-    )
+    __slots__ = ("_task",)
 
-    def __init__(
-        self,
-        input_key: InputKey,
-        query: InputQuery,
-        caller: Caller,
-        random: Random,
-        found: Found,
-    ) -> None:
-        self._key = input_key
-        self._query = query
-        self._caller = caller
-        self._random = random
-        self._found = found
-        self._index = 0
-        self._pause_s = _RETRY_S
-        self._future: Future[Reply] | None = None
-        self._timer: TimerHandle | None = None
-        self._call()
+    def __init__(self, loop: Coroutine[None, None, None]) -> None:
+        self._task = asyncio.get_running_loop().create_task(loop)
 
     def stop(self) -> None:
-        """Cancel the query and its timer."""
-        if self._timer is not None:
-            self._timer.cancel()
-        future, self._future = self._future, None
-        if future is not None:
-            future.cancel()
+        self._task.cancel()
 
-    def _call(self) -> None:
-        args = self._query.args
-        if self._index:
-            args = replace(args, min_query_index=self._index, max_query_time=_WAIT)
+
+async def _watch_query(
+    input_key: InputKey, query: InputQuery, caller: Caller, random: Random, found: Found
+) -> None:
+    """Keep one input up to date with a blocking or polling RPC query."""
+
+    def failed(error: ConsulError) -> None:
+        if query.otherwise is not None and not watch.index:
+            found(input_key, query.otherwise(str(error)))
+        _log.debug('query failed: input=%s error="%s"', input_key[:3], error)
+
+    args = replace(query.args, max_query_time=_WAIT)
+    watch = Watch(
+        caller, query.method, args, on_error=failed, backoff=default_backoff(random)
+    )
+    async for reply in watch:
+        data = query.read(reply.value)
+        if data is not None or not query.blocks:
+            found(input_key, data)
+        if query.blocks:
+            watch.pause(_PAUSE_S)
+        else:
+            watch.poll(random.uniform(_POLL_S / 2, _POLL_S))
+
+
+async def _watch_leaf(
+    leaves: LeafCertCache, input_key: InputKey, datacenter: str, found: Found
+) -> None:
+    """Keep a leaf certificate input up to date from the agent's ``LeafCertCache``."""
+    key = LeafKey(input_key.name, datacenter, input_key.token, input_key.detail)
+    index, backoff = 0, default_backoff()
+    while True:
         try:
-            result = self._caller.call(self._query.method, args)
+            issued = await leaves.get(key, index, _WAIT)
         except ConsulError as error:
-            self._failed(error)
-            return
-        if isinstance(result, Future):
-            self._future = result
-            result.add_done_callback(self._done)
-        else:
-            self._take(result)
-
-    def _done(self, result: Future[Reply]) -> None:
-        if result is not self._future:
-            return
-        self._future = None
-        if result.cancelled():
-            self._later(_RETRY_S)
-            return
-        error = result.exception()
-        if error is None:
-            self._take(result.result())
-        elif isinstance(error, ConsulError):
-            self._failed(error)
-        else:
-            _log.error("watch failed: %s", self._key[:3], exc_info=error)
-            self._later(_RETRY_S_MAX)
-
-    def _take(self, reply: Reply) -> None:
-        # The index can go backwards after a snapshot restore.
-        self._index = reply.index if reply.index >= self._index else 0
-        self._pause_s = _RETRY_S
-        data = self._query.read(reply.value)
-        if data is not None or not self._query.blocks:
-            self._found(self._key, data)
-        if not self._query.blocks:
-            self._index = 0
-            self._later(self._random.uniform(_POLL_S / 2, _POLL_S))
-        else:
-            self._later(_PAUSE_S)
-
-    def _failed(self, error: ConsulError) -> None:
-        otherwise = self._query.otherwise
-        if otherwise is not None and not self._index:
-            self._found(self._key, otherwise(str(error)))
-        _log.debug('query failed: input=%s error="%s"', self._key[:3], error)
-        self._index = 0
-        self._later(self._random.uniform(self._pause_s / 2, self._pause_s))
-        self._pause_s = min(2 * self._pause_s, _RETRY_S_MAX)
-
-    def _later(self, seconds: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._call)
+            _log.warning('no certificate: service=%s error="%s"', input_key.name, error)
+            await asyncio.sleep(backoff.next_delay())
+            continue
+        index = issued.modify_index
+        backoff.reset()
+        found(input_key, issued)
 
 
 class DataSources:
@@ -252,14 +207,20 @@ class DataSources:
             case "proxy":
                 return _LocalProxy(self, input_key.name)
             case "leaf":
-                return _Leaf(
-                    self._agent.leaves, input_key, self._datacenter, self._found
+                return _TaskWatch(
+                    _watch_leaf(
+                        self._agent.leaves, input_key, self._datacenter, self._found
+                    )
                 )
             case "may":
                 return _PermissionWatch(self._agent, input_key, self._found)
             case _:
                 query = input_query(input_key, self._datacenter)
-                return _Query(input_key, query, self._caller, self._random, self._found)
+                return _TaskWatch(
+                    _watch_query(
+                        input_key, query, self._caller, self._random, self._found
+                    )
+                )
 
     def _found(self, input_key: InputKey, data: Any) -> None:
         old = self.known.get(input_key)
@@ -355,39 +316,6 @@ class _LocalProxy:
 
     def stop(self) -> None:
         self._owner.drop_proxy(self._id)
-
-
-class _Leaf:
-    """Keeps a leaf certificate input up to date from the agent's ``LeafCertCache``."""
-
-    __slots__ = ("_task",)
-
-    def __init__(
-        self, leaves: LeafCertCache, input_key: InputKey, datacenter: str, found: Found
-    ) -> None:
-        keeping = self._keep(leaves, input_key, datacenter, found)
-        self._task = asyncio.get_running_loop().create_task(keeping)
-
-    def stop(self) -> None:
-        self._task.cancel()
-
-    async def _keep(
-        self, leaves: LeafCertCache, input_key: InputKey, datacenter: str, found: Found
-    ) -> None:
-        key = LeafKey(input_key.name, datacenter, input_key.token, input_key.detail)
-        index, pause_s = 0, _RETRY_S
-        while True:
-            try:
-                issued = await leaves.get(key, index, _WAIT)
-            except ConsulError as error:
-                _log.warning(
-                    'no certificate: service=%s error="%s"', input_key.name, error
-                )
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, _RETRY_S_MAX)
-                continue
-            index, pause_s = issued.modify_index, _RETRY_S
-            found(input_key, issued)
 
 
 class _PermissionWatch:

@@ -39,6 +39,7 @@ from pyconsul.types.errors import BadRequestError, ConnectDisabledError, ConsulE
 from pyconsul.types.gomsgpack import from_plain, to_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.mesh import CAConfiguration, CAProviderState, CARequest, CARoot
+from pyconsul_client.backoff import Backoff
 
 if TYPE_CHECKING:
     from pyconsul.mesh.certificates import Issuer
@@ -169,7 +170,7 @@ class CAManager:
         self._tasks = []
 
     async def _maintain(self) -> None:
-        pause_s = _RETRY_S
+        backoff = Backoff(_RETRY_S, _RETRY_S_MAX)
         if self.config() is None:
             _warn(self._server.options.connect.ca_config)
         while True:
@@ -183,9 +184,9 @@ class CAManager:
                 _log.warning('CA maintenance failed: error="%s"', error)
                 active = self._active()
                 signs = active is not None and self._state_of(active) is not None
-                await asyncio.sleep(_PRUNING_S if signs else pause_s)
-                pause_s = min(2 * pause_s, _RETRY_S_MAX)
+                await asyncio.sleep(_PRUNING_S if signs else backoff.next_delay())
             else:
+                backoff.reset()
                 await asyncio.sleep(_PRUNING_S)
 
     def warn_if_root_expires(self) -> None:

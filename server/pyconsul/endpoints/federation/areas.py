@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.calls.watch import await_call
 from pyconsul.endpoints.federation.datacenters import FederationContext, rtt_between
 from pyconsul.endpoints.leader.gossip_pools import Pool
 from pyconsul.lib.futures import then
@@ -136,7 +137,7 @@ async def _stored(server: FederationContext, area_id: str, token: str) -> Area:
     args = AreaQuery(id=area_id, token=token)
     if not area_id:
         raise BadRequestError("Invalid area: the ID is missing")
-    reply = await _await_reply(server.call("Area.List", args))
+    reply = await await_call(server, "Area.List", args)
     return reply.value[0]
 
 
@@ -150,7 +151,7 @@ async def _write(server: FederationContext, op: str, area: Area, token: str) -> 
     args = KVSRequest(
         datacenter=server.options.datacenter, op=op, dir_ent=entry, token=token
     )
-    reply = await _await_reply(server.call("KVS.Apply", args))
+    reply = await await_call(server, "KVS.Apply", args)
     return reply.value
 
 
@@ -190,10 +191,6 @@ def _member(pool: Pool, own: str, member: Member) -> AreaMember:
         status=member.status.name.lower(),
         rtt=-1 if math.isinf(seconds) else round(seconds * 1e9),
     )
-
-
-async def _await_reply(reply: Reply | Future[Reply]) -> Reply:
-    return reply if isinstance(reply, Reply) else await reply
 
 
 def _unknown(area_id: str) -> NotFoundError:

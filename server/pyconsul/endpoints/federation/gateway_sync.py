@@ -11,18 +11,18 @@ import logging
 import time
 from asyncio import Task
 
+from pyconsul.calls.watch import await_call, default_backoff
 from pyconsul.endpoints.federation.datacenters import FederationContext
 from pyconsul.state.tables.catalog import WAN_FEDERATION_META_KEY
 from pyconsul.state.tables.declared import FEDERATION_STATES
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gotime import Time
 from pyconsul.types.mesh import FederationState, FederationStateRequest
-from pyconsul.types.messages import Reply, Row
+from pyconsul.types.messages import Row
 from pyconsul.types.records import CheckServiceNode, NodeService
 
 _log = logging.getLogger("server")
 _KIND = "mesh-gateway"
-_RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 
 
 class GatewaySync:
@@ -51,7 +51,7 @@ class GatewaySync:
         self._changed.set()
 
     async def _run(self) -> None:
-        state, synced_index, pause_s = self._server.state, 0, _RETRY_S
+        state, synced_index, backoff = self._server.state, 0, default_backoff()
         cells = state.services().cells
         try:
             while True:
@@ -70,10 +70,10 @@ class GatewaySync:
                             'datacenter: error="%s"',
                             error,
                         )
-                        await asyncio.sleep(pause_s)
-                        pause_s = min(2 * pause_s, _RETRY_S_MAX)
+                        await asyncio.sleep(backoff.next_delay())
                         continue
-                    synced_index, pause_s = index, _RETRY_S
+                    synced_index = index
+                    backoff.reset()
                 await self._changed.wait()
         finally:
             for cell in cells:
@@ -102,9 +102,7 @@ class GatewaySync:
             updated_at=Time(time.time_ns()),
         )
         args = FederationStateRequest(op="upsert", state=state, token=self.token)
-        reply = self._server.call("FederationState.Apply", args)
-        if not isinstance(reply, Reply):
-            await reply
+        await await_call(self._server, "FederationState.Apply", args)
         _log.info(
             "published mesh gateways to the primary datacenter: count=%d", len(found)
         )

@@ -12,17 +12,21 @@ import logging
 import time
 from asyncio import Future, Task
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Protocol
+from functools import partial
+from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from pyconsul.calls.watch import Watch, await_call
 from pyconsul.endpoints.federation.datacenters import FederationContext
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
-from pyconsul.types.messages import QueryOptions, Reply, WriteOptions
+from pyconsul.types.messages import QueryOptions, WriteOptions
 from pyconsul.types.operator import ReplicationStatus, ReplicatorStatus
+from pyconsul_client.backoff import Backoff
 
 _log = logging.getLogger("server")
+_Args = TypeVar("_Args", bound=QueryOptions | WriteOptions)
 
 RETRY_MIN_S, RETRY_MAX_S = 1.0, 8.0
 """The bounds in seconds of the exponential backoff after a replication failure.
@@ -162,55 +166,47 @@ class Replication:
     ) -> None:
         if earlier is not None:
             await earlier.wait()
-        pause, index = RETRY_MIN_S, 0
-        while True:
-            try:
-                index = await self._replicate_once(replicator, index)
-            except Exception as error:
-                if not isinstance(error, ConsulError):
-                    # An internal error must not stop replication silently.
-                    _log.exception("replication failed")
-                text = str(error) or type(error).__name__
-                if text.startswith(UNKNOWN_METHOD_PREFIX):
-                    text = (
-                        "the primary datacenter's servers are too old to replicate "
-                        "this data"
-                    )
-                elif not self._token and self._server.options.acl.enabled:
-                    text += " (without a token: set acl.tokens.replication)"
-                before = self.progress[replicator.name]
-                if text != before.error:
-                    _log.warning(
-                        'replication failed, will retry: what="%s" error="%s"',
-                        replicator.name,
-                        text,
-                    )
-                self._record_status(replicator.name, before.index, text)
-                index = 0  # A full sync also repairs local changes.
-                try:
-                    async with asyncio.timeout(pause):
-                        await self._retry_now.wait()
-                except TimeoutError:
-                    pause = min(pause * 2, RETRY_MAX_S)
-            else:
-                self._record_status(replicator.name, index)
-                done.set()
-                pause = RETRY_MIN_S
-
-    async def _replicate_once(self, replicator: Replicator, index: int) -> int:
-        """Run one blocking replication round and return the primary's index."""
-        server = self._server
         method, request = replicator.list_call
-        reply = await self._call_primary(
-            method, replace(request, min_query_index=index)
+        watch = Watch(
+            self._server,
+            method,
+            self._for_primary(request),
+            on_error=partial(self._record_failure, replicator.name),
+            backoff=Backoff(RETRY_MIN_S, RETRY_MAX_S),
+            wake=self._retry_now,
         )
+        async for reply in watch:
+            try:
+                await self._replicate(replicator, reply.value)
+            except Exception as error:
+                watch.fail(error)  # The next round also repairs local changes.
+            else:
+                self._record_status(replicator.name, watch.index)
+                done.set()
+
+    def _record_failure(self, name: str, error: ConsulError) -> None:
+        text = str(error)
+        if text.startswith(UNKNOWN_METHOD_PREFIX):
+            text = "the primary datacenter's servers are too old to replicate this data"
+        elif not self._token and self._server.options.acl.enabled:
+            text += " (without a token: set acl.tokens.replication)"
+        before = self.progress[name]
+        if text != before.error:
+            _log.warning(
+                'replication failed, will retry: what="%s" error="%s"', name, text
+            )
+        self._record_status(name, before.index, text)
+
+    async def _replicate(self, replicator: Replicator, remote: Any) -> None:
+        """Make the local records match ``remote``, the primary's list."""
+        server = self._server
 
         async def ask(method: str, args: QueryOptions | WriteOptions) -> Any:
-            return (await self._call_primary(method, args)).value
+            return (await await_call(server, method, self._for_primary(args))).value
 
         filtered: FilteredByAclError | None = None
         try:
-            commands = await replicator.changes(server.state, reply.value, ask)
+            commands = await replicator.changes(server.state, remote, ask)
         except FilteredByAclError as error:
             filtered, commands = error, error.commands
         batch: list[Future[object]] = []
@@ -230,15 +226,11 @@ class Replication:
             )
         if filtered is not None:
             raise filtered
-        # A lower index means that the primary restored a snapshot.
-        return reply.index if reply.index >= index else 0
 
-    async def _call_primary(
-        self, method: str, args: QueryOptions | WriteOptions
-    ) -> Reply:
+    def _for_primary(self, args: _Args) -> _Args:
+        """Return the arguments addressed to the primary, with the replication token."""
         primary = self._server.options.primary_datacenter
         args = replace(args, datacenter=primary, token=self._token)
         if isinstance(args, QueryOptions):
-            args = replace(args, allow_stale=True)
-        response = self._server.call(method, args)
-        return response if isinstance(response, Reply) else await response
+            return replace(args, allow_stale=True)
+        return args

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Protocol
@@ -20,6 +21,7 @@ from pyconsul.raft.messages import NONVOTER, VOTER, Configuration, Peer
 from pyconsul.serf.member import Member, Status
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import EmptyRequest
+from pyconsul_client.backoff import backoff_delay
 
 _log = logging.getLogger("server")
 ATTEMPTS = 6
@@ -217,7 +219,7 @@ class Bootstrap:
                     timeout_s=PEERS_TIMEOUT_S,
                 )
             except ConsulError as error:
-                delay_s = RETRY_S * 2**attempt
+                delay_s = backoff_delay(attempt + 1, RETRY_S, math.inf)
                 _log.error(
                     "Failed to confirm peer status for server (will retry).: "
                     'server=%s retry_interval=%gs error="%s"',

@@ -15,6 +15,7 @@ from pyconsul.state import commands
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import Session
+from pyconsul_client.backoff import backoff_delay
 
 TTL_FACTOR = 2
 DESTROY_RETRY_S = 0.25
@@ -96,7 +97,8 @@ class SessionTimers:
                 return
             if self._server.log.is_leader:
                 # Retry indefinitely, or a dead holder's lock would never be released.
-                pause_s = min(DESTROY_RETRY_S * 2**attempt, DESTROY_RETRY_S_MAX)
-                self._start(session_id, pause_s, min(attempt + 1, 8))
+                failures = attempt + 1
+                pause_s = backoff_delay(failures, DESTROY_RETRY_S, DESTROY_RETRY_S_MAX)
+                self._start(session_id, pause_s, failures)
 
         proposed.add_done_callback(retry)

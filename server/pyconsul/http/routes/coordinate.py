@@ -7,6 +7,7 @@ import contextlib
 import math
 from typing import Any, cast
 
+from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.decoding import (
     FLOAT,
     STRING,
@@ -147,8 +148,9 @@ async def _round_trip(request: Request) -> Response:
         if "." not in name:
             raise BadRequestError(f"Missing ?{key}=NODE.DATACENTER")
     token, caller = token_of(request), request.app.caller
-    listed = caller.call("Coordinate.ListDatacenters", EmptyRequest(token=token))
-    reply = listed if isinstance(listed, Reply) else await listed
+    reply = await await_call(
+        caller, "Coordinate.ListDatacenters", EmptyRequest(token=token)
+    )
     servers: dict[str, dict[str, Coordinate]] = {}
     for area in cast("list[DatacenterMap]", reply.value):
         for one in area.coordinates:
@@ -168,8 +170,7 @@ async def _round_trip(request: Request) -> Response:
             datacenter=name.rpartition(".")[2], token=token, node=name, peer=peer
         )
         with contextlib.suppress(ConsulError):
-            pending = caller.call("Coordinate.RoundTrips", args)
-            reply = pending if isinstance(pending, Reply) else await pending
+            reply = await await_call(caller, "Coordinate.RoundTrips", args)
             if reply.value.samples > trips.samples:
                 trips, measured_by = reply.value, name
     return json_response(

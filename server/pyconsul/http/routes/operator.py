@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.decoding import (
     BOOL,
     DURATION,
@@ -272,14 +273,13 @@ def server_states(request: Request) -> HandlerResult:
     Node metadata and read replica status come from the catalog.
     """
     options = _options(request)
-    call = request.app.caller.call
-    health = call("Operator.ServerHealth", DCSpecificRequest(**options))
-    args = ServiceSpecificRequest(service_name="consul", **options)
-    instances = call("Catalog.ServiceNodes", args)
+    caller = request.app.caller
 
     async def both() -> Response:
-        found = health if isinstance(health, Reply) else await health
-        rows = instances if isinstance(instances, Reply) else await instances
+        args = DCSpecificRequest(**options)
+        found = await await_call(caller, "Operator.ServerHealth", args)
+        query = ServiceSpecificRequest(service_name="consul", **options)
+        rows = await await_call(caller, "Catalog.ServiceNodes", query)
         servers = [row.record for row in rows.value]
         state = autopilot_state(found.value, servers)
         return json_response(request, state_view(state))

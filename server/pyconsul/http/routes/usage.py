@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, token_of
 from pyconsul.http.routing import HandlerResult, Request, Response
@@ -46,21 +47,17 @@ def _view(name: str, request: Request, reply: Reply, headers: bytes) -> Response
 
 
 async def _global_usage(request: Request, options: dict[str, Any]) -> Response:
-    call = request.app.caller.call
+    caller = request.app.caller
     options.pop("min_query_index", None)
 
-    async def call_and_wait(method: str, args: Any) -> Reply:
-        found = call(method, args)
-        return found if isinstance(found, Reply) else await found
-
     list_args = EmptyRequest(token=token_of(request))
-    listed = await call_and_wait("Catalog.ListDatacenters", list_args)
+    listed = await await_call(caller, "Catalog.ListDatacenters", list_args)
     names: list[str] = listed.value
     replies: list[Reply] = []
     for name in names:
         options["datacenter"] = name
         args = DCSpecificRequest(**options)
-        replies.append(await call_and_wait("Internal.NodeDump", args))
+        replies.append(await await_call(caller, "Internal.NodeDump", args))
     found = {
         name: counts(reply.value) for name, reply in zip(names, replies, strict=True)
     }

@@ -16,6 +16,7 @@ from typing import Protocol, cast
 from pyconsul.net.tls import OutgoingTls, connect
 from pyconsul.raft import wire, wire_readers
 from pyconsul.raft.messages import Message, SnapshotRequest
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.formats.host_port import split_host_port
 from pyconsul_client.limits import Limit
 
@@ -110,7 +111,7 @@ class OutboundConnection:
         self._marked = False
         self._connection: _Connection | None = None
         self._dial: asyncio.Task[None] | None = None
-        self._backoff = 0.0
+        self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S)
         self._not_before = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._dropped_pre_votes = 0
@@ -153,7 +154,7 @@ class OutboundConnection:
         if not self._pending:
             raise wire.WireError("received a response without a pending request")
         _, context = self._pending.popleft()
-        self._backoff = 0.0
+        self._backoff.reset()
         if error:
             _log.debug("raft: request rejected: peer=%s error=%s", self.address, error)
             if context.kind == wire.PRE_VOTE and wire.is_unknown_request(error):
@@ -210,9 +211,7 @@ class OutboundConnection:
         self._out.clear()
         self._stop_timer()
         if not retry:
-            now = self._loop.time()
-            self._backoff = min(max(self._backoff * 2, BACKOFF_MIN_S), BACKOFF_MAX_S)
-            self._not_before = now + self._backoff
+            self._not_before = self._loop.time() + self._backoff.next_delay()
         self._report_lost(retry=retry)
 
     def close(self) -> None:

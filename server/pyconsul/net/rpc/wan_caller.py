@@ -12,6 +12,7 @@ import asyncio
 import logging
 from asyncio import Future, Task
 from collections.abc import Coroutine
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any, cast
@@ -26,6 +27,7 @@ from pyconsul.net.rpc.server_list import ServerList
 from pyconsul.types.errors import ConsulError, NoPathToDatacenterError
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux import YamuxSettings
+from pyconsul_client.backoff import Backoff
 
 log = logging.getLogger("pyconsul.wan")
 
@@ -206,7 +208,7 @@ class WanCaller:
 
     async def _ping_until_responsive(self, address: str) -> None:
         """Ping a server, with backoff, until it responds."""
-        pause, dying = PING_BACKOFF_MIN_S, True
+        backoff, dying = Backoff(PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S), True
         loop = asyncio.get_running_loop()
         while True:
             silent = self._unresponsive[address]
@@ -224,11 +226,9 @@ class WanCaller:
                 if _is_broken(error):
                     silent.lose(address, error)
                     succeed(silent.first_ping, None)
-                    try:
-                        async with asyncio.timeout(pause):
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(backoff.next_delay()):
                             await silent.again.wait()
-                    except TimeoutError:
-                        pause = min(pause * 2, PING_BACKOFF_MAX_S)
                     continue
             if silent.error is not None:
                 log.info("wan: server is responding again: server=%s", address)

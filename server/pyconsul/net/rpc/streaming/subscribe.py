@@ -7,12 +7,10 @@ query, and identical subscriptions share one evaluation.
 
 from __future__ import annotations
 
-from asyncio import Future
 from collections.abc import AsyncGenerator
 from typing import Any
 
-from msgspec.structs import replace
-
+from pyconsul.calls.watch import Watch
 from pyconsul.lib.grpc import Status
 from pyconsul.lib.protobuf import DecodeError
 from pyconsul.net.rpc.streaming.grpc_server import StatusError
@@ -28,7 +26,7 @@ from pyconsul.net.rpc.streaming.messages import (
 )
 from pyconsul.types.durations import MINUTE
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
-from pyconsul.types.messages import Caller, Reply, Row, ServiceSpecificRequest
+from pyconsul.types.messages import Caller, Row, ServiceSpecificRequest
 
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
 WAIT = 10 * MINUTE
@@ -53,7 +51,8 @@ async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, Non
         allow_stale=True,
         max_query_time=WAIT,
     )
-    rows, index = await _fetch(caller, query)
+    watch = Watch(caller, "Health.ServiceNodes", query)
+    rows, index = await _next_rows(watch)
     if subscription.index != index:
         if subscription.index:
             yield new_snapshot()
@@ -61,8 +60,7 @@ async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, Non
             yield instance_event(index, row.record)
         yield end_of_snapshot(index)
     while True:
-        query = replace(query, min_query_index=max(index, 1))
-        newer, at = await _fetch(caller, query)
+        newer, at = await _next_rows(watch)
         if at < index:
             raise StatusError(Status.ABORTED, "the state was replaced")
         events = _differences(rows, newer, at)
@@ -73,11 +71,9 @@ async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, Non
             yield events[0]
 
 
-async def _fetch(caller: Caller, query: ServiceSpecificRequest) -> tuple[Rows, int]:
+async def _next_rows(watch: Watch) -> tuple[Rows, int]:
     try:
-        reply: Reply | Future[Reply] = caller.call("Health.ServiceNodes", query)
-        if isinstance(reply, Future):
-            reply = await reply
+        reply = await anext(watch)
     except PermissionDeniedError as error:
         raise StatusError(Status.PERMISSION_DENIED, str(error)) from error
     except ConsulError as error:

@@ -1,0 +1,58 @@
+"""Exponential backoff, for every retry loop of the agent, the client and the tools."""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_MAX_DOUBLINGS = 32
+"""Every cap is reached by then, and a much larger exponent would overflow a float."""
+
+
+def backoff_delay(failures: int, base: float, cap: float) -> float:
+    """Return the delay after ``failures`` consecutive failures, counted from 1.
+
+    The delay starts at ``base`` and doubles up to ``cap``.
+    """
+    return min(base * 2 ** min(failures - 1, _MAX_DOUBLINGS), cap)
+
+
+class Backoff:
+    """Counts consecutive failures and computes the delay, in seconds, after each.
+
+    ``jitter`` returns a random number from 0 to 1, which shortens a delay by up to a
+    half, so that many clients do not retry together. ``retries`` is the number of
+    failures that may be retried, or ``None`` for no limit.
+    """
+
+    __slots__ = ("_base", "_cap", "_jitter", "_retries", "failures")
+
+    def __init__(
+        self,
+        base: float,
+        cap: float,
+        jitter: Callable[[], float] | None = None,
+        *,
+        retries: int | None = None,
+    ) -> None:
+        self._base = base
+        self._cap = cap
+        self._jitter = jitter
+        self._retries = retries
+        self.failures = 0
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether the last failure must not be retried."""
+        return self._retries is not None and self.failures > self._retries
+
+    def next_delay(self) -> float:
+        """Record a failure and return the delay before the next attempt."""
+        self.failures += 1
+        delay = backoff_delay(self.failures, self._base, self._cap)
+        return delay if self._jitter is None else delay * (0.5 + self._jitter() / 2)
+
+    def reset(self) -> None:
+        """Record a success, so that the next delay is the shortest again."""
+        self.failures = 0

@@ -1,0 +1,150 @@
+"""The blocking-query loop that keeps a value up to date inside the agent.
+
+    async for reply in Watch(caller, "ConnectCA.Roots", args, on_error=log):
+        roots = reply.value
+
+The first query returns immediately. Each later query blocks until the index passes that
+of the previous reply or the wait expires, so consecutive replies can be equal. After an
+error, or when the index goes backwards (a snapshot restore), the next query does not
+block. Cancel the iterating task to stop a watch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from random import Random
+from typing import Any, Self
+
+from msgspec.structs import replace
+
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Caller, QueryOptions, Reply
+from pyconsul_client.backoff import Backoff
+
+_log = logging.getLogger("agent")
+
+RETRY_S, RETRY_MAX_S = 1.0, 60.0
+"""The bounds of the default backoff between failed calls."""
+
+
+async def await_call(caller: Caller, method: str, args: Any) -> Reply:
+    """Call an RPC method and wait for its reply; raises ``ConsulError``."""
+    reply = caller.call(method, args)
+    return reply if isinstance(reply, Reply) else await reply
+
+
+def default_backoff(random: Random | None = None) -> Backoff:
+    """Return the usual backoff between failed calls, with jitter from ``random``."""
+    return Backoff(RETRY_S, RETRY_MAX_S, random and random.random)
+
+
+class Watch:
+    """An asynchronous iterator over the replies of a repeated blocking query.
+
+    - ``args`` holds the query and its ``max_query_time``. Pass a function if the
+      arguments, such as the token, can change between queries.
+    - ``index`` makes the first query block, for a caller that already has a reply.
+    - ``on_error`` is called for each failed query, which is then retried with
+      ``backoff``. Without ``on_error``, the iterator raises the error.
+    - ``while_`` is checked before each query; the iteration ends when it is false.
+    - ``min_interval_s`` is the minimum time between the starts of two queries.
+    - Setting ``wake`` ends the current delay early.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        method: str,
+        args: QueryOptions | Callable[[], QueryOptions],
+        *,
+        index: int = 0,
+        on_error: Callable[[ConsulError], object] | None = None,
+        backoff: Backoff | None = None,
+        while_: Callable[[], bool] | None = None,
+        min_interval_s: float = 0.0,
+        wake: asyncio.Event | None = None,
+    ) -> None:
+        self._caller = caller
+        self._method = method
+        self._args = args
+        self.index = index
+        """The index that the next query waits on, or 0 if it will not block."""
+        self._on_error = on_error
+        self._backoff = backoff or default_backoff()
+        self._while = while_
+        self._min_interval_s = min_interval_s
+        self._wake = wake
+        self._delay_s: float | None = None
+        self._has_failed = False
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Reply:
+        # A round counts as a success only now, because the loop body can ``fail`` it.
+        if not self._has_failed:
+            self._backoff.reset()
+        while True:
+            await self._sleep()
+            if self._while is not None and not self._while():
+                raise StopAsyncIteration
+            try:
+                return await self.query()
+            except Exception as error:
+                self.fail(error)
+
+    async def query(self) -> Reply:
+        """Run one query, without delays or retries; raises ``ConsulError``."""
+        args = self._args if isinstance(self._args, QueryOptions) else self._args()
+        wait = args.max_query_time if self.index else 0
+        args = replace(args, min_query_index=self.index, max_query_time=wait)
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        try:
+            reply = await await_call(self._caller, self._method, args)
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            # Only the call was cancelled, and the watch must outlive it.
+            raise ConsulError("the call was cancelled") from None
+        # An index of 0 would never block, so the loop would spin.
+        index = max(reply.index, 1)
+        self.index = index if index >= self.index else 0
+        self._has_failed = False
+        self._delay_s = max(started_at + self._min_interval_s - clock(), 0.0)
+        return reply
+
+    def fail(self, error: Exception) -> None:
+        """Fail the current round; the loop body calls this for its own errors."""
+        if self._on_error is None:
+            raise error
+        if not isinstance(error, ConsulError):
+            _log.error("watch failed: method=%s", self._method, exc_info=error)
+            error = ConsulError(str(error) or type(error).__name__)
+        self._on_error(error)
+        self.index, self._has_failed = 0, True
+        self._delay_s = self._backoff.next_delay()
+
+    def pause(self, seconds: float) -> None:
+        """Delay the next query, so that the changes until then arrive in one reply."""
+        self._delay_s = seconds
+
+    def poll(self, seconds: float) -> None:
+        """Delay the next query and do not block it, for methods that cannot block."""
+        self.index, self._delay_s = 0, seconds
+
+    async def _sleep(self) -> None:
+        seconds, self._delay_s = self._delay_s, None
+        if seconds is None:
+            return
+        if self._wake is None or not seconds:
+            # Sleeping for 0 s lets other tasks run between immediate replies.
+            await asyncio.sleep(seconds)
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._wake.wait()
