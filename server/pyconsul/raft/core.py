@@ -315,7 +315,7 @@ class Raft(Node):
             and log.delivered == log.committed
             and not (self.messages or self.after_persist or self.reads)
             and not (self.lost_term or self.install or lead.has_unsent_reads())
-            and self.handed_state.term == self.term
+            and self.submitted_state.term == self.term
         )
 
     def _report_soft_state(self, ready: Ready) -> None:
@@ -340,10 +340,10 @@ class Raft(Node):
                 self.reads.extend(lead.confirmed_reads())
             if lead.followers:
                 self.messages.extend(lead.appends(self.now, self.snapshot))
-        state = self.handed_state
+        state = self.submitted_state
         if state.term != self.term or state.vote != self.vote:
-            self.handed_state = HardState(term=self.term, vote=self.vote)
-            ready.hard_state = self.handed_state
+            self.submitted_state = HardState(term=self.term, vote=self.vote)
+            ready.hard_state = self.submitted_state
         if self.install is not None:
             ready.snapshot, self.install = self.install, None
             self.held = True
