@@ -348,7 +348,7 @@ class WrongUsageError(click.UsageError, FlagError):
 class BadFlagError(WrongUsageError):
     """A flag is unknown or has an invalid value; the message matches Go's."""
 
-    between = "\n"
+    separator = "\n"
 
 
 class Command(click.Command):

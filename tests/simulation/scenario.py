@@ -125,7 +125,7 @@ class Run:
         self.old_leader: SimServer | None = None
         self.log: list[str] = []
 
-    def send_attempt(self) -> Run:
+    def run(self) -> Run:
         """Run to the end."""
         cluster, scenario = self.cluster, self.scenario
         with cluster.running():

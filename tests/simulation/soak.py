@@ -51,7 +51,7 @@ def run_cluster(name: str, seed: int) -> Run:
     """Run servers; on failure print the line that repeats it."""
     run = Run(scenario(name, seed), seed)
     try:
-        return run.send_attempt()
+        return run.run()
     except BaseException:
         print(repeat_line(name, seed), flush=True)
         raise
@@ -91,7 +91,7 @@ def one(name: str, seed: int) -> int:
         print(draw(seed))
     run = Run(scenario(name, seed), seed)
     try:
-        run.send_attempt()
+        run.run()
     finally:
         print("\n".join(run.log))
     print({what: count(run) for what, count in EXPECTS.items()})

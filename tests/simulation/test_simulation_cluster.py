@@ -89,7 +89,7 @@ def test_seeds_that_failed_once(name: str, seed: int) -> None:
 @pytest.mark.parametrize("path", FOUND, ids=lambda path: path.stem)
 def test_drawn_scenarios_that_failed_once(path: Path) -> None:
     """Each file is named by its seed and says what it found."""
-    Run(load(path), int(path.stem.rpartition("-")[2])).send_attempt()
+    Run(load(path), int(path.stem.rpartition("-")[2])).run()
 
 
 def ask(cluster: SimCluster, server: SimServer, method: str, args: Any) -> Any:
@@ -153,7 +153,7 @@ def test_a_seed_repeats_itself() -> None:
 
 def test_without_faults_there_is_one_leader_and_nothing_unknown() -> None:
     text = "servers 5\nload kv 4 80/s\nload locks 2 20/s\nrun 5\nexpect done 350"
-    run = Run(parse("calm", text), 1).send_attempt()
+    run = Run(parse("calm", text), 1).run()
     assert len(run.cluster.checks.leaders) == 1
     history = [op for client in run.clients for op in client.history]
     assert all(op.back < math.inf for op in history)
@@ -424,7 +424,7 @@ def test_a_broken_rule_is_seen(
         with monkeypatch.context() as patch:
             broken(patch, run)
             try:
-                run.send_attempt()
+                run.run()
             except (Violation, AssertionError) as found:
                 print(seed, str(found)[:300])
                 if not what or any(part in str(found) for part in what.split("|")):
@@ -437,4 +437,4 @@ def test_cluster_of_unequal_clocks() -> None:
     text = "servers 5\nskew 0.2\nload kv 4 80/s\nat 1 isolate leader\nat 3 heal\n"
     run = Run(parse("skew", text + "at 4 pause leader 1\nrun 6\nexpect leaders 2"), 3)
     assert isinstance(run.cluster, SimCluster)
-    run.send_attempt()
+    run.run()

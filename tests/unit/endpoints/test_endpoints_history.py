@@ -12,7 +12,7 @@ class World:
         self.now = 0
         self.history = ChangeHistory(StateStore(), lambda: self.now)
 
-    def denial_log_times(self, *news, at: int = 5) -> None:
+    def record(self, *news, at: int = 5) -> None:
         self.now = at
         self.history.record(100 + at, news)
 
@@ -28,26 +28,26 @@ def check(status: str) -> HealthCheck:
 
 def test_only_what_came_after_the_start_has_a_time() -> None:
     world = World()
-    world.denial_log_times(("", None, Node(node="a")))
+    world.record(("", None, Node(node="a")))
     world.history.on_leader_change("10.0.0.1:8300", 110)
-    world.denial_log_times(("", None, Node(node="b")), at=10)
-    world.denial_log_times(("", None, Node(node="c")), at=11)
+    world.record(("", None, Node(node="b")), at=10)
+    world.record(("", None, Node(node="c")), at=11)
     assert world.seen() == [("node", "registered", "c")]
 
 
 def test_states_locks_and_ends() -> None:
     world = World()
     world.history.on_leader_change("a:8300", 0)
-    world.denial_log_times(("", None, check("passing")), at=2)
+    world.record(("", None, check("passing")), at=2)
     assert world.seen() == []
-    world.denial_log_times(("", check("passing"), check("critical")), at=7)
+    world.record(("", check("passing"), check("critical")), at=7)
     assert (world.history.since, world.history.changes()[0].after) == ({"n/c": 7}, 5)
     service = NodeService(id="web-1", service="web")
-    world.denial_log_times(("n", service, None), ("", check("critical"), None), at=8)
+    world.record(("n", service, None), ("", check("critical"), None), at=8)
     assert world.history.since == {}
-    world.denial_log_times(("n", service, None), ("", Node(node="n"), None), at=9)
+    world.record(("n", service, None), ("", Node(node="n"), None), at=9)
     held = DirEntry(key="k", session="a1e3c5a2-7d5f-4d2e-9d3c-0a1b2c3d4e5f")
-    world.denial_log_times(
+    world.record(
         ("", None, DirEntry(key="k")), ("", DirEntry(key="k"), held), at=10
     )
     world.now = 11
@@ -64,10 +64,10 @@ def test_states_locks_and_ends() -> None:
 def test_a_busy_key_hides_nothing() -> None:
     world = World()
     world.history.on_leader_change("a:8300", 0)
-    world.denial_log_times(("", None, Node(node="n")), at=1)
+    world.record(("", None, Node(node="n")), at=1)
     for at in range(2, CHANGES_MAX + 50):
-        world.denial_log_times(("", None, DirEntry(key="busy")), at=at)
+        world.record(("", None, DirEntry(key="busy")), at=at)
     assert len(world.seen()) == 2
     for at in range(CHANGES_MAX + 50):
-        world.denial_log_times(("", None, DirEntry(key=f"k{at}")), at=at)
+        world.record(("", None, DirEntry(key=f"k{at}")), at=at)
     assert len(world.seen()) == CHANGES_MAX + 1

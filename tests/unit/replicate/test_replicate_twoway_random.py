@@ -129,7 +129,7 @@ class Replicator:
     def _fresh(self) -> TwoWayJob:
         return make_two_way(*self._sites, self._policy, rules=RULES)
 
-    def send_attempt(self) -> None:
+    def run(self) -> None:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._pass())
 
@@ -190,7 +190,7 @@ async def play(
                 for _ in range(rng.randint(0, 30)):
                     await asyncio.sleep(0)
             case _:
-                rng.choice(workers).send_attempt()
+                rng.choice(workers).run()
         for _ in range(rng.randint(0, 3)):
             await asyncio.sleep(0)
     one.trouble = two.trouble = lambda _: ""

@@ -163,7 +163,7 @@ def _with_pid_file(settings: Settings, work: Callable[[], int]) -> int:
 
 
 class _Template(Tool):
-    def tell(self, call: ToolArguments, text: str) -> None:
+    def report_error(self, call: ToolArguments, text: str) -> None:
         """Print a fatal error to stderr, because logging might not be set up yet."""
         print(f"pyconsul-template: {printable(text)}", file=sys.stderr)
 

@@ -351,7 +351,7 @@ class _ClientLink(YamuxLink):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if self.gone:
+        if self.closed:
             cast(asyncio.Transport, transport).abort()
             return
         # Use the dial time as the RTT until a ping has measured it.
@@ -369,14 +369,14 @@ class _ClientLink(YamuxLink):
         if self.transport is not None:
             return  # It connected during cancellation; connection_lost follows.
         self._pool.lost(self)
-        self.gone = True
+        self.closed = True
         self._fail_waiting(error)
         succeed(self.lost, None)
 
     def close(self) -> None:
         """Close the connection gracefully and fail the calls in flight."""
         self.session.go_away()
-        if self.transport is None and not self.gone:
+        if self.transport is None and not self.closed:
             return  # Cancelling the dial cleans up.
         self.drop("EOF")
 
@@ -391,7 +391,7 @@ class _ClientLink(YamuxLink):
             for call in [c for c in self._waiting if now >= c.deadline]:
                 call.fail(broken_call("i/o deadline reached", sent=False))
             self._waiting = deque(c for c in self._waiting if not c.done())
-        if self.transport is None or self.gone:
+        if self.transport is None or self.closed:
             return
         self._close_idle()
         quiet_since = max(self._begun_at, self.session.last_received_at)
@@ -406,7 +406,7 @@ class _ClientLink(YamuxLink):
         self._unresponsive = unresponsive
         super().tick(now)
         idle = not self._running and not self._waiting
-        if idle and not self.gone:
+        if idle and not self.closed:
             drained = self.session.went_away
             if drained or now - self._idle_since >= self._limits.idle_s:
                 self.close()
@@ -449,7 +449,7 @@ class _ClientLink(YamuxLink):
                 pass
 
     def after_events(self) -> None:
-        if self._waiting and not self.gone:
+        if self._waiting and not self.closed:
             self._begin_waiting()
 
     def _on_data(self, ident: int, stream: _Stream, data: bytes) -> None:
