@@ -90,7 +90,7 @@ class Answers:
         if self._answer(query) is not None:
             changed()
 
-    def leave(self, query, changed):
+    def unfollow(self, query, changed):
         assert self.wanted.pop(query, changed) == changed
 
     def change(self, **answers):

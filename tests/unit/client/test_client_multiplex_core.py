@@ -41,7 +41,7 @@ def parked(queries, now=0.0):
 
 def settle(core, due, now, **kwargs):
     for one in due:
-        core.settled(one.query, now, is_answered=True, **kwargs)
+        core.refreshed(one.query, now, is_answered=True, **kwargs)
 
 
 def watched(queries):

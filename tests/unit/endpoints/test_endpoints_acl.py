@@ -163,7 +163,7 @@ def test_first_tokens_are_made_once() -> None:
     first = InitialToken("agents", ROOT[:-1] + "2", 'key "a" { policy = "write" }')
 
     async def main() -> None:
-        cluster = await founded(first_tokens=[first])
+        cluster = await founded(initial_tokens=[first])
         await put(cluster, "a", first.secret)
         args = ACLTokenGetRequest(token_id=first.secret, token_id_type="secret")
         found = (await cluster.ask("ACL.TokenRead", args)).value.token

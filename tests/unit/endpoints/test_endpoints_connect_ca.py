@@ -329,7 +329,7 @@ def test_others_names_are_not_signed(uri: str, problem: str) -> None:
 def test_an_agent_without_a_certificate_gets_all_it_needs(tmp_path: Path) -> None:
     async def main() -> None:
         (tmp_path / "ca.pem").write_text("CA")
-        on = replace(ON, signs_agents=True, ca_file=str(tmp_path / "ca.pem"))
+        on = replace(ON, auto_encrypt_tls=True, ca_file=str(tmp_path / "ca.pem"))
         cluster = Cluster(connect=on)
         cluster.log.lead(True)
         _, found = await ask(cluster, "GET roots")

@@ -47,9 +47,7 @@ def test_states_locks_and_ends() -> None:
     assert world.history.since == {}
     world.record(("n", service, None), ("", Node(node="n"), None), at=9)
     held = DirEntry(key="k", session="a1e3c5a2-7d5f-4d2e-9d3c-0a1b2c3d4e5f")
-    world.record(
-        ("", None, DirEntry(key="k")), ("", DirEntry(key="k"), held), at=10
-    )
+    world.record(("", None, DirEntry(key="k")), ("", DirEntry(key="k"), held), at=10)
     world.now = 11
     world.history.on_leader_change("b:8300", 0)
     assert world.seen() == [

@@ -25,7 +25,7 @@ class FakeAgent:
     datacenter = "dc1"
     node_name = "n1"
 
-    def rights(self, token: str) -> Authorizer:
+    def get_authorizer(self, token: str) -> Authorizer:
         return ALLOW_ALL
 
     def services(self) -> dict[str, NodeService]:

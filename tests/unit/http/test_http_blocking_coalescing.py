@@ -107,7 +107,7 @@ class Waiter:
         """Take an answer."""
         self.got = answer
 
-    def ask(self, data: bytes, left_s: float = 0.0) -> None:
+    def run_request(self, data: bytes, left_s: float = 0.0) -> None:
         """Ask by itself."""
         self.asked.append(left_s)
         self._does(left_s)

@@ -22,7 +22,7 @@ from pyconsul.http.routing import Response, Routes
 @pytest.fixture
 def get() -> Callable[[str], Any]:
     routes = Routes()
-    agent: Any = SimpleNamespace(rights=lambda _: ALLOW_ALL)
+    agent: Any = SimpleNamespace(get_authorizer=lambda _: ALLOW_ALL)
     debug.add_routes(routes, agent)
     app = HttpApp(FakeCaller(), routes, HttpOptions())
 

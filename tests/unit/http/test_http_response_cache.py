@@ -157,10 +157,10 @@ def test_a_cached_execution_outlives_the_leader() -> None:
 
 class Counted:
     def __init__(self) -> None:
-        self.denial_log_times: list[tuple[int, float]] = []
+        self.reports: list[tuple[int, float]] = []
 
     def add_many(self, count: int, value: float) -> None:
-        self.denial_log_times.append((count, value))
+        self.reports.append((count, value))
 
 
 def test_uses_of_a_kept_answer_are_told_once() -> None:
@@ -169,13 +169,13 @@ def test_uses_of_a_kept_answer_are_told_once() -> None:
         hot.offer(b"k", 200, b"head", b"body", [cell], tally=tally)
     answer = hot.entries[b"k"]
     hot.report_hits()
-    assert tally.denial_log_times == []
+    assert tally.reports == []
     answer.hits, answer.seconds = 3, 0.5
     hot.report_hits()
     hot.report_hits()
     answer.hits = 4
     cell.fire()  # what nobody was told of by then must not be lost
-    assert tally.denial_log_times == [(3, 500.0), (1, 500.0)]
+    assert tally.reports == [(3, 500.0), (1, 500.0)]
 
 
 def test_one_entry_is_fetched_no_more_often_than_allowed() -> None:

@@ -276,9 +276,9 @@ def test_idle_connections_are_closed() -> None:
             now = asyncio.get_running_loop().time()
             waiting.cancel()
             link.tick(now + 99)
-            assert not link.gone
+            assert not link.closed
             link.tick(now + 101)
-            assert link.gone
+            assert link.closed
             await link.lost
             await until(lambda: not rpc.server._transports)  # pyright: ignore[reportPrivateUsage]
 

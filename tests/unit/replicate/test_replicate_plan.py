@@ -62,7 +62,7 @@ RULE_SETS = st.builds(
     excludes=st.sampled_from([(), ("app/local/",), ("app/su", "app/b")]),
     patterns=st.sampled_from([(), ("*/tmp",), ("re:app/.$",)]),
     delete=st.booleans(),
-    own=st.sampled_from(["", "app/sub", "copy/sub/"]),
+    status_dir=st.sampled_from(["", "app/sub", "copy/sub/"]),
 )
 State = dict[str, Entry]
 
