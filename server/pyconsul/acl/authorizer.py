@@ -107,11 +107,17 @@ class Authorizer:
         "allows_all",
         "denial_log_times",
         "last_denied",
+        "read_denied",
     )
 
     def __init__(self, rules: Iterable[Rule], *, default_allow: bool) -> None:
         self.last_denied: MissingPermission | None = None
         """The permission that was most recently denied."""
+        self.read_denied = False
+        """Whether a named resource was unreadable since a caller last reset this flag.
+
+        If the request succeeded nevertheless, its results were filtered.
+        """
         self.denial_log_times: dict[tuple[str, MissingPermission], float] = {}
         """When each denial was last logged; used by ``denial_log.py``."""
         self._default = Decision(Level.WRITE if default_allow else Level.DENY)
@@ -170,6 +176,8 @@ class Authorizer:
         if self._names[resource].level(name) >= level:
             return True
         self.last_denied = MissingPermission(resource, level, name)
+        if level is _READ:
+            self.read_denied = True
         return False
 
     def _check_unnamed(self, resource: str, level: Level) -> bool:
@@ -258,6 +266,13 @@ class Authorizer:
                 return True
             return any(rule.level >= _READ for rule in names.below(""))
         return self._check(INTENTION, _READ, service)
+
+    def intention_read_either(self, source: str, destination: str) -> bool:
+        """Return whether the token may read an intention through either of its ends."""
+        denied_before = self.read_denied
+        allowed = self.intention_read(source) or self.intention_read(destination)
+        self.read_denied = denied_before or not allowed
+        return allowed
 
     def intention_write(self, service: str) -> bool:
         """Return whether the token may modify this service's intentions.

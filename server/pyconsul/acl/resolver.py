@@ -8,6 +8,11 @@ from typing import Protocol
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 
 
+def is_anonymous(token: str) -> bool:
+    """Return whether a request's secret selects the anonymous token."""
+    return token in ("", "anonymous")
+
+
 class Resolver(Protocol):
     """Resolves ACL tokens to authorizers."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import sys
 from dataclasses import replace
 
 from pyconsul.agent.cluster.delegate import AgentDelegate
@@ -16,6 +17,7 @@ from pyconsul.agent.listener_options import (
 )
 from pyconsul.agent.local.tokens import AgentTokens
 from pyconsul.agent.metrics.collectors import Collectors
+from pyconsul.agent.secrets import redact_arguments
 from pyconsul.agent.tls_files import AgentTls
 from pyconsul.config.model import AgentConfig
 from pyconsul.dns.options import DnsOptions
@@ -53,7 +55,7 @@ class Listeners:
             ui.add_routes(routes, ui_path(config))
         snapshot.add_routes(routes, delegate.snapshots)
         if config.enable_debug or config.dev_mode:
-            debug.add_routes(routes, agent)
+            debug.add_routes(routes, agent, redact_arguments(sys.orig_argv))
         self.http = HttpServer(caller, routes, options)
         self.http.app.has_lease = delegate.can_serve_cached
         self.http.app.contact_ms = delegate.cached_contact_ms

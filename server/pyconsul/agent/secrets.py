@@ -42,6 +42,29 @@ def _hide_in_url(text: str) -> str:
     return _PARAMETER.sub(shown, hide_password(text))
 
 
+def redact_arguments(arguments: Sequence[str]) -> list[str]:
+    """Return a command line without the values of flags that can contain secrets.
+
+    An ``-hcl`` fragment can set any configuration key, so its whole value is hidden.
+    """
+    redacted: list[str] = []
+    hide_next = False
+    for argument in arguments:
+        flag, equals, value = argument.partition("=")
+        is_secret = flag.startswith("-") and any(
+            word in flag for word in (*_SECRET_WORDS, "hcl")
+        )
+        if hide_next:
+            redacted.append(HIDDEN)
+        elif flag.startswith("-") and equals:
+            shown = HIDDEN if is_secret else redact_join_entry(_hide_in_url(value))
+            redacted.append(f"{flag}={shown}")
+        else:
+            redacted.append(redact_join_entry(_hide_in_url(argument)))
+        hide_next = is_secret and not equals and not hide_next
+    return redacted
+
+
 def redact_join_entry(text: str) -> str:
     """Return a join entry with the values of its secret settings hidden."""
     if "provider=" not in text:

@@ -98,12 +98,12 @@ def service_nodes(
 def filter_by_acl(read: Read, args: ServiceSpecificRequest, authz: Authorizer) -> Read:
     """Remove the service instances that the token may not read.
 
-    A Connect query also requires read access to the destination service.
+    A Connect or ingress query also requires read access to the destination service.
     """
     if authz.allows_all:
         return read
     rows: list[Row] = read.value
-    if args.connect and not authz.service_read(args.service_name):
+    if (args.connect or args.ingress) and not authz.service_read(args.service_name):
         rows = []
     read.value = [row for row in rows if can_read_instance(authz, row.record)]
     return read

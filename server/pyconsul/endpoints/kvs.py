@@ -10,7 +10,7 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.txn import preserve_hidden_keys
 from pyconsul.lib.futures import then_shielded
-from pyconsul.lib.timeslice import LazyValue, SlicedWork
+from pyconsul.lib.timeslice import LazyFilter, LazyValue
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.kv import HIDDEN_PREFIX
@@ -86,19 +86,8 @@ def _filter_read(read: Read, predicate: Callable[[Any], bool]) -> None:
     if not isinstance(items, LazyValue) and len(items) <= _BATCH:
         read.value = list(filter(predicate, items))
     else:
-        read.value = LazyValue(_filter_sliced(items, predicate))
-
-
-def _filter_sliced(
-    items: list[Any] | LazyValue[list[Any]], predicate: Callable[[Any], bool]
-) -> SlicedWork[list[Any]]:
-    if isinstance(items, LazyValue):
-        items = yield from items.work
-    found: list[Any] = []
-    for at in range(0, len(items), _BATCH):
-        found += filter(predicate, items[at : at + _BATCH])
-        yield
-    return found
+        read.value = LazyFilter(items, predicate, _BATCH)
+        read.filtered = True  # The server corrects this when the filter has run.
 
 
 def apply(

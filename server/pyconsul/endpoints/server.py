@@ -26,7 +26,7 @@ import msgspec
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.resolver import AllowAllResolver, Resolver
+from pyconsul.acl.resolver import AllowAllResolver, Resolver, is_anonymous
 from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.blocking import BlockingQueries
 from pyconsul.calls.coalescing import ReadCoalescer
@@ -89,7 +89,7 @@ from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
 from pyconsul.endpoints.lock_delay import LockDelays
 from pyconsul.lib.futures import then, then_shielded
-from pyconsul.lib.timeslice import LazyValue, run_sliced
+from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
 from pyconsul.types.errors import (
@@ -393,14 +393,17 @@ class Server:
     ) -> T:
         """Call a handler with the token's authorizer, and log any permission denial."""
         authz = self.resolver.resolve(token)
-        authz.last_denied = None
+        authz.last_denied, authz.read_denied = None, False
         try:
-            return handler(self, args, authz)
+            result = handler(self, args, authz)
         except PermissionDeniedError:
             denial_log.log_denial(
                 authz, f"method={method}", accessor_of(self.state, token)
             )
             raise
+        if authz.read_denied and isinstance(result, Read | Reply):
+            result.filtered = not is_anonymous(token)
+        return result
 
     def stale_contact_ms(self) -> int:
         """Return the milliseconds since the last leader contact, or -1 without a
@@ -505,6 +508,7 @@ class Server:
             cells = (*cells, *acl_cells(self.state))
             cacheable = cacheable and self.resolver.is_cacheable(args.token)
         reply = Reply(found.value, index, cells, cacheable=cacheable)
+        reply.filtered = found.filtered and not is_anonymous(args.token)
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:
@@ -568,11 +572,14 @@ class Server:
 
 def _resolve_lazy(reply: Reply) -> Reply | Future[Reply]:
     """Return the reply, or a future of it if its lazy value is not computed yet."""
-    if reply.value.__class__ is not LazyValue:
+    lazy = reply.value
+    if not isinstance(lazy, LazyValue):
         return reply
 
     def made(value: Any) -> Reply:
         reply.value = value
+        if isinstance(lazy, LazyFilter) and not lazy.removed_any:
+            reply.filtered = False
         return reply
 
     value: Any = reply.value.make()

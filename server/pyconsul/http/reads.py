@@ -28,6 +28,9 @@ from pyconsul.types.errors import (
 )
 from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, Reply, Row
 
+FILTERED_HEADER = b"X-Consul-Results-Filtered-By-Acls: true\r\n"
+"""Marks a list from which ACLs removed items; anonymous callers never receive it."""
+
 _MS = 1_000_000
 _QUERY = "PreparedQuery."
 _COALESCED_METHODS = ("KVS.Get", "Catalog.", "Health.")
@@ -227,6 +230,8 @@ def meta_headers(reply: Reply, mode: bytes | None = None) -> bytes:
         b"true" if reply.known_leader else b"false",
         reply.last_contact_ms,
     )
+    if reply.filtered:
+        lines += FILTERED_HEADER
     if mode is None:
         return lines
     return b"%bX-Consul-Effective-Consistency: %b\r\n" % (lines, mode)

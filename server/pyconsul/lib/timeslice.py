@@ -11,7 +11,7 @@ import asyncio
 import time
 from asyncio import AbstractEventLoop, Future
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -57,6 +57,35 @@ class LazyValue(Generic[T]):
         if self._result is None:
             self._result = run_sliced(self.work)
         return self._result
+
+
+class LazyFilter(LazyValue[list[T]]):
+    """The items of a long list that satisfy a predicate, tested ``batch`` at a time."""
+
+    def __init__(
+        self,
+        items: list[T] | LazyValue[list[T]],
+        predicate: Callable[[T], bool],
+        batch: int,
+    ) -> None:
+        super().__init__(self._filter(items, predicate, batch))
+        self.removed_any = False
+        """Whether an item failed the predicate; valid once the value is computed."""
+
+    def _filter(
+        self,
+        items: list[T] | LazyValue[list[T]],
+        predicate: Callable[[T], bool],
+        batch: int,
+    ) -> SlicedWork[list[T]]:
+        if isinstance(items, LazyValue):
+            items = yield from items.work
+        found: list[T] = []
+        for at in range(0, len(items), batch):
+            found += filter(predicate, items[at : at + batch])
+            yield
+        self.removed_any = len(found) < len(items)
+        return found
 
 
 def run_to_end(work: SlicedWork[T]) -> T:

@@ -292,6 +292,7 @@ class Reply:
         "cells",
         "consistency",
         "encoded",
+        "filtered",
         "index",
         "known_leader",
         "last_contact_ms",
@@ -308,6 +309,7 @@ class Reply:
         known_leader: bool = True,
         last_contact_ms: int = 0,
         consistency: str = "leader",
+        filtered: bool = False,
     ) -> None:
         self.value = value
         self.index = index
@@ -316,6 +318,8 @@ class Reply:
         self.known_leader = known_leader
         self.last_contact_ms = last_contact_ms
         self.consistency = consistency
+        self.filtered = filtered
+        """Whether ACLs removed results; always false for an anonymous request."""
         self.encoded: Any = None
         """The encoded response, cached for identical waiters that share this reply."""
 

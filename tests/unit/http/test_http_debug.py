@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import marshal
-import sys
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +22,7 @@ from pyconsul.http.routing import Response, Routes
 def get() -> Callable[[str], Any]:
     routes = Routes()
     agent: Any = SimpleNamespace(get_authorizer=lambda _: ALLOW_ALL)
-    debug.add_routes(routes, agent)
+    debug.add_routes(routes, agent, ["pyconsul", "agent"])
     app = HttpApp(FakeCaller(), routes, HttpOptions())
 
     def get(path: str) -> Any:
@@ -36,7 +35,7 @@ def test_there_is_an_index(get: Callable[[str], Any]) -> None:
     names = get("").body.decode().split()
     assert names == ["cmdline", "goroutine", "heap", "profile", "trace"]
     assert get("nothing").status == 404
-    assert get("cmdline").body.decode().split("\0") == sys.orig_argv
+    assert get("cmdline").body.decode().split("\0") == ["pyconsul", "agent"]
 
 
 def test_tasks_and_threads_are_listed_with_stacks(get: Callable[[str], Any]) -> None:

@@ -51,7 +51,7 @@ class Agent(Registrations):
         super().__init__(config, caller, random=random, clock=clock)
         self.event_log = EventLog()
         self.remote_exec = RemoteExec(
-            config.node_name, caller, lambda: self.local.options.default_token
+            config.node_name, caller, lambda: self.tokens.agent
         )
         self._file_services: dict[str, ServiceDefinition] = {}
         self._file_checks: dict[str, CheckDefinition] = {}

@@ -151,8 +151,8 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
 
 def _can_read(authz: Authorizer, intention: Intention) -> bool:
     """Return whether the token may read the intentions of the source or destination."""
-    return authz.intention_read(intention.source_name) or authz.intention_read(
-        intention.destination_name
+    return authz.intention_read_either(
+        intention.source_name, intention.destination_name
     )
 
 

@@ -15,12 +15,14 @@ import cProfile
 import gc
 import io
 import marshal
+import os
 import sys
 import threading
 import time
 import traceback
 import tracemalloc
 from collections import Counter
+from collections.abc import Sequence
 from types import FrameType
 from typing import Any
 
@@ -47,14 +49,20 @@ _BINARY = b"Content-Type: application/octet-stream\r\n"
 _INDEX = "cmdline\ngoroutine\nheap\nprofile\ntrace\n"
 
 
-def add_routes(routes: Routes, agent: AgentApi) -> None:
-    """Add the debug routes, which expose code and type names to ``operator:read``."""
+def add_routes(routes: Routes, agent: AgentApi, command_line: Sequence[str]) -> None:
+    """Add the debug routes, which expose code and type names to ``operator:read``.
+
+    ``command_line`` is the process's arguments, with their secrets already redacted.
+    """
 
     def guarded(handler: Handler) -> Handler:
         def authorize(request: Request, authz: Authorizer) -> HandlerResult:
             return handler(request) if authz.operator_read() else Response(403)
 
         return with_authorizer(agent, authorize)
+
+    def cmdline(request: Request) -> Response:
+        return Response(200, os.fsencode("\0".join(command_line)), PLAIN)
 
     profiler = _Profiler()
     routes.add("/debug/pprof/cmdline", GET=guarded(cmdline))
@@ -70,11 +78,6 @@ def index(request: Request) -> Response:
     if request.argument:
         return Response(404)
     return Response(200, _INDEX.encode(), PLAIN)
-
-
-def cmdline(request: Request) -> Response:
-    """Return the process's command line, with arguments separated by NUL bytes."""
-    return Response(200, "\0".join(sys.orig_argv).encode(), PLAIN)
 
 
 def goroutine(request: Request) -> Response:

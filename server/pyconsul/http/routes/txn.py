@@ -9,7 +9,7 @@ import msgspec
 from pyconsul.http.bodies.decoding import build, decode_list
 from pyconsul.http.bodies.encoding import body_response, encode, result_json
 from pyconsul.http.bodies.schemas import TXN_OP
-from pyconsul.http.reads import read_options, write_options
+from pyconsul.http.reads import FILTERED_HEADER, read_options, write_options
 from pyconsul.http.routes.catalog import validate_ports
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
@@ -160,6 +160,8 @@ def _read_response(request: Request, reply: Reply) -> Response:
         known,
         reply.last_contact_ms,
     )
+    if reply.filtered:
+        headers += FILTERED_HEADER
     return _txn_response(request, reply, tail, headers)
 
 

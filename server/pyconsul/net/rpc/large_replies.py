@@ -96,4 +96,5 @@ def _with(reply: Reply, value: list[Any]) -> Reply:
         known_leader=reply.known_leader,
         last_contact_ms=reply.last_contact_ms,
         consistency=reply.consistency,
+        filtered=reply.filtered,
     )

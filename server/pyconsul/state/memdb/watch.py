@@ -28,7 +28,7 @@ class Read:
     many missing objects, which report a table's index without watching that table.
     """
 
-    __slots__ = ("cacheable", "cells", "index", "value")
+    __slots__ = ("cacheable", "cells", "filtered", "index", "value")
 
     def __init__(
         self, value: Any, index: int, cells: tuple[Cell, ...], *, cacheable: bool = True
@@ -37,6 +37,8 @@ class Read:
         self.index = index
         self.cells = cells
         self.cacheable = cacheable
+        self.filtered = False
+        """Whether the endpoint removed results that the token may not read."""
 
     def __repr__(self) -> str:
         return f"Read({self.value!r}, index={self.index})"

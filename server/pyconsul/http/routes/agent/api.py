@@ -8,13 +8,15 @@ future that completes after one attempt to sync with the servers. Failures raise
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.resolver import is_anonymous
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
-from pyconsul.http.reads import token_of
+from pyconsul.http.reads import FILTERED_HEADER, token_of
 from pyconsul.http.routing import Handler, HandlerResult, Request, Response, StreamSink
 from pyconsul.lib.futures import succeed, then
 from pyconsul.mesh.intentions import Decision
@@ -233,14 +235,24 @@ def with_authorizer(agent: AgentApi, handler: AuthorizedHandler) -> Handler:
         return then(authz, lambda authz: run_handler(request, authz))
 
     def run_handler(request: Request, authz: Authorizer) -> HandlerResult:
-        authz.last_denied = None
+        authz.last_denied, authz.read_denied = None, False
         try:
-            return handler(request, authz)
+            result = handler(request, authz)
         except PermissionDeniedError:
             denial_log.log_denial(authz, f"{request.method} {request.path}")
             raise
+        if authz.read_denied and not is_anonymous(token_of(request)):
+            return then(result, _mark_filtered)
+        return result
 
     return resolve_token
+
+
+def _mark_filtered(response: Response) -> Response:
+    """Return a copy of a response, which may be shared, with the ACL filter header."""
+    marked = copy.copy(response)
+    marked.headers += FILTERED_HEADER
+    return marked
 
 
 def require(allowed: bool, missing: str = "") -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.http.bodies.decoding import decode
@@ -45,9 +47,7 @@ class _Info:
         if segment and wan and segment != "_all":
             raise BadRequestError("Cannot provide a segment with wan=true")
         members = self._agent.members(wan, token_of(request), segment)
-        visible = [
-            one for one in members if authz.node_read(one["Name"].partition(".")[0])
-        ]
+        visible = [one for one in members if authz.node_read(_node_of(one, wan))]
         # The result is null without a WAN pool, as on client agents.
         return json_response(request, visible if members else None)
 
@@ -137,6 +137,12 @@ class _Info:
         """Reload the agent's configuration."""
         require(authz.agent_write(self._agent.node_name))
         return empty_response_after(self._agent.reload(token_of(request)))
+
+
+def _node_of(member: Mapping[str, Any], wan: bool) -> str:
+    """Return a member's node name; in the WAN pool, members are named ``NODE.DC``."""
+    name: str = member["Name"]
+    return name.removesuffix(f".{member['Tags'].get('dc', '')}") if wan else name
 
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:

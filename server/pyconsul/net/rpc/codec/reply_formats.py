@@ -30,6 +30,8 @@ FromPlain = Callable[[Any, Any], Reply]
 QUERY_NOT_FOUND = "Query not found"
 """The error message that the protocol uses for a missing prepared query."""
 _MS = 1_000_000
+_FILTERED = "ResultsFilteredByACLs"
+"""A ``QueryMeta`` field since Consul 1.11. It is sent only when it is true."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +53,7 @@ class ReplyFormat:
 
 def meta(reply: Reply) -> Plain:
     """Return a reply's ``QueryMeta`` fields; an index of 0 is sent as 1."""
-    return {
+    plain: Plain = {
         "Backend": 0,
         "ConsistencyLevel": "",
         "Index": reply.index or 1,
@@ -59,6 +61,9 @@ def meta(reply: Reply) -> Plain:
         "LastContact": reply.last_contact_ms * _MS,
         "NotModified": False,
     }
+    if reply.filtered:
+        plain[_FILTERED] = True
+    return plain
 
 
 def with_meta(reply: Reply, **members: Any) -> Plain:
@@ -72,6 +77,7 @@ def reply_from_meta(value: Any, plain: Plain, args: Any) -> Reply:
     reply = Reply(value, as_uint(get("Index"), "Index"))
     if get("KnownLeader") is not True:
         reply.known_leader = as_bool(get("KnownLeader"), "KnownLeader")
+    reply.filtered = get(_FILTERED) is True
     contact = get("LastContact")
     if contact:
         reply.last_contact_ms = as_uint(contact, "LastContact") // _MS
@@ -102,6 +108,8 @@ def indexed(
         if middle and member != "Keys":
             plain[member] = value
         plain["NotModified"] = False
+        if reply.filtered:
+            plain[_FILTERED] = True
         if late:
             plain[member] = value
         return plain
