@@ -234,7 +234,7 @@ def _services(request: Request, reply: Reply, headers: bytes) -> HandlerResult:
     listing = encoded[1].make()
     if isinstance(listing, JsonStream):
         return listing.respond(request, headers)
-    return then_shielded(listing, lambda found: found.answer(request, headers))
+    return then_shielded(listing, lambda found: found.respond(request, headers))
 
 
 def changes(request: Request) -> HandlerResult:
