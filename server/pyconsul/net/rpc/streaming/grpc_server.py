@@ -21,6 +21,7 @@ from h2.events import (
     ConnectionTerminated,
     DataReceived,
     Event,
+    RemoteSettingsChanged,
     RequestReceived,
     StreamEnded,
     StreamReset,
@@ -160,6 +161,11 @@ class GrpcConnection:
                 self._http.send_headers(event.stream_id, _RESPONSE_HEADERS)
                 call = Call(self, event.stream_id, headers)
                 stream.handler = self._bidi_methods[path](call)
+            elif path not in self._methods:
+                # A streaming client never ends its request, so do not wait for that.
+                self._http.send_headers(event.stream_id, _RESPONSE_HEADERS)
+                text = f"unknown method {path}"
+                self.end(event.stream_id, Status.UNIMPLEMENTED, text)
         elif isinstance(event, DataReceived):
             size = event.flow_controlled_length
             self._http.acknowledge_received_data(size, event.stream_id)
@@ -176,13 +182,16 @@ class GrpcConnection:
             stream = self._streams.get(event.stream_id)
             if stream is not None and stream.handler is not None:
                 self.end(event.stream_id, Status.OK)
-            elif stream is not None:
+            elif stream is not None and stream.trailers is None:
                 work = self._run_method(event.stream_id, stream)
                 stream.task = asyncio.get_running_loop().create_task(work)
         elif isinstance(event, StreamReset):
             self._forget(event.stream_id)
-        elif isinstance(event, WindowUpdated):
-            for stream_id in [event.stream_id] if event.stream_id else [*self._streams]:
+        elif isinstance(event, WindowUpdated) and event.stream_id:
+            self._send(event.stream_id)
+        elif isinstance(event, WindowUpdated | RemoteSettingsChanged):
+            # SETTINGS can enlarge the windows of all open streams (RFC 9113, 6.9.2).
+            for stream_id in [*self._streams]:
                 self._send(stream_id)
 
     def _deliver(self, stream_id: int, stream: _Stream, handler: BidiHandler) -> None:
@@ -231,15 +240,11 @@ class GrpcConnection:
         self._http.send_headers(stream_id, _RESPONSE_HEADERS)
         self._flush()
         try:
-            method = self._methods.get(stream.path)
-            if method is None:
-                text = f"unknown method {stream.path}"
-                raise StatusError(Status.UNIMPLEMENTED, text)
             try:
                 request = only_message(stream.request)
             except ValueError as error:
                 raise StatusError(Status.INVALID_ARGUMENT, str(error)) from None
-            responses = method(request)
+            responses = self._methods[stream.path](request)
             async with contextlib.aclosing(responses):
                 async for message in responses:
                     stream.unsent += framed(message)

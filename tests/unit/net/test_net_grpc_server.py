@@ -1,0 +1,78 @@
+"""HTTP/2 flow control and unknown methods in the gRPC server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+
+from h2.connection import H2Connection
+from h2.events import DataReceived, ResponseReceived, TrailersReceived
+from h2.settings import SettingCodes
+
+from pyconsul.lib.grpc import framed
+from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
+
+
+class Greeter:
+    def __init__(self, call):
+        call.send(b"hello")
+
+    def receive(self, message):
+        pass
+
+    def close(self):
+        pass
+
+
+@contextlib.asynccontextmanager
+async def open_call(path, window=65535):
+    """Yield the client's connection and a function that waits for an event type."""
+    ours, theirs = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=ours)
+    server_reader, server_writer = await asyncio.open_connection(sock=theirs)
+    server = GrpcConnection({}, server_reader, server_writer, {"/a/Greet": Greeter})
+    serving = asyncio.create_task(server.serve())
+    client = H2Connection()
+    client.initiate_connection()
+    client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
+    headers = {":method": "POST", ":scheme": "http", ":authority": "a", ":path": path}
+    client.send_headers(1, list(headers.items()))
+
+    async def next_event(kind):
+        while True:
+            writer.write(client.data_to_send())
+            data = await asyncio.wait_for(reader.read(65536), 30)
+            assert data, "the server closed the connection"
+            for event in client.receive_data(data):
+                if isinstance(event, kind):
+                    return event
+
+    try:
+        yield client, next_event
+    finally:
+        serving.cancel()
+        writer.close()
+        server_writer.close()
+        await asyncio.gather(serving, return_exceptions=True)
+
+
+def test_a_window_that_settings_opens_is_used():
+    async def main():
+        async with open_call("/a/Greet", window=0) as (client, next_event):
+            await next_event(ResponseReceived)
+            client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
+            assert (await next_event(DataReceived)).data == framed(b"hello")
+
+    asyncio.run(main())
+
+
+def test_an_unknown_method_is_rejected_before_the_request_ends():
+    async def main():
+        async with open_call("/a/Other") as (_, next_event):
+            assert dict((await next_event(TrailersReceived)).headers) == {
+                b"grpc-status": b"12",
+                b"grpc-message": b"unknown method /a/Other",
+            }
+
+    asyncio.run(main())
