@@ -93,7 +93,7 @@ def test_rules_are_taken_back_if_one_is_refused(tmp_path: Path) -> None:
         assert undone == done.replace("-N", "-X").replace("-A", "-D")
 
 
-def started(**config: Any) -> dict[str, Any]:
+def started(backend_port: int = 0, **config: Any) -> dict[str, Any]:
     start = BootstrapInputs(
         proxy="web-sidecar-proxy",
         service="web",
@@ -105,7 +105,21 @@ def started(**config: Any) -> dict[str, Any]:
         version="1.40.0",
         config=config,
     )
+    start.backend_port = backend_port
     return bootstrap(start)
+
+
+def test_the_prometheus_backend_is_always_scraped_at_stats_prometheus() -> None:
+    made = started(backend_port=20100, envoy_prometheus_bind_addr="127.0.0.1:9102")
+    (listener,) = made["static_resources"]["listeners"]
+    manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
+    assert manager["route_config"]["virtual_hosts"][0]["routes"][0] == {
+        "match": {"path": "/metrics"},
+        "route": {
+            "cluster": "prometheus_backend",
+            "prefix_rewrite": "/stats/prometheus",
+        },
+    }
 
 
 def test_envoy_trusts_the_authority_of_the_agent(

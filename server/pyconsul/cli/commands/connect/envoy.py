@@ -294,8 +294,8 @@ ENVOY = Command(
         ),
         Flag(
             "prometheus-backend-port",
-            "Local port to which Prometheus scrapes are forwarded, instead of "
-            "serving Envoy's own metrics.",
+            "Local port to which Prometheus scrapes are forwarded with the path "
+            "/stats/prometheus, instead of serving Envoy's own metrics.",
             INT,
         ),
         Flag(

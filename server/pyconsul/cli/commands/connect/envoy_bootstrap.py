@@ -180,9 +180,8 @@ def host_port(text: str, what: str) -> tuple[str, int]:
 def _static_listeners(start: BootstrapInputs) -> Iterator[Record]:
     config = start.config
     if endpoint_address := _text(config, "envoy_prometheus_bind_addr"):
-        to: Record = {"cluster": _ADMIN, "prefix_rewrite": "/stats/prometheus"}
-        if start.backend_port:
-            to = {"cluster": "prometheus_backend", "prefix_rewrite": start.scrape_path}
+        cluster = "prometheus_backend" if start.backend_port else _ADMIN
+        to: Record = {"cluster": cluster, "prefix_rewrite": "/stats/prometheus"}
         yield _listener(
             "envoy_prometheus_metrics_listener",
             "envoy_prometheus_metrics",
