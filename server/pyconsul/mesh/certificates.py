@@ -11,6 +11,7 @@ import ipaddress
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from random import Random, SystemRandom
 
 from cryptography import x509
@@ -111,6 +112,12 @@ def read_key(pem: str) -> PrivateKey:
     if not isinstance(key, PrivateKey):
         raise CertificateError("the private key is neither EC nor RSA")
     return key
+
+
+@lru_cache(maxsize=4)
+def _issuer_key(pem: str) -> PrivateKey:
+    """Return a CA's parsed key, cached because validating an RSA key takes 100 ms."""
+    return read_key(pem)
 
 
 def _key_id(key: PublicKey) -> bytes:
@@ -252,7 +259,7 @@ def cross_sign(old: Issuer, new: str, serial_number: int, now: int) -> str:
         if not isinstance(one.value, x509.AuthorityKeyIdentifier):
             builder = builder.add_extension(one.value, one.critical)
     builder = builder.add_extension(_issued_by(_subject_key_id(by)), critical=False)
-    return _signed(builder, read_key(old.private_key))
+    return _signed(builder, _issuer_key(old.private_key))
 
 
 def sign_intermediate(
@@ -281,7 +288,7 @@ def sign_intermediate(
         _subject_key_id(issuer),
         path_length=0,
     ).add_extension(_subject_alt_names(request.uris), critical=False)
-    return _signed(builder, read_key(by.private_key))
+    return _signed(builder, _issuer_key(by.private_key))
 
 
 def _subject(common_name: str) -> x509.Name:
@@ -430,7 +437,7 @@ def sign_leaf(
     ttl: int,
 ) -> str:
     """Sign and return a leaf certificate for a service or an agent."""
-    by, key = read_certificate(issuer.certificate), read_key(issuer.private_key)
+    by, key = read_certificate(issuer.certificate), _issuer_key(issuer.private_key)
     since = now - BACKDATED
     basic = x509.BasicConstraints(ca=False, path_length=None)
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]

@@ -136,3 +136,19 @@ def test_an_unreadable_key_is_not_quoted() -> None:
 def test_what_is_no_request_is_refused(text: str) -> None:
     with pytest.raises(CertificateError):
         certificates.read_request(text)
+
+
+def test_the_ca_key_is_parsed_once_for_many_leaves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    root = certificates.make_root(DOMAIN, Settings(), 7, NOW)
+    csr = certificates.make_request(certificates.make_key(Settings()), WEB.uri)
+    parsed: list[str] = []
+    read_key = certificates.read_key
+    monkeypatch.setattr(
+        certificates, "read_key", lambda pem: parsed.append(pem) or read_key(pem)
+    )
+    for serial in (8, 9, 10):
+        request = certificates.read_request(csr)
+        certificates.sign_leaf(root, request, WEB, serial, NOW, HOUR)
+    assert parsed == [root.private_key]
