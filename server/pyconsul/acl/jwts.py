@@ -137,7 +137,9 @@ def identify(
 
     ``now`` is a Unix time in seconds.
     """
-    claims = _verify_signature(token, keys, config.algorithms or ["RS256"])
+    # As in Consul, only OIDC discovery limits the algorithms by default.
+    default = ["RS256"] if config.discovery_url else sorted(ALGORITHMS)
+    claims = _verify_signature(token, keys, config.algorithms or default)
     _check_claims(claims, config, now)
     return {
         "value": {
@@ -191,11 +193,14 @@ def _check_claims(claims: Mapping[str, Any], config: JwtConfig, now: float) -> N
     audiences = set(map(str, _as_list(claims.get("aud") or [])))
     if config.audiences and not audiences & set(config.audiences):
         raise _invalid("aud claim does not match any bound audience")
-    if audiences and not config.audiences:
+    # OIDC tokens always have an audience, so Consul does not require a bound one.
+    if audiences and not config.audiences and not config.discovery_url:
         raise _invalid("audience claim found in JWT but no audiences are bound")
     issued, not_before, expires = (
         _time(claims, name) for name in ("iat", "nbf", "exp")
     )
+    if config.discovery_url and not expires:
+        raise _invalid("token is expired (exp): an OIDC token must have an exp claim")
     if not (issued or not_before or expires):
         raise ConsulError(
             "no issue time, notbefore, or expiration time encoded in token"

@@ -176,3 +176,36 @@ def test_names_may_have_texts_of_who_has_logged_in():
     ):
         with pytest.raises(ConsulError, match=error):
             bound_name("role", text, WHO)
+
+
+KEY_SOURCES = {
+    "static": {"JWTValidationPubKeys": [pem(RSA), pem(KEY)]},
+    "jwks": {"JWKSURL": "https://issuer.test/keys"},
+    "oidc": {"OIDCDiscoveryURL": "https://issuer.test"},
+}
+
+
+def log_in(source: str, algorithm: str, claims: dict[str, Any], **more: Any) -> Any:
+    token = jwt.encode(claims, KEY if algorithm == "ES256" else RSA, algorithm)
+    keys = jwts.read_keys([pem(RSA), pem(KEY)])
+    return jwts.identify(token, keys, jwts.read_config(KEY_SOURCES[source] | more), NOW)
+
+
+@pytest.mark.parametrize("algorithm", ["ES256", "RS512", "PS384"])
+def test_only_oidc_discovery_limits_the_algorithms_by_default(algorithm: str):
+    claims = {"exp": NOW + 9}
+    for source in ("static", "jwks"):
+        assert log_in(source, algorithm, claims)
+        with pytest.raises(ConsulError, match="JWTSupportedAlgs has RS256"):
+            log_in(source, algorithm, claims, JWTSupportedAlgs=["RS256"])
+    with pytest.raises(ConsulError, match="JWTSupportedAlgs has RS256"):
+        log_in("oidc", algorithm, claims)
+
+
+def test_an_oidc_token_needs_an_expiration_but_no_bound_audience():
+    claims = {"exp": NOW + 9, "aud": "a"}
+    assert log_in("oidc", "RS256", claims)
+    with pytest.raises(ConsulError, match="does not match any bound audience"):
+        log_in("oidc", "RS256", claims, BoundAudiences=["b"])
+    with pytest.raises(ConsulError, match="token is expired"):
+        log_in("oidc", "RS256", {"iat": NOW})

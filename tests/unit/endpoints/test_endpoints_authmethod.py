@@ -21,7 +21,7 @@ from jwt.algorithms import ECAlgorithm
 
 from pyconsul.acl.jwts import read_config
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
-from pyconsul.endpoints.authmethod import http_client, jwks
+from pyconsul.endpoints.authmethod import http_client, jwks, kubernetes
 from pyconsul.endpoints.context import AclOptions
 from pyconsul.types.acl import (
     ACLAuthMethod,
@@ -92,7 +92,8 @@ def published(*keys: Any) -> dict[str, Any]:
 
 
 def signed(key: Any, **claims: Any) -> str:
-    return jwt.encode({"iat": time.time(), "user": "web"} | claims, key, "ES256")
+    usual = {"iat": time.time(), "exp": time.time() + 600, "user": "web"}
+    return jwt.encode(usual | claims, key, "ES256")
 
 
 async def cluster_with(kind: str, name: str, config: dict[str, Any]) -> Cluster:
@@ -285,3 +286,8 @@ def test_a_way_with_tls_does_not_lead_to_one_without(
         finally:
             plain.shutdown()
             thread.join()
+
+
+def test_a_kubernetes_host_without_a_scheme_uses_https() -> None:
+    given = {"Host": "127.0.0.1:6443", "ServiceAccountJWT": "ours"}
+    assert kubernetes.read_config(given).host == "https://127.0.0.1:6443"

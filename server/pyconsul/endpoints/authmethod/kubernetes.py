@@ -54,6 +54,8 @@ def read_config(given: Mapping[str, Any] | None) -> AccountConfig:
     config = method_config.read(given, AccountConfig)
     if not config.host:
         raise ConsulError("Config.Host is required")
+    if "://" not in config.host:  # Kubernetes clients accept HOST:PORT.
+        config = msgspec.structs.replace(config, host=f"https://{config.host}")
     check_url("Config.Host", config.host, config.ca_cert)
     if not config.token:
         raise ConsulError("Config.ServiceAccountJWT is required")
