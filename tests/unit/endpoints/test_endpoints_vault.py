@@ -14,7 +14,9 @@ from typing import ClassVar
 import pytest
 from cryptography import x509
 from endpoints_fakes import Cluster
+from msgspec.structs import replace
 
+from pyconsul.endpoints.connect import ca_token_renewal
 from pyconsul.endpoints.connect import ca_vault as vault_provider
 from pyconsul.endpoints.connect.ca_manager import command
 from pyconsul.endpoints.context import ConnectOptions
@@ -233,4 +235,38 @@ def test_of_a_new_cluster_with_wrong_settings_only_the_name_is_kept(address):
         assert held.cluster_id
         assert (held.provider, held.config) == ("consul", {})
 
+    asyncio.run(main())
+
+
+def test_the_token_is_renewed_from_the_start_and_soon_after_a_failure(
+    address, monkeypatch
+):
+    renewals = []
+
+    def renew_token(self):
+        renewals.append(self.identity[0]["token"])
+        if len(renewals) < 6:
+            raise ValueError("Vault is sealed")
+        return inf
+
+    async def until(condition):
+        async with asyncio.timeout(60):
+            while not condition():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+    async def main():
+        given = {"Address": address, "Token": "right", "RootPKIPath": "pki"}
+        given["ClusterID"] = DOMAIN[:36]
+        options = ConnectOptions(enabled=True, provider="vault", ca_config=given)
+        cluster = Cluster(connect=options)
+        cluster.log.lead(True)
+        await until(lambda: len(renewals) >= 6 and cluster.server.ca.roots())
+        # A restore changes the stored configuration without a call to the CA manager.
+        config = replace(cluster.server.ca.config(), config=given | {"Token": "new"})
+        await cluster.log.propose(command("set-config", config=config))
+        await until(lambda: "new" in renewals)
+        cluster.log.lead(False)
+
+    monkeypatch.setattr(vault_provider.Vault, "renew_token", renew_token)
+    monkeypatch.setattr(ca_token_renewal, "RETRY_S", 0.001)
     asyncio.run(main())

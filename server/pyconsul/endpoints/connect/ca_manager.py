@@ -8,7 +8,6 @@ because RSA keys take seconds.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import logging
 import time
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from pyconsul.endpoints.connect.ca_token_renewal import TokenRenewal
 from pyconsul.endpoints.connect.ca_vault import VAULT, Provider, provider_of
 from pyconsul.endpoints.context import Context
 from pyconsul.mesh.names import trust_domain
@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("server.connect")
 _COMMAND = 13
 _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
+_RENEWAL_RETRY_S_MAX = 600.0
+"""The backoff cap while the CA can still sign leaf certificates."""
 _PRUNING_S = 3600.0
 _DAY = 24 * HOUR
 _EXPIRY_WARNING = 30 * _DAY
@@ -76,7 +78,6 @@ class CAManager:
         self._server = server
         self._tasks: list[Task[None]] = []
         self._warned_at = 0
-        self._configured = asyncio.Event()
         self._change_lock = asyncio.Lock()
 
     # -- current state
@@ -160,7 +161,9 @@ class CAManager:
             loop = asyncio.get_running_loop()
             self._tasks = [
                 loop.create_task(self._maintain()),
-                loop.create_task(self._renew_provider_token()),
+                loop.create_task(
+                    TokenRenewal(self._server.state, self._provider_in_use).run()
+                ),
             ]
 
     def stop(self) -> None:
@@ -171,6 +174,7 @@ class CAManager:
 
     async def _maintain(self) -> None:
         backoff = Backoff(_RETRY_S, _RETRY_S_MAX)
+        renewal_backoff = Backoff(_RETRY_S, _RENEWAL_RETRY_S_MAX)
         if self.config() is None:
             _warn(self._server.options.connect.ca_config)
         while True:
@@ -184,9 +188,12 @@ class CAManager:
                 _log.warning('CA maintenance failed: error="%s"', error)
                 active = self._active()
                 signs = active is not None and self._state_of(active) is not None
-                await asyncio.sleep(_PRUNING_S if signs else backoff.next_delay())
+                await asyncio.sleep(
+                    (renewal_backoff if signs else backoff).next_delay()
+                )
             else:
                 backoff.reset()
+                renewal_backoff.reset()
                 await asyncio.sleep(_PRUNING_S)
 
     def warn_if_root_expires(self) -> None:
@@ -201,18 +208,11 @@ class CAManager:
             text = "the CA root expires soon, rotate it: root=%s days=%d"
             _log.warning(text, active.id, left // _DAY)
 
-    async def _renew_provider_token(self) -> None:
-        """Keep renewing the external CA provider's token before it expires."""
-        while True:
-            wait_s, self._configured = _PRUNING_S, asyncio.Event()
-            try:
-                if (provider := self.provider()) is not None:
-                    left_s = await asyncio.to_thread(provider.renew_token)
-                    wait_s = min(max(left_s, _RETRY_S), _PRUNING_S)
-            except (ConsulError, ValueError) as error:
-                _log.warning('failed to renew the CA provider token: error="%s"', error)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._configured.wait(), wait_s)
+    def _provider_in_use(self) -> Provider | None:
+        """Return the stored provider, or the configured one until a root exists."""
+        if self._active() is None:
+            return provider_of(self.initial_config())
+        return self.provider()
 
     async def initialize_root(self) -> None:
         """Create and store the first CA root; raises ``ConsulError`` or
@@ -310,7 +310,6 @@ class CAManager:
                 await self._change_root(
                     wanted, settings, should_cross_sign=not is_forced
                 )
-            self._configured.set()
 
     async def _change_root(
         self, config: CAConfiguration, settings: Settings, *, should_cross_sign: bool

@@ -33,6 +33,10 @@ _SHORT = 8
 """Trust domain characters in a common name, which is limited to 64 characters."""
 
 
+class TokenNotRenewableError(ValueError):
+    """The provider's token expires, and no retry can extend it."""
+
+
 class Provider(Protocol):
     """A CA provider that holds the root key externally.
 
@@ -188,7 +192,7 @@ class Vault:
         if not left_s:
             return inf
         if not token.get("renewable"):
-            raise ValueError(
+            raise TokenNotRenewableError(
                 f"the Vault token expires in {left_s}s and is not renewable: "
                 "configure a new token"
             )

@@ -1,0 +1,66 @@
+"""Renewal of the token with which the leader calls an external CA provider."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+
+from pyconsul.endpoints.connect.ca_vault import Provider, TokenNotRenewableError
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables.declared import CA_CONFIG
+from pyconsul.types.errors import ConsulError
+from pyconsul_client.backoff import Backoff
+
+_log = logging.getLogger("server.connect")
+RETRY_S, _RETRY_MAX_S = 1.0, 30.0
+"""An expired token cannot be renewed, so failures are retried soon."""
+_INTERVAL_MAX_S = 3600.0
+
+
+class TokenRenewal:
+    """Renews the token at half of its TTL and whenever the CA configuration changes."""
+
+    def __init__(
+        self, state: StateStore, get_provider: Callable[[], Provider | None]
+    ) -> None:
+        self._state = state
+        self._get_provider = get_provider
+        self._changed = asyncio.Event()
+        self._backoff = Backoff(RETRY_S, _RETRY_MAX_S)
+
+    def fire(self) -> None:
+        """Wake the loop after a change to the CA configuration, such as a restore."""
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Renew the token until the task is cancelled."""
+        while True:
+            self._changed.clear()
+            cells = self._state.table(CA_CONFIG).as_read(None).cells
+            for cell in cells:
+                cell.subscribe(self)
+            try:
+                wait_s = await self._renew()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(wait_s, _INTERVAL_MAX_S)):
+                        await self._changed.wait()
+            finally:
+                for cell in cells:
+                    cell.unsubscribe(self)
+
+    async def _renew(self) -> float:
+        """Renew the token once; return the seconds until the next attempt."""
+        try:
+            provider = self._get_provider()
+            if provider is None:
+                return _INTERVAL_MAX_S
+            wait_s = await asyncio.to_thread(provider.renew_token)
+        except (ConsulError, ValueError) as error:
+            _log.warning('failed to renew the CA provider token: error="%s"', error)
+            if isinstance(error, TokenNotRenewableError):
+                return _INTERVAL_MAX_S
+            return self._backoff.next_delay()
+        self._backoff.reset()
+        return max(wait_s, RETRY_S)
