@@ -14,6 +14,7 @@ from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.agent.api.agent import Agent
 from pyconsul.agent.api.debug_config import debug_config
 from pyconsul.agent.api.registrations import Done, subscribe
+from pyconsul.agent.cluster.client import acl_cache_settings
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.cluster.pools import Pools
 from pyconsul.agent.logs.output import LogOutput, Sink
@@ -26,6 +27,7 @@ from pyconsul.agent.metrics.host_info import machine_view, memory_sizes
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.metrics.settings import telemetry_settings
 from pyconsul.agent.metrics.telemetry import Telemetry, limit
+from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.config.model import AgentConfig
 from pyconsul.mesh.intentions import Decision
 from pyconsul.serf.member import Member
@@ -59,7 +61,8 @@ class FullAgent(Agent):
         """Providers of additional ``info`` sections; empty sections are omitted."""
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
-        self.leaves = LeafCertCache(caller)
+        self.leaves = LeafCertCache(caller, self._authorizer_in)
+        self._remote_resolvers: dict[str, CachingAclResolver] = {}
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
         self.authorization = Authorization(config, caller)
         process.delegate.set_local_tokens(self.tokens.known)
@@ -84,6 +87,19 @@ class FullAgent(Agent):
         if not self.config.acl_enabled:
             return ALLOW_ALL
         return self._process.delegate.get_authorizer(token)
+
+    def _authorizer_in(
+        self, token: str, datacenter: str
+    ) -> Authorizer | asyncio.Future[Authorizer]:
+        """Resolve a token in any datacenter, since policies can be scoped to one."""
+        config = self.config
+        if datacenter == config.datacenter or not config.acl_enabled:
+            return self.get_authorizer(token)
+        if datacenter not in self._remote_resolvers:
+            self._remote_resolvers[datacenter] = CachingAclResolver(
+                self.caller, datacenter, acl_cache_settings(config)
+            )
+        return self._remote_resolvers[datacenter].get_authorizer(token)
 
     def members(self, wan: bool, token: str, segment: str = "") -> list[dict[str, Any]]:
         """Return the LAN or WAN members; on a client agent, the WAN list is empty."""

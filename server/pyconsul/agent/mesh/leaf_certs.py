@@ -1,9 +1,9 @@
 """Caching and renewal of the leaf certificates of local services.
 
-The agent generates each private key and gives it only to callers with
-``service:write``. A certificate is renewed after at least two thirds of its lifetime,
-and soon after a CA rotation. Random delays keep a cluster's agents from renewing at the
-same time.
+The agent generates each private key and gives it only to callers that have
+``service:write`` at the time of the request. A certificate is renewed after at least
+two thirds of its lifetime, and soon after a CA rotation. Random delays keep a cluster's
+agents from renewing at the same time.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import asyncio
 import logging
 import time
 from asyncio import Future, Task
+from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -19,12 +21,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import fail, succeed
 from pyconsul.mesh.names import ServiceName, SpiffeError, parse_spiffe_uri
 from pyconsul.types.durations import MINUTE, SECOND
-from pyconsul.types.errors import ConsulError, TooManyRequestsError
+from pyconsul.types.errors import (
+    AclNotFoundError,
+    ConsulError,
+    PermissionDeniedError,
+    TooManyRequestsError,
+)
 from pyconsul.types.mesh import CASignRequest, IssuedCert
 from pyconsul.types.messages import Caller
 from pyconsul_client.backoff import Backoff
@@ -32,7 +40,9 @@ from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("agent.leaf-certs")
 CERTIFICATES_MAX = Limit(8192, "leaf_certificates")
-"""Leaf certificates that an agent caches. Requests for additional ones get a 429."""
+"""Leaf certificates that an agent caches; the least recently used one is evicted, and
+a request gets status 429 only if other requests are waiting for all of them.
+"""
 WAIT = 10 * MINUTE
 """The timeout of a blocking query that does not set `wait`."""
 UNUSED_S = 3 * 24 * 3600.0
@@ -42,8 +52,22 @@ SPREAD_S = 20.0
 _RETRY_S, _RETRY_S_MAX = 1.0, 300.0
 _RENEW_FRACTION = (0.66, 0.9)
 """The range of the lifetime fraction after which a certificate is renewed."""
-_CLOCK_CHECK_S = 3600.0
-"""Seconds between wall clock checks, because the clock can jump or the host sleep."""
+CHECK_S = 30.0
+"""Seconds between checks of a certificate's token and of the clock, which can jump."""
+_SKEW_MAX = 10 * MINUTE
+"""How long the agent waits for a new certificate from a CA whose clock is ahead."""
+
+GetAuthorizer = Callable[[str, str], Authorizer | Future[Authorizer]]
+"""Resolves a token in a datacenter; raises ``PermissionDeniedError``."""
+
+
+class LeafDeniedError(PermissionDeniedError):
+    """The token is valid, but it lacks ``service:write`` on the service."""
+
+
+def is_valid_now(issued: IssuedCert) -> bool:
+    """Return whether this machine's clock is within a certificate's lifetime."""
+    return issued.valid_after <= time.time_ns() < issued.valid_before
 
 
 class LeafKey(NamedTuple):
@@ -70,45 +94,44 @@ class _CacheEntry:
 class LeafCertCache:
     """Caches leaf certificates and renews each in a task for as long as it is used."""
 
-    def __init__(self, caller: Caller, random: Random | None = None) -> None:
+    def __init__(
+        self,
+        caller: Caller,
+        get_authorizer: GetAuthorizer,
+        random: Random | None = None,
+    ) -> None:
         self._caller = caller
+        self._get_authorizer = get_authorizer
         self._random = random or Random()
-        self._entries: dict[LeafKey, _CacheEntry] = {}
+        self._entries: OrderedDict[LeafKey, _CacheEntry] = OrderedDict()
+        """The cache entries, least recently used first."""
         self._roots: dict[str, RootsWatcher] = {}
 
-    async def get(self, key: LeafKey, min_index: int = 0, wait: int = 0) -> IssuedCert:
-        """Return a service's leaf certificate, waiting for an index above
-        ``min_index``.
+    def __len__(self) -> int:
+        return len(self._entries)
 
-        After ``wait`` nanoseconds, the current certificate is returned. Raises
-        ``ConsulError``.
+    async def get(self, key: LeafKey, min_index: int = 0, wait: int = 0) -> IssuedCert:
+        """Return a service's valid leaf certificate; raises ``ConsulError``.
+
+        If its index is not above ``min_index``, wait up to ``wait`` nanoseconds for the
+        next certificate.
         """
-        loop = asyncio.get_running_loop()
-        entry = self._entries.get(key)
-        if entry is None:
-            if CERTIFICATES_MAX.is_full(len(self._entries)):
-                raise TooManyRequestsError(
-                    "this agent has too many certificates in its cache"
-                )
-            entry = self._entries[key] = _CacheEntry(key, loop.time())
-            entry.task = loop.create_task(self._renew_loop(entry))
-            entry.task.add_done_callback(partial(self._forget, entry))
-        entry.last_used = loop.time()
-        until = loop.time() + (wait or WAIT) / SECOND
-        while entry.issued is None or entry.issued.modify_index <= min_index:
-            changed: Future[None] = loop.create_future()
-            entry.waiting.add(changed)
-            try:
-                async with asyncio.timeout_at(until):
-                    await changed
-            except TimeoutError:
-                if entry.issued is None:
-                    raise ConsulError(
-                        "the certificate was not signed in time"
-                    ) from None
-                break
-            finally:
-                entry.waiting.discard(changed)
+        until = asyncio.get_running_loop().time() + (wait or WAIT) / SECOND
+        if key.datacenter not in self._roots:
+            # Keep no state for a datacenter that does not exist.
+            roots = RootsWatcher(self._caller, key.datacenter, self._random)
+            await roots.get()
+            self._roots.setdefault(key.datacenter, roots)
+        await self._authorize(key)
+        entry = self._use(key)
+        if entry.issued is not None and entry.issued.modify_index > min_index:
+            return entry.issued
+        is_new = await self._wait(entry, until)
+        await self._authorize(key)  # The token might have ended during the wait.
+        if entry.issued is None:
+            raise ConsulError("the certificate was not signed in time")
+        if not (is_new or is_valid_now(entry.issued)):
+            return await self.get(key)
         return entry.issued
 
     def stop(self) -> None:
@@ -119,9 +142,64 @@ class LeafCertCache:
         for roots in self._roots.values():
             roots.stop()
 
+    async def _authorize(self, key: LeafKey) -> None:
+        found = self._get_authorizer(key.token, key.datacenter)
+        authorizer = await found if isinstance(found, Future) else found
+        if not authorizer.service_write(key.service):
+            raise LeafDeniedError
+
+    async def _wait(self, entry: _CacheEntry, until: float) -> bool:
+        """Wait for an entry's next certificate; return ``False`` on timeout."""
+        changed: Future[None] = asyncio.get_running_loop().create_future()
+        entry.waiting.add(changed)
+        try:
+            async with asyncio.timeout_at(until):
+                await changed
+        except TimeoutError:
+            return False
+        finally:
+            entry.waiting.discard(changed)
+        return True
+
+    def _use(self, key: LeafKey) -> _CacheEntry:
+        """Return a key's entry, whose certificate is valid or is being issued."""
+        now = asyncio.get_running_loop().time()
+        entry = self._entries.get(key)
+        if entry is None:
+            if CERTIFICATES_MAX.is_full(len(self._entries)):
+                self._evict()
+            entry = self._entries[key] = _CacheEntry(key, now)
+            self._restart(entry)
+        elif entry.issued is not None and not is_valid_now(entry.issued):
+            self._restart(entry)
+        entry.last_used = now
+        self._entries.move_to_end(key)
+        return entry
+
+    def _evict(self) -> None:
+        """Remove the least recently used entry that no request is waiting for."""
+        entry = next((one for one in self._entries.values() if not one.waiting), None)
+        if entry is None:
+            raise TooManyRequestsError(
+                "this agent has too many certificates in its cache"
+            )
+        del self._entries[entry.key]
+        self._cancel(entry)
+
+    def _restart(self, entry: _CacheEntry) -> None:
+        """Discard an entry's certificate and start issuing a new one."""
+        self._cancel(entry)
+        entry.issued = None
+        entry.task = asyncio.get_running_loop().create_task(self._renew_loop(entry))
+        entry.task.add_done_callback(partial(self._forget, entry))
+
+    def _cancel(self, entry: _CacheEntry) -> None:
+        task, entry.task = entry.task, None
+        if task is not None:
+            task.cancel()
+
     def _forget(self, entry: _CacheEntry, task: Task[None]) -> None:
         """Remove a cache entry whose task has ended, and fail its waiters."""
-        del self._entries[entry.key]
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConsulError):
             _log.error(
@@ -129,6 +207,9 @@ class LeafCertCache:
                 entry.key.service,
                 exc_info=error,
             )
+        if task is not entry.task:
+            return  # The entry was evicted or restarted.
+        del self._entries[entry.key]
         for waiting in entry.waiting:
             fail(waiting, error or ConsulError("the agent is shutting down"))
 
@@ -137,29 +218,42 @@ class LeafCertCache:
     async def _renew_loop(self, entry: _CacheEntry) -> None:
         """Issue a certificate and keep renewing it while it is in use.
 
-        Raises ``ConsulError`` if the first certificate cannot be issued.
+        Raises ``ConsulError`` if there is no valid certificate and none can be issued,
+        or if the token no longer permits it.
         """
         loop = asyncio.get_running_loop()
         key, backoff = entry.key, Backoff(_RETRY_S, _RETRY_S_MAX, self._random.random)
-        while loop.time() - entry.last_used < UNUSED_S:
+        while entry.waiting or loop.time() - entry.last_used < UNUSED_S:
             try:
-                entry.issued, root = await self._issue(key)
+                issued, root = await self._issue(key)
+                await _until_valid(issued)
             except ConsulError as error:
-                if entry.issued is None:
+                if entry.issued is None or not is_valid_now(entry.issued):
                     raise
                 _log.warning('failed to renew: service=%s error="%s"', key[0], error)
+                await self._check_token(key)
                 await asyncio.sleep(backoff.next_delay())
                 continue
             backoff.reset()
+            entry.issued = issued
             for waiting in entry.waiting:
                 succeed(waiting, None)
-            await self._until_due(key.datacenter, entry.issued, root)
+            await self._until_due(key, issued, root)
+
+    async def _check_token(self, key: LeafKey) -> None:
+        """Raise ``PermissionDeniedError`` if the token has lost its permission."""
+        try:
+            await self._authorize(key)
+        except (AclNotFoundError, LeafDeniedError):
+            raise
+        except ConsulError as error:  # An outage says nothing about the token.
+            _log.debug('cannot resolve a token: service=%s error="%s"', key[0], error)
 
     async def _issue(self, key: LeafKey) -> tuple[IssuedCert, str]:
         """Issue a certificate; return it with its private key, and the active root's
         ID.
         """
-        roots = await self._roots_of(key.datacenter).get()
+        roots = await self._roots[key.datacenter].get()
         name = ServiceName(
             trust_domain=roots.trust_domain,
             datacenter=key.datacenter,
@@ -176,22 +270,35 @@ class LeafCertCache:
         issued = (await await_call(self._caller, "ConnectCA.Sign", args)).value
         return replace(issued, private_key_pem=private_key), roots.active_root_id
 
-    async def _until_due(self, datacenter: str, issued: IssuedCert, root: str) -> None:
+    async def _until_due(self, key: LeafKey, issued: IssuedCert, root: str) -> None:
         """Wait until a certificate is due for renewal or the active root changes."""
         life = issued.valid_before - issued.valid_after
         due = issued.valid_after + int(life * self._random.uniform(*_RENEW_FRACTION))
-        roots = self._roots_of(datacenter)
-        while (left_s := (due - time.time_ns()) / SECOND) > 0:
-            if await roots.wait_for_rotation(root, min(left_s, _CLOCK_CHECK_S)):
+        roots = self._roots[key.datacenter]
+        while True:
+            # Wait at least once, because a fast clock can make every certificate due.
+            left_s = (due - time.time_ns()) / SECOND
+            wait_s = left_s if 0 < left_s < CHECK_S else CHECK_S
+            if await roots.wait_for_rotation(root, wait_s):
                 await asyncio.sleep(self._random.uniform(0, SPREAD_S))
                 return
+            await self._check_token(key)
+            if not issued.valid_after <= time.time_ns() < due:
+                return
 
-    def _roots_of(self, datacenter: str) -> RootsWatcher:
-        found = self._roots.get(datacenter)
-        if found is None:
-            found = RootsWatcher(self._caller, datacenter, self._random)
-            self._roots[datacenter] = found
-        return found
+
+async def _until_valid(issued: IssuedCert) -> None:
+    """Wait out a small clock skew; raise ``ConsulError`` if it is too large."""
+    early = issued.valid_after - time.time_ns()
+    if 0 < early <= _SKEW_MAX:
+        _log.warning("the CA's clock is ahead: wait_s=%d", early // SECOND + 1)
+        await asyncio.sleep(early / SECOND + 1)
+    if not is_valid_now(issued):
+        state = "not valid yet" if early > 0 else "already expired"
+        raise ConsulError(
+            f"the new leaf certificate is {state} by this agent's clock: synchronize "
+            "the clocks of the agent and the servers"
+        )
 
 
 def _make_request(uri: str, dns_names: tuple[str, ...]) -> tuple[str, str]:
