@@ -112,7 +112,7 @@ def started(backend_port: int = 0, **config: Any) -> dict[str, Any]:
 def test_the_prometheus_backend_is_always_scraped_at_stats_prometheus() -> None:
     made = started(backend_port=20100, envoy_prometheus_bind_addr="127.0.0.1:9102")
     (listener,) = made["static_resources"]["listeners"]
-    manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
+    manager = listener["filter_chains"][0]["filters"][0]["typedConfig"]
     assert manager["route_config"]["virtual_hosts"][0]["routes"][0] == {
         "match": {"path": "/metrics"},
         "route": {

@@ -14,7 +14,9 @@ def world(**versions: str) -> dict[str, dict[str, Resource]]:
     kinds = {short: kind for kind, short in SHORT.items()}
     for name, version in versions.items():
         short, _, name = name.partition("_")
-        found[kinds[short]][name] = Resource(kinds[short], name, version, b"")
+        is_eds = short == "C" and f"E_{name}" in versions
+        needs = frozenset([name] if is_eds else [])
+        found[kinds[short]][name] = Resource(kinds[short], name, version, b"", needs)
     return found
 
 
@@ -28,7 +30,7 @@ def said(told: list[Response]) -> str:
 
 def subscribed(**versions: str) -> DeltaStream:
     stream = DeltaStream()
-    stream.update(world(**versions), is_whole=True)
+    stream.update(world(**versions), is_complete=True)
     for kind in (CLUSTER, LISTENER):
         stream.handle_request(Request(kind))
     stream.handle_request(Request(ENDPOINTS, ["api"]))
@@ -39,7 +41,7 @@ def test_instances_come_at_once_though_clusters_are_not_acknowledged() -> None:
     stream = DeltaStream()
     assert said(stream.handle_request(Request(CLUSTER))) == ""
     here = world(C_api="1", E_api="1", L_in="1")
-    assert said(stream.update(here, is_whole=True)) == "C+api1"
+    assert said(stream.update(here, is_complete=True)) == "C+api1"
     assert said(stream.handle_request(Request(ENDPOINTS, ["api"]))) == "E+api1"
     assert said(stream.handle_request(Request(LISTENER))) == "L+in1"
     assert said(stream.handle_request(Request(CLUSTER))) == ""  # an acknowledgement
@@ -48,23 +50,23 @@ def test_instances_come_at_once_though_clusters_are_not_acknowledged() -> None:
 def test_only_news_is_told_and_a_changed_cluster_needs_its_instances_again() -> None:
     stream = subscribed(C_api="1", E_api="1", L_in="1")
     assert said(
-        stream.update(world(C_api="1", E_api="2", L_in="1"), is_whole=True)
+        stream.update(world(C_api="1", E_api="2", L_in="1"), is_complete=True)
     ) == ("E+api2")
     assert said(
-        stream.update(world(C_api="2", E_api="2", L_in="2"), is_whole=True)
+        stream.update(world(C_api="2", E_api="2", L_in="2"), is_complete=True)
     ) == ("C+api2 E+api2 L+in2")
 
 
 def test_what_is_gone_goes_after_what_refers_to_it_and_only_when_all_is_known() -> None:
     stream = subscribed(C_api="1", E_api="1", L_out="1")
-    assert said(stream.update(world(L_in="1"), is_whole=False)) == "L+in1"
-    gone = said(stream.update(world(L_in="1"), is_whole=True))
-    assert gone == "E-api L-out C-api"
+    assert said(stream.update(world(L_in="1"), is_complete=False)) == "L+in1"
+    gone = said(stream.update(world(L_in="1"), is_complete=True))
+    assert gone == "L-out C-api E-api"
 
 
 def test_who_comes_back_is_not_told_what_it_has() -> None:
     stream = DeltaStream()
-    stream.update(world(C_api="1", C_db="2", E_api="1"), is_whole=True)
+    stream.update(world(C_api="1", C_db="2", E_api="1"), is_complete=True)
     again = Request(CLUSTER, known={"api": "1", "db": "1", "old": "1"})
     assert said(stream.handle_request(again)) == "C+db2 C-old"
     assert (
@@ -81,14 +83,14 @@ def test_routes_are_sent_by_name_and_it_is_said_that_there_are_none() -> None:
         said(stream.handle_request(Request(ROUTES, ["api", "nobody"])))
         == "R+api1 R-nobody"
     )
-    assert said(stream.update(world(R_nobody="1", R_api="1"), is_whole=True)) == (
+    assert said(stream.update(world(R_nobody="1", R_api="1"), is_complete=True)) == (
         "R+nobody1"
     )
 
 
 def test_what_was_refused_together_is_told_again_one_by_one() -> None:
     stream = DeltaStream()
-    stream.update(world(C_bad="1", C_good="1"), is_whole=True)
+    stream.update(world(C_bad="1", C_good="1"), is_complete=True)
     (first,) = stream.handle_request(Request(CLUSTER))
     assert said([first]) == "C+bad1 C+good1"
     again = stream.handle_request(Request(CLUSTER, nonce=first.nonce, is_nack=True))
@@ -97,5 +99,21 @@ def test_what_was_refused_together_is_told_again_one_by_one() -> None:
         assert (
             stream.handle_request(Request(CLUSTER, nonce=one.nonce, is_nack=True)) == []
         )
-    (news,) = stream.update(world(C_bad="2", C_good="2"), is_whole=True)
+    (news,) = stream.update(world(C_bad="2", C_good="2"), is_complete=True)
     assert stream.handle_request(Request(CLUSTER, nonce=news.nonce)) == []
+
+
+def test_a_wildcard_can_be_combined_with_names_and_be_unsubscribed() -> None:
+    stream = DeltaStream()
+    stream.update(world(C_a="1", C_b="1"), is_complete=True)
+    assert said(stream.handle_request(Request(CLUSTER, ["*", "a"]))) == "C+a1 C+b1"
+    assert said(stream.handle_request(Request(CLUSTER, (), ["*"]))) == ""
+    assert said(stream.update(world(C_a="2", C_b="2"), is_complete=True)) == "C+a2"
+
+
+def test_a_cluster_that_changed_between_connections_gets_its_endpoints() -> None:
+    stream = DeltaStream()
+    stream.update(world(C_api="2", E_api="1"), is_complete=True)
+    assert said(stream.handle_request(Request(CLUSTER, known={"api": "1"}))) == "C+api2"
+    request = Request(ENDPOINTS, ["api"], known={"api": "1"})
+    assert said(stream.handle_request(request)) == "E+api1"

@@ -1,7 +1,7 @@
 """Watching of the central configuration of local proxies.
 
 A watch starts when a proxy's configuration is first requested, and stops when it is
-unused. Until a server responds, the proxy uses only its registration.
+unused. Until a server responds, the HTTP API shows only the proxy's registration.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.lib.futures import succeed, then_shielded
 from pyconsul.mesh.proxy_settings import configured, service_config_request
 from pyconsul.types.durations import MINUTE
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ServiceConfig, ServiceConfigRequest
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
@@ -39,6 +39,7 @@ class _Watch:
     first: Future[None]
     """Completes on the first response, the first failure or a timeout."""
     config: ServiceConfig | None = None
+    is_denied: bool = False
     task: Task[None] | None = None
 
 
@@ -78,6 +79,11 @@ class ProxySettings:
         """
         found = self._watches.get(service_id)
         return found.config if found is not None else None
+
+    def is_pending(self, service_id: str) -> bool:
+        """Return whether no server has responded yet for a proxy that is watched."""
+        found = self._watches.get(service_id)
+        return found is not None and found.config is None and not found.is_denied
 
     def stop(self) -> None:
         """Stop all watches."""
@@ -121,6 +127,9 @@ class ProxySettings:
                 error,
             )
             succeed(watch.first, None)
+            if isinstance(error, PermissionDeniedError) and not watch.is_denied:
+                watch.is_denied = True
+                self._notify()
 
         async for reply in Watch(
             self._caller,
@@ -133,6 +142,9 @@ class ProxySettings:
             if reply.value != watch.config:
                 watch.config = reply.value
                 succeed(watch.first, None)
-                for changed in list(self.on_change):
-                    changed()
+                self._notify()
         self._watches.pop(service_id, None)
+
+    def _notify(self) -> None:
+        for changed in list(self.on_change):
+            changed()

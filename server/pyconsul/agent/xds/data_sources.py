@@ -1,49 +1,45 @@
 """Watches the inputs of Envoy configurations on the agent's event loop.
 
 Each input has one watch that all proxies share. The xDS thread reads ``known``, so
-values are always replaced whole and never mutated.
+values are always replaced whole and never mutated. An error never replaces a value,
+so proxies keep their configuration while the servers are unreachable.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from asyncio import Future, TimerHandle
-from collections.abc import Callable, Coroutine, Iterable
+from asyncio import Future, Task, TimerHandle
+from collections.abc import Callable, Iterable
+from math import inf
 from random import Random
 from typing import Any, Protocol
 
-from msgspec.structs import replace
-
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafKey
+from pyconsul.agent.mesh.leaf_certs import LeafCertCache, is_valid_now
 from pyconsul.agent.mesh.service_config import ProxySettings
-from pyconsul.agent.xds.queries import InputQuery, input_query
-from pyconsul.calls.watch import Watch, default_backoff
-from pyconsul.mesh.envoy.inputs import Exposed, InputKey, Proxy
+from pyconsul.agent.xds.queries import input_query
+from pyconsul.agent.xds.watches import (
+    PAUSE_S,
+    watch_leaf,
+    watch_permission,
+    watch_query,
+)
+from pyconsul.mesh.envoy.inputs import Exposed, InputKey, InputUnavailableError, Proxy
 from pyconsul.mesh.envoy.settings import nested, text
-from pyconsul.types.durations import MINUTE
-from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
-from pyconsul.types.mesh import ServiceConfig
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.mesh import IssuedCert, ServiceConfig
 from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
 
 _log = logging.getLogger("agent.envoy")
-_WAIT = 10 * MINUTE
-_PAUSE_S = 0.05
-"""Changes within this many seconds are batched."""
-_POLL_S = 10.0
-"""The polling interval for inputs that do not support blocking queries."""
-_PERMISSION_POLL_S = 3.0
-"""Seconds between checks that a token is still authorized for its proxy."""
 _REFRESH_S = 1200.0
 """The maximum seconds between refreshes of a proxy's unchanged settings."""
+_WARNING_INTERVAL_S = 30.0
+"""The minimum seconds between warnings, because an outage fails all inputs at once."""
 
 _ANY = ("", "0.0.0.0", "::")
 """Unspecified bind addresses, which do not locate a proxy."""
-
-Found = Callable[[InputKey, Any], None]
-ALLOWED, DENIED, NOT_FOUND = "", "permission denied", "ACL not found"
 
 
 class ExposedChecks(Protocol):
@@ -94,64 +90,6 @@ class ProxyAgent(Protocol):
         ...
 
 
-class _Watch(Protocol):
-    def stop(self) -> None: ...
-
-
-class _TaskWatch:
-    """A watch that runs as a task."""
-
-    __slots__ = ("_task",)
-
-    def __init__(self, loop: Coroutine[None, None, None]) -> None:
-        self._task = asyncio.get_running_loop().create_task(loop)
-
-    def stop(self) -> None:
-        self._task.cancel()
-
-
-async def _watch_query(
-    input_key: InputKey, query: InputQuery, caller: Caller, random: Random, found: Found
-) -> None:
-    """Keep one input up to date with a blocking or polling RPC query."""
-
-    def failed(error: ConsulError) -> None:
-        if query.otherwise is not None and not watch.index:
-            found(input_key, query.otherwise(str(error)))
-        _log.debug('query failed: input=%s error="%s"', input_key[:3], error)
-
-    args = replace(query.args, max_query_time=_WAIT)
-    watch = Watch(
-        caller, query.method, args, on_error=failed, backoff=default_backoff(random)
-    )
-    async for reply in watch:
-        data = query.read(reply.value)
-        if data is not None or not query.blocks:
-            found(input_key, data)
-        if query.blocks:
-            watch.pause(_PAUSE_S)
-        else:
-            watch.poll(random.uniform(_POLL_S / 2, _POLL_S))
-
-
-async def _watch_leaf(
-    leaves: LeafCertCache, input_key: InputKey, datacenter: str, found: Found
-) -> None:
-    """Keep a leaf certificate input up to date from the agent's ``LeafCertCache``."""
-    key = LeafKey(input_key.name, datacenter, input_key.token, input_key.detail)
-    index, backoff = 0, default_backoff()
-    while True:
-        try:
-            issued = await leaves.get(key, index, _WAIT)
-        except ConsulError as error:
-            _log.warning('no certificate: service=%s error="%s"', input_key.name, error)
-            await asyncio.sleep(backoff.next_delay())
-            continue
-        index = issued.modify_index
-        backoff.reset()
-        found(input_key, issued)
-
-
 class DataSources:
     """Watches inputs while they are in use and passes changed keys to ``changed``."""
 
@@ -169,7 +107,9 @@ class DataSources:
         self._changed = changed
         self._random = Random()
         self._users: dict[InputKey, int] = {}
-        self._watches: dict[InputKey, _Watch] = {}
+        self._tasks: dict[InputKey, Task[None]] = {}
+        self._leaves: dict[InputKey, IssuedCert] = {}
+        self._warned_at = -inf
         self._changed_keys: dict[InputKey, None] = {}
         self._proxies: dict[
             str, tuple[NodeService | None, ServiceConfig | None, float]
@@ -185,51 +125,72 @@ class DataSources:
         for input_key in added:
             users = self._users[input_key] = self._users.get(input_key, 0) + 1
             if users == 1:
-                self._watches[input_key] = self._start_watch(input_key)
+                self._start_watch(input_key)
         for input_key in dropped:
             self._users[input_key] -= 1
             if not self._users[input_key]:
                 del self._users[input_key]
-                self._watches.pop(input_key).stop()
+                self._tasks.pop(input_key).cancel()
+                self._leaves.pop(input_key, None)
                 self.known.pop(input_key, None)
+                if input_key.what == "proxy":
+                    self._drop_proxy(input_key.name)
 
     def stop(self) -> None:
         """Stop all watches."""
         self._unsubscribe()
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
-        for one in self._watches.values():
-            one.stop()
-        self._watches.clear()
+        for task in self._tasks.values():
+            task.cancel()
 
-    def _start_watch(self, input_key: InputKey) -> _Watch:
-        match input_key.what:
+    def _start_watch(self, key: InputKey) -> None:
+        match key.what:
             case "proxy":
-                return _LocalProxy(self, input_key.name)
+                watch = self._watch_proxy(key.name)
             case "leaf":
-                return _TaskWatch(
-                    _watch_leaf(
-                        self._agent.leaves, input_key, self._datacenter, self._found
-                    )
-                )
+                watch = watch_leaf(self, key, self._agent.leaves, self._datacenter)
             case "may":
-                return _PermissionWatch(self._agent, input_key, self._found)
+                self._withdraw_invalid_leaves()
+                watch = watch_permission(self, key, self._agent.get_authorizer)
             case _:
-                query = input_query(input_key, self._datacenter)
-                return _TaskWatch(
-                    _watch_query(
-                        input_key, query, self._caller, self._random, self._found
-                    )
-                )
+                query = input_query(key, self._datacenter)
+                watch = watch_query(self, key, query, self._caller, self._random)
+        self._tasks[key] = asyncio.get_running_loop().create_task(watch)
 
-    def _found(self, input_key: InputKey, data: Any) -> None:
-        old = self.known.get(input_key)
-        if input_key not in self._users or (old is not None and old[0] == data):
+    def _withdraw_invalid_leaves(self) -> None:
+        """Keep a new stream from getting certificates that a clock jump invalidated."""
+        for key in [key for key, one in self._leaves.items() if not is_valid_now(one)]:
+            self.publish(key, InputUnavailableError("the certificate is being renewed"))
+            self._tasks[key].cancel()
+            self._start_watch(key)
+
+    def report_failure(self, key: InputKey, error: ConsulError) -> None:
+        """Keep an input's last value, or mark it as unavailable if it has none."""
+        now = asyncio.get_running_loop().time()
+        if key not in self.known:
+            self.publish(key, InputUnavailableError(str(error)))
+        elif now - self._warned_at >= _WARNING_INTERVAL_S:
+            self._warned_at = now
+            _log.warning(
+                "cannot update proxies, they keep their last configuration: "
+                'input=%s name=%s datacenter=%s error="%s"',
+                *(key.what, key.name, key.datacenter or self._datacenter, error),
+            )
+
+    def publish(self, key: InputKey, value: Any) -> None:
+        """Replace an input's value and notify the xDS thread if it has changed."""
+        old = self.known.get(key)
+        if key not in self._users or (old is not None and old[0] == value):
             return
-        self.known[input_key] = (data,)
+        if isinstance(value, IssuedCert):
+            self._leaves[key] = value
+        elif key.what == "leaf":
+            self._leaves.pop(key, None)
+        self.known[key] = (value,)
         if not self._changed_keys:
             asyncio.get_running_loop().call_soon(self._notify)
-        self._changed_keys[input_key] = None
+        self._changed_keys[key] = None
 
     def _notify(self) -> None:
         keys, self._changed_keys = list(self._changed_keys), {}
@@ -237,13 +198,14 @@ class DataSources:
 
     # -- proxies of this agent
 
-    def add_proxy(self, service_id: str) -> None:
-        """Start watching a local proxy service."""
+    async def _watch_proxy(self, service_id: str) -> None:
+        """Refresh a local proxy periodically, in addition to refreshes on changes."""
         self._proxies[service_id] = (None, None, 0.0)
-        self._refresh_proxy(service_id)
+        while True:
+            self._refresh_proxy(service_id)
+            await asyncio.sleep(_REFRESH_S)
 
-    def drop_proxy(self, service_id: str) -> None:
-        """Stop watching a local proxy service."""
+    def _drop_proxy(self, service_id: str) -> None:
         self._proxies.pop(service_id, None)
         if self._agent.service(service_id) is None:
             self._hide_checks(service_id)
@@ -251,7 +213,7 @@ class DataSources:
     def _schedule_refresh(self) -> None:
         if self._refresh_timer is None:
             loop = asyncio.get_running_loop()
-            self._refresh_timer = loop.call_later(_PAUSE_S, self._refresh)
+            self._refresh_timer = loop.call_later(PAUSE_S, self._refresh)
 
     def _refresh(self) -> None:
         self._refresh_timer = None
@@ -278,6 +240,8 @@ class DataSources:
         if isinstance(configured, Future):
             configured.add_done_callback(lambda _: self._schedule_refresh())
             return
+        if agent.proxy_settings.is_pending(service_id):
+            return  # Without its central protocol, a proxy would get wrong listeners.
         said = agent.proxy_settings.central_config(service_id)
         # Refresh periodically, because an unused central config watch stops.
         until = now + self._random.uniform(_REFRESH_S / 2, _REFRESH_S)
@@ -285,7 +249,7 @@ class DataSources:
         data = Proxy(
             configured, agent.service_read_token(service), self._checked(configured)
         )
-        self._found(InputKey("proxy", service_id), data)
+        self.publish(InputKey("proxy", service_id), data)
 
     def _checked(self, proxy: NodeService) -> tuple[Exposed, ...]:
         """Expose or unexpose a proxy's checks as configured; return the exposed
@@ -304,66 +268,3 @@ class DataSources:
     def _hide_checks(self, proxy_id: str) -> None:
         if owner := self._exposing.pop(proxy_id, ""):
             self._agent.exposed_checks.hide(owner)
-
-
-class _LocalProxy:
-    __slots__ = ("_id", "_owner")
-
-    def __init__(self, owner: DataSources, service_id: str) -> None:
-        self._owner = owner
-        self._id = service_id
-        owner.add_proxy(service_id)
-
-    def stop(self) -> None:
-        self._owner.drop_proxy(self._id)
-
-
-class _PermissionWatch:
-    """Polls whether a token has ``service:write`` on the proxied service."""
-
-    __slots__ = ("_agent", "_found", "_key", "_timer")
-
-    def __init__(self, agent: ProxyAgent, input_key: InputKey, found: Found) -> None:
-        self._agent = agent
-        self._key = input_key
-        self._found = found
-        self._timer: TimerHandle | None = None
-        self._refresh()
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = None
-
-    def _refresh(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(
-            _PERMISSION_POLL_S, self._refresh
-        )
-        try:
-            authorizer = self._agent.get_authorizer(self._key.token)
-        except ConsulError as error:
-            self._deny(error)
-            return
-        if isinstance(authorizer, Future):
-            authorizer.add_done_callback(self._known)
-        else:
-            self._check(authorizer)
-
-    def _known(self, authorizer: Future[Authorizer]) -> None:
-        if authorizer.cancelled() or self._timer is None:
-            return
-        error = authorizer.exception()
-        if error is None:
-            self._check(authorizer.result())
-        elif isinstance(error, ConsulError):
-            self._deny(error)
-
-    def _check(self, authorizer: Authorizer) -> None:
-        allowed = authorizer.service_write(self._key.name)
-        self._found(self._key, ALLOWED if allowed else DENIED)
-
-    def _deny(self, error: ConsulError) -> None:
-        if isinstance(error, AclNotFoundError):
-            self._found(self._key, NOT_FOUND)
-        elif isinstance(error, PermissionDeniedError):
-            self._found(self._key, DENIED)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from pyconsul.mesh.envoy.clusters import roots_of
-from pyconsul.mesh.envoy.inputs import InputKey, InputUnavailableError, Trust
+from pyconsul.mesh.envoy.inputs import InputKey, Trust
 from pyconsul.types.config_entries import ConfigEntryQuery
 from pyconsul.types.discovery_chain import DiscoveryChain, DiscoveryChainRequest
 from pyconsul.types.intentions import (
@@ -25,7 +28,10 @@ from pyconsul.types.messages import (
     Row,
     ServiceSpecificRequest,
 )
-from pyconsul.types.prepared_queries import PreparedQueryExecuteRequest
+from pyconsul.types.prepared_queries import PreparedQueryExecuteRequest, QueryResult
+
+_DATACENTER_GRACE_S = 72 * 3600.0
+"""How long a mesh gateway keeps its route to a datacenter that is no longer listed."""
 
 
 class InputQuery(NamedTuple):
@@ -37,8 +43,6 @@ class InputQuery(NamedTuple):
     """Converts the result to the input value, or to ``None`` if it is not ready."""
     blocks: bool = True
     """Whether the method supports blocking queries; otherwise it is polled."""
-    otherwise: Callable[[str], Any] | None = None
-    """Converts an error message to a fallback value, for inputs that are optional."""
 
 
 def input_query(key: InputKey, datacenter: str) -> InputQuery:
@@ -71,7 +75,7 @@ def _chain(key: InputKey, datacenter: str) -> InputQuery:
         targets = list((chain.targets or {}).values()) if chain else []
         return None if any(one.name.endswith(".") for one in targets) else chain
 
-    return InputQuery("DiscoveryChain.Get", args, read, otherwise=InputUnavailableError)
+    return InputQuery("DiscoveryChain.Get", args, read)
 
 
 def _instances(key: InputKey, datacenter: str) -> InputQuery:
@@ -83,17 +87,22 @@ def _instances(key: InputKey, datacenter: str) -> InputQuery:
         filter=expression,
         token=key.token,
     )
-    return InputQuery("Health.ServiceNodes", args, _records, otherwise=_none)
+    return InputQuery("Health.ServiceNodes", args, _records)
 
 
 def _query(key: InputKey, datacenter: str) -> InputQuery:
     args = PreparedQueryExecuteRequest(
         datacenter=datacenter, query_id_or_name=key.name, connect=True, token=key.token
     )
-    read = _identity
-    return InputQuery(
-        "PreparedQuery.Execute", args, read, blocks=False, otherwise=_none
-    )
+
+    def read(found: QueryResult | None) -> QueryResult | None:
+        # The order is random, so each poll would otherwise look like a change.
+        return found and replace(
+            found,
+            nodes=sorted(found.nodes, key=lambda one: (one.node.node, one.service.id)),
+        )
+
+    return InputQuery("PreparedQuery.Execute", args, read, blocks=False)
 
 
 def _intentions(key: InputKey, datacenter: str) -> InputQuery:
@@ -144,20 +153,27 @@ def _gateways(key: InputKey, datacenter: str) -> InputQuery:
     def read(dump: ServiceDump) -> Any:
         return _records(dump.rows)
 
-    return InputQuery("Internal.ServiceDump", args, read, otherwise=_none)
+    return InputQuery("Internal.ServiceDump", args, read)
 
 
 def _datacenters(key: InputKey, datacenter: str) -> InputQuery:
     args = EmptyRequest(datacenter=datacenter, token=key.token)
-    return InputQuery("Catalog.ListDatacenters", args, _identity, blocks=False)
+    last_seen: dict[str, float] = {}
+
+    def read(names: list[str]) -> list[str]:
+        # A restarted server lists a datacenter only after it has rejoined the WAN pool.
+        now = time.monotonic()
+        last_seen.update(dict.fromkeys(names, now))
+        for name, seen_at in list(last_seen.items()):
+            if now - seen_at > _DATACENTER_GRACE_S:
+                del last_seen[name]
+        return sorted(last_seen)
+
+    return InputQuery("Catalog.ListDatacenters", args, read, blocks=False)
 
 
 def _identity(value: Any) -> Any:
     return value
-
-
-def _none(_: str) -> list[Any]:
-    return []
 
 
 def _record(row: Any) -> Any:

@@ -7,22 +7,33 @@ iteration, so a large number of proxies does not block the streams.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from pyconsul.agent.xds import protobuf
-from pyconsul.agent.xds.data_sources import ALLOWED, NOT_FOUND
+from pyconsul.agent.xds.watches import ALLOWED, NOT_FOUND
 from pyconsul.lib.grpc import Status
 from pyconsul.mesh.envoy.builder import ConfigBuilder, Configuration
-from pyconsul.mesh.envoy.delta import DeltaStream
+from pyconsul.mesh.envoy.delta import DeltaStream, Response
 from pyconsul.mesh.envoy.inputs import InputKey, Proxy, Settings
 from pyconsul.net.rpc.streaming.grpc_server import Call, StatusError
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.limits import Limit
 
 _log = logging.getLogger("agent.envoy")
 STREAMS_MAX = Limit(10_000, "envoy_streams")
 """Concurrent Envoy xDS streams on an agent. Additional Envoys must retry."""
+IDLE_MAX = Limit(1000, "envoy_idle_proxies")
+"""Proxies whose configuration an agent keeps for five minutes after their Envoy has
+disconnected; the configuration of additional proxies is dropped immediately.
+"""
+IDLE_S = 300.0
+"""An Envoy that restarts within this time gets its configuration without a server."""
+_RETRY_S, _RETRY_MAX_S = 1.0, 30.0
+_LOGGED_MAX = 100
+"""Distinct rejection reasons per stream that are remembered to log each only once."""
 _OLDEST = (1, 15, 0)
 _TOKEN = b"x-consul-token"
 
@@ -33,13 +44,16 @@ Use = Callable[[Iterable[InputKey], Iterable[InputKey]], None]
 class _ProxyState:
     """A proxy's configuration and streams; it has several streams only briefly."""
 
-    __slots__ = ("asks", "configuration", "id", "streams")
+    __slots__ = ("configuration", "configuration_keys", "id", "keys", "streams")
 
     def __init__(self, proxy_id: str) -> None:
         self.id = proxy_id
-        self.asks: set[InputKey] = set()
+        self.keys: set[InputKey] = set()
+        """All inputs that are watched for this proxy."""
         self.streams: set[Stream] = set()
         self.configuration: Configuration | None = None
+        self.configuration_keys: set[InputKey] = set()
+        """The inputs of the configuration, without those that authorize streams."""
 
 
 class Proxies:
@@ -54,8 +68,11 @@ class Proxies:
         self._states: dict[str, _ProxyState] = {}
         self._dependents: dict[InputKey, set[_ProxyState]] = {}
         self._due: dict[_ProxyState, None] = {}
+        self._idle: dict[_ProxyState, asyncio.TimerHandle] = {}
+        """The expiry timers of configurations that no authorized stream uses."""
         self._working = False
         self.streams = 0
+        self.stream_ids = itertools.count()
 
     def changed(self, keys: Iterable[InputKey]) -> None:
         """Queue an update for every proxy that depends on the changed inputs."""
@@ -71,22 +88,17 @@ class Proxies:
         if one is None:
             one = self._states[proxy_id] = _ProxyState(proxy_id)
         one.streams.add(stream)
-        self._due[one] = None
-        self._work_soon()
+        self._queue(one)
 
     def drop(self, stream: Stream, proxy_id: str) -> None:
-        """Unsubscribe a stream; a proxy without streams releases its inputs."""
-        one = self._states.get(proxy_id)
-        if one is None:
-            return
+        """Unsubscribe a stream from a proxy's configuration."""
+        one = self._states[proxy_id]
         one.streams.discard(stream)
-        if one.streams:
-            self._due[one] = None
-            self._work_soon()
-        else:
-            del self._states[proxy_id]
-            self._due.pop(one, None)
-            self._set_inputs(one, set())
+        self._queue(one)
+
+    def _queue(self, one: _ProxyState) -> None:
+        self._due[one] = None
+        self._work_soon()
 
     def _work_soon(self) -> None:
         if self._due and not self._working:
@@ -107,45 +119,70 @@ class Proxies:
         self._work_soon()
 
     def _update(self, one: _ProxyState) -> None:
-        about = InputKey("proxy", one.id)
-        asks = {about}
-        found = self._known.get(about)
-        if found is not None:
-            proxy: Proxy = found[0]
-            allowed: list[Stream] = []
-            for stream in list(one.streams):
-                key = stream.permission_key(proxy)
-                asks.add(key)
-                verdict = self._known.get(key)
-                if verdict is not None and verdict[0] != ALLOWED:
-                    stream.deny(verdict[0])
-                elif verdict is not None:
-                    allowed.append(stream)
-            if allowed:
-                before = one.configuration
-                now = one.configuration = self._builder.configure(proxy, before)
-                asks |= now.input_keys
-                self._log_problems(one.id, before, now)
-                for stream in allowed:
-                    stream.send_updates(now)
-        self._set_inputs(one, asks)
+        keys: set[InputKey] = set()
+        allowed: list[Stream] = []
+        if one.streams:
+            keys.add(proxy_key := InputKey("proxy", one.id))
+            if (found := self._known.get(proxy_key)) is not None:
+                allowed = self._authorize(one, found[0], keys)
+                if allowed:
+                    self._configure(one, found[0], allowed)
+        if allowed:
+            if (timer := self._idle.pop(one, None)) is not None:
+                timer.cancel()
+        elif one.configuration is not None and one not in self._idle:
+            if IDLE_MAX.is_full(len(self._idle)):
+                self._expire(one)
+            else:
+                loop = asyncio.get_running_loop()
+                self._idle[one] = loop.call_later(IDLE_S, self._expire, one)
+        self._set_inputs(one, keys | one.configuration_keys)
+        if not one.streams and one.configuration is None:
+            del self._states[one.id]
+            self._due.pop(one, None)
 
-    def _log_problems(
-        self, proxy_id: str, before: Configuration | None, now: Configuration
-    ) -> None:
-        if now is not before and now.problems != (before.problems if before else []):
+    def _authorize(
+        self, one: _ProxyState, proxy: Proxy, keys: set[InputKey]
+    ) -> list[Stream]:
+        """End the denied streams and return the allowed ones; add to ``keys``."""
+        allowed: list[Stream] = []
+        for stream in list(one.streams):
+            keys.add(key := stream.permission_key(proxy))
+            verdict = self._known.get(key)
+            if verdict is not None and verdict[0] != ALLOWED:
+                stream.deny(verdict[0])
+            elif verdict is not None:
+                allowed.append(stream)
+        return allowed
+
+    def _configure(self, one: _ProxyState, proxy: Proxy, streams: list[Stream]) -> None:
+        before = one.configuration
+        now = one.configuration = self._builder.configure(proxy, before)
+        # A build stops at a missing input, so it might still need the later ones.
+        kept = one.configuration_keys if now.is_pending else set[InputKey]()
+        one.configuration_keys = now.input_keys | kept if kept else now.input_keys
+        if now.problems and (before is None or now.problems is not before.problems):
+            logged = set(before.problems if before else ())
             for problem in now.problems:
-                _log.warning(
-                    'omitted part of the proxy configuration: proxy=%s error="%s"',
-                    proxy_id,
-                    problem,
-                )
+                if problem not in logged:
+                    _log.warning(
+                        'omitted part of the proxy configuration: proxy=%s error="%s"',
+                        one.id,
+                        problem,
+                    )
+        for stream in streams:
+            stream.send_updates(now)
 
-    def _set_inputs(self, one: _ProxyState, asks: set[InputKey]) -> None:
-        if one.asks == asks:
+    def _expire(self, one: _ProxyState) -> None:
+        self._idle.pop(one, None)
+        one.configuration, one.configuration_keys = None, set()
+        self._queue(one)
+
+    def _set_inputs(self, one: _ProxyState, keys: set[InputKey]) -> None:
+        if one.keys == keys:
             return
-        added, dropped = asks - one.asks, one.asks - asks
-        one.asks = asks
+        added, dropped = keys - one.keys, one.keys - keys
+        one.keys = keys
         for key in added:
             self._dependents.setdefault(key, set()).add(one)
         for key in dropped:
@@ -153,14 +190,12 @@ class Proxies:
             dependents.discard(one)
             if not dependents:
                 del self._dependents[key]
-                self._builder.forget(key)
+                self._builder.changed(key)  # Its fragments are no longer updated.
         self._use(added, dropped)
 
 
 class Stream:
     """The delta xDS stream of one Envoy; implements ``BidiHandler``."""
-
-    __slots__ = ("_call", "_delta", "_is_over", "_proxies", "_proxy_id", "_token")
 
     def __init__(self, proxies: Proxies, call: Call) -> None:
         self._proxies = proxies
@@ -168,15 +203,25 @@ class Stream:
         self._delta = DeltaStream()
         self._proxy_id: str | None = None
         self._token = call.metadata.get(_TOKEN, b"").decode("utf-8", "replace")
+        self._id = next(proxies.stream_ids)
         self._is_over = False
+        self._backoff = Backoff(_RETRY_S, _RETRY_MAX_S)
+        self._retry_timer: asyncio.TimerHandle | None = None
+        self._logged: set[str] = set()
         proxies.streams += 1
 
     def receive(self, message: bytes) -> None:
         """Handle an encoded discovery request from Envoy."""
+        if self._is_over:
+            return
         received = protobuf.read(message)
         if self._proxy_id is None:
             self._begin(received.node)
-        if received.refusal:
+        if received.refusal and received.refusal not in self._logged:
+            if len(self._logged) >= _LOGGED_MAX:
+                self._logged.clear()
+            self._logged.add(received.refusal)
+            self._backoff.reset()
             _log.warning(
                 'Envoy refuses its configuration: proxy=%s type=%s error="%s"',
                 self._proxy_id,
@@ -184,6 +229,15 @@ class Stream:
                 received.refusal,
             )
         self._send(self._delta.handle_request(received.request))
+        if received.request.is_nack and self._retry_timer is None and not self._is_over:
+            delay = self._backoff.next_delay()
+            self._retry_timer = asyncio.get_running_loop().call_later(
+                delay, self._retry
+            )
+
+    def _retry(self) -> None:
+        self._retry_timer = None
+        self._send(self._delta.retry())
 
     def _begin(self, node: protobuf.Node | None) -> None:
         if STREAMS_MAX.is_below(self._proxies.streams):
@@ -200,12 +254,13 @@ class Stream:
         self._proxies.add(self, node.id)
 
     def permission_key(self, proxy: Proxy) -> InputKey:
-        """Return the input key that says whether this stream's token may use a
-        proxy.
+        """Return the key of the input that authorizes this stream for a proxy.
+
+        Streams do not share it, so a new stream never relies on an earlier check.
         """
         settings = proxy.service.proxy or {}
         service = settings.get("DestinationServiceName") or proxy.service.service
-        return InputKey("may", service, token=self._token)
+        return InputKey("may", service, detail=(self._id,), token=self._token)
 
     def deny(self, reason: str) -> None:
         """End the stream because its ACL token is unknown or lacks permission."""
@@ -216,18 +271,20 @@ class Stream:
 
     def send_updates(self, configuration: Configuration) -> None:
         """Send Envoy the resources that have changed."""
-        whole = configuration.is_complete
-        self._send(self._delta.update(configuration.resources, is_whole=whole))
+        resources, is_complete = configuration.resources, configuration.is_complete
+        self._send(self._delta.update(resources, is_complete=is_complete))
 
     def close(self) -> None:
         """Unsubscribe the stream after its call has ended."""
         if self._is_over:
             return
         self._is_over = True
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
         self._proxies.streams -= 1
         if self._proxy_id is not None:
             self._proxies.drop(self, self._proxy_id)
 
-    def _send(self, responses: Iterable[Any]) -> None:
+    def _send(self, responses: Iterable[Response]) -> None:
         for one in responses:
             self._call.send(protobuf.response(one))

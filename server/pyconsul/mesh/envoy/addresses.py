@@ -2,8 +2,30 @@
 
 from __future__ import annotations
 
+import ipaddress
+import re
+
 from pyconsul.mesh.envoy.inputs import Plain
 from pyconsul.types.records import CheckServiceNode, ServiceAddress
+
+_HOST_NAME = re.compile(r"(?=.*[a-z])[\w-]+(\.[\w-]+)*\.?", re.ASCII | re.IGNORECASE)
+_IPV4 = re.compile(r"((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])\.){4}")
+"""Matches an IPv4 address with a dot appended, much faster than ``ipaddress``."""
+
+
+def is_ip(host: str) -> bool:
+    """Return whether Envoy can parse ``host`` as an IP address."""
+    if ":" not in host:
+        return _IPV4.fullmatch(host + ".") is not None
+    try:
+        return ipaddress.IPv6Address(host).scope_id is None
+    except ValueError:
+        return False
+
+
+def is_host_name(host: str) -> bool:
+    """Return whether ``host`` is a DNS name, without a port or scheme."""
+    return len(host) <= 253 and _HOST_NAME.fullmatch(host) is not None
 
 
 def address(host: str, port: int) -> Plain:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, cast
 from weakref import WeakSet, WeakValueDictionary
 
 from pyconsul.mesh.envoy import gateways, sidecar
 from pyconsul.mesh.envoy.fragments import Fragment
 from pyconsul.mesh.envoy.inputs import (
+    COMPLETENESS,
+    Completeness,
     InputKey,
     Inputs,
     InputUnavailableError,
@@ -46,6 +48,9 @@ class Resource(NamedTuple):
     version: str
     """A hash of the content, so it is the same on every stream."""
     data: bytes
+    needs: frozenset[str] = frozenset()
+    """The clusters that a listener or route uses, or the endpoints of a cluster."""
+    completeness: Completeness = Completeness.COMPLETE
 
 
 Encode = Callable[[str, str, Plain], bytes]
@@ -55,14 +60,26 @@ Encode = Callable[[str, str, Plain], bytes]
 class BuiltFragment:
     """A fragment's encoded resources, and the inputs they were built from."""
 
-    __slots__ = ("__weakref__", "is_stale", "problem", "read", "resources")
+    __slots__ = (
+        "__weakref__",
+        "is_complete",
+        "is_pending",
+        "is_stale",
+        "problems",
+        "read",
+        "resources",
+    )
 
     def __init__(
-        self, read: dict[InputKey, Any], resources: tuple[Resource, ...], problem: str
+        self, inputs: Inputs, resources: tuple[Resource, ...], *, is_complete: bool
     ) -> None:
-        self.read = read
+        self.read = inputs.read
+        self.problems = inputs.problems
         self.resources = resources
-        self.problem = problem
+        self.is_complete = is_complete
+        """Whether the fragment had enough inputs to name all of its resources."""
+        self.is_pending = None in inputs.read.values()
+        """Whether an input is still being fetched for the first time."""
         self.is_stale = False
         """Whether one of the inputs has changed since the fragment was built."""
 
@@ -79,7 +96,9 @@ class Configuration(NamedTuple):
     input_keys: set[InputKey]
     """The keys of all inputs that the configuration depends on."""
     is_complete: bool
-    """Whether all inputs were available."""
+    """Whether all resources are listed, so that Envoy may delete any others."""
+    is_pending: bool
+    """Whether an input is still being fetched for the first time."""
     problems: list[str]
 
 
@@ -101,10 +120,6 @@ class ConfigBuilder:
         """Mark all fragments that read an input as stale."""
         for built in self._readers.pop(input_key, ()):
             built.is_stale = True
-
-    def forget(self, input_key: InputKey) -> None:
-        """Stop tracking an input that no proxy needs any more."""
-        self._readers.pop(input_key, None)
 
     def configure(
         self, proxy: Proxy, before: Configuration | None = None
@@ -130,66 +145,88 @@ class ConfigBuilder:
         found: dict[str, dict[str, Resource]] = {
             kind: {} for kind in (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
         }
-        asks: set[InputKey] = set()
-        problems: list[str] = []
-        is_whole = True
-        for one in (listed, *(one for _, one in built)):
-            asks.update(one.read)
-            is_whole = is_whole and None not in one.read.values()
-            if one.problem:
-                problems.append(one.problem)
+        fragments = [listed, *(one for _, one in built)]
+        for one in fragments:
             for resource in one.resources:
                 found[resource.kind][resource.name] = resource
-        return Configuration(proxy, found, listed, built, asks, is_whole, problems)
+        return Configuration(
+            proxy,
+            found,
+            listed,
+            built,
+            input_keys={key for one in fragments for key in one.read},
+            is_complete=all(one.is_complete for one in fragments),
+            is_pending=any(one.is_pending for one in fragments),
+            problems=list({text: None for one in fragments for text in one.problems}),
+        )
 
     def _list(self, proxy: Proxy) -> tuple[BuiltFragment, list[Fragment]]:
         """Return the inputs that determine a proxy's fragments, and the fragments."""
         parts: list[Fragment] = []
-        problem = ""
-        inputs = Inputs(self._known, self.settings, proxy.token)
+        inputs, is_complete = Inputs(self._known, self.settings, proxy.token), True
         try:
             parts = _KINDS[proxy.service.kind](inputs, proxy)
-        except MissingError:
-            pass
+        except (MissingError, InputUnavailableError):
+            is_complete = False
         except KeyError:
-            problem = f"service {proxy.service.id} is not a proxy"
-        except InputUnavailableError as error:
-            problem = str(error)
-        return self._track(BuiltFragment(inputs.read, (), problem)), parts
+            inputs.report(f"service {proxy.service.id} is not a proxy")
+        return self._track(BuiltFragment(inputs, (), is_complete=is_complete)), parts
 
     def _make(self, part: Fragment, token: str) -> BuiltFragment:
         key = (part, token)
         built = self._built.get(key)
         if built is not None and not built.is_stale:
             return built
-        inputs = Inputs(self._known, self.settings, token)
+        inputs, is_complete = Inputs(self._known, self.settings, token), True
         resources: tuple[Resource, ...] = ()
-        problem = ""
         try:
             resources = tuple(map(self._resource, part.make(inputs, *part.args)))
-        except MissingError:
-            pass
-        except (InputUnavailableError, ValueError) as error:
-            problem = str(error)
+        except (MissingError, InputUnavailableError):
+            is_complete = False
+        except ValueError as error:
+            inputs.report(str(error))
         built = self._built[key] = self._track(
-            BuiltFragment(inputs.read, resources, problem)
+            BuiltFragment(inputs, resources, is_complete=is_complete)
         )
         return built
 
     def _track(self, built: BuiltFragment) -> BuiltFragment:
-        for ask in built.read:
-            readers = self._readers.get(ask)
+        for key in built.read:
+            readers = self._readers.get(key)
             if readers is None:
-                readers = self._readers[ask] = WeakSet()
+                readers = self._readers[key] = WeakSet()
             readers.add(built)
         return built
 
     def _resource(self, content: Plain) -> Resource:
         kind: str = content["@type"]
         name: str = content.get("name") or content.get("cluster_name") or ""
+        completeness = content.pop(COMPLETENESS, Completeness.COMPLETE)
         text = json.dumps(content, sort_keys=True, separators=(",", ":"))
         version = hashlib.sha256(text.encode()).hexdigest()
-        return Resource(kind, name, version, self._encode(name, version, content))
+        needs: frozenset[str] = frozenset()
+        if kind in (LISTENER, ROUTES):
+            needs = frozenset(_cluster_names(content))
+        elif kind == CLUSTER and content.get("type") == "EDS":
+            needs = frozenset((name,))
+        data = self._encode(name, version, content)
+        return Resource(kind, name, version, data, needs, completeness)
+
+
+def _cluster_names(content: Plain) -> Iterator[str]:
+    """Yield the clusters to which a listener or a route configuration sends traffic."""
+    stack: list[tuple[str, Any]] = [("", content)]
+    while stack:
+        key, value = stack.pop()
+        if isinstance(value, list):
+            stack += [(key, item) for item in cast("list[Any]", value)]
+        elif isinstance(value, dict):
+            fields = cast("Plain", value)
+            stack += fields.items()
+            if key == "clusters":  # one of the weighted clusters of a splitter
+                stack.append(("cluster", fields.get("name")))
+        elif key == "cluster" and isinstance(value, str) and value:
+            yield value
 
 
 def _patched(
@@ -205,17 +242,15 @@ def _patched(
         if old is new:
             continue
         if (
-            old.problem
-            or new.problem
+            old.problems != new.problems
+            or not (old.is_complete and new.is_complete)
             or old.read.keys() != new.read.keys()
-            or None in old.read.values()
-            or None in new.read.values()
             or len(old.resources) != len(new.resources)
         ):
             return None
         for was, now in zip(old.resources, new.resources, strict=True):
             if was.name != now.name or was.kind != now.kind:
                 return None
-            if was.version != now.version:
+            if (was.version, was.completeness) != (now.version, now.completeness):
                 resources[now.kind] = {**resources[now.kind], now.name: now}
     return before._replace(resources=resources, parts=built)

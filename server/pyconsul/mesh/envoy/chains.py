@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
+from functools import partial
 
 from msgspec.structs import replace
 
-from pyconsul.mesh.envoy.inputs import Inputs
+from pyconsul.mesh.envoy.inputs import Inputs, unless_unavailable
 from pyconsul.mesh.envoy.settings import Upstream
 from pyconsul.types.discovery_chain import (
     CompiledDiscoveryChain,
@@ -86,17 +87,22 @@ def uses_gateway(
 
 def active_target(
     inputs: Inputs, all_targets: list[DiscoveryTarget], upstream: Upstream
-) -> DiscoveryTarget:
+) -> DiscoveryTarget | None:
     """Return the target whose SNI a cluster currently uses.
 
     Mesh gateways route by SNI, and a cluster has only one. Failover through a gateway
     therefore picks the first target with healthy instances instead of using priorities.
+    The result is ``None`` if only an unavailable target might be healthy.
     """
+    default: DiscoveryTarget | None = all_targets[0]
     if len(all_targets) > 1 and uses_gateway(inputs, all_targets, upstream):
         for one in all_targets:
-            if any(_is_healthy(some, one) for some in target_instances(inputs, one)):
+            instances = unless_unavailable(partial(target_instances, inputs, one))
+            if instances is None:
+                default = None
+            elif any(_is_healthy(some, one) for some in instances):
                 return one
-    return all_targets[0]
+    return default
 
 
 def target_instances(inputs: Inputs, target: DiscoveryTarget) -> list[CheckServiceNode]:
@@ -109,7 +115,7 @@ def _is_healthy(instance: CheckServiceNode, target: DiscoveryTarget) -> bool:
     return not any(check.status in bad for check in instance.checks or ())
 
 
-def query_name(inputs: Inputs, query: str) -> str:
+def query_name(inputs: Inputs, query: Upstream) -> str:
     """Return the name of a prepared query's cluster."""
-    where = inputs.settings.datacenter
-    return f"{query}.default.{where}.query.{inputs.trust().domain}"
+    where = query.datacenter or inputs.settings.datacenter
+    return f"{query.name}.default.{where}.query.{inputs.trust().domain}"

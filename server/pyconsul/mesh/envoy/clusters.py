@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from pyconsul.mesh.envoy import tls
-from pyconsul.mesh.envoy.addresses import address
 from pyconsul.mesh.envoy.chains import (
     active_target,
     cluster_name,
@@ -15,7 +12,13 @@ from pyconsul.mesh.envoy.chains import (
     targets,
     upstream_chain,
 )
-from pyconsul.mesh.envoy.inputs import Inputs, Plain
+from pyconsul.mesh.envoy.inputs import (
+    COMPLETENESS,
+    Completeness,
+    Inputs,
+    InputUnavailableError,
+    Plain,
+)
 from pyconsul.mesh.envoy.settings import Upstream, parse_custom_json, seconds
 from pyconsul.types.discovery_chain import CompiledDiscoveryChain, LoadBalancer
 from pyconsul.types.durations import SECOND
@@ -77,24 +80,21 @@ def original_dst_cluster(name: str, **more: object) -> Plain:
     }
 
 
-def dns_cluster(name: str, timeout: int, host: str, port: int, **more: object) -> Plain:
-    """Return a cluster for a host name that Envoy resolves through DNS."""
-    only = {
-        "endpoint": {"address": address(host, port)},
-        "health_status": "HEALTHY",
-        "load_balancing_weight": 1,
-    }
+def dns_cluster(name: str, timeout: int, members: list[Plain], **more: object) -> Plain:
+    """Return a cluster whose endpoints are host names that Envoy resolves."""
+    # LOGICAL_DNS allows only one endpoint. STRICT_DNS also accepts IP addresses.
+    is_single = len(members) == 1
     return {
         "@type": _CLUSTER,
         "name": name,
-        "type": "LOGICAL_DNS",
+        "type": "LOGICAL_DNS" if is_single else "STRICT_DNS",
         "connect_timeout": seconds(timeout),
         "dns_refresh_rate": "10s",
-        "dns_lookup_family": "V4_ONLY",
+        "dns_lookup_family": "V4_ONLY" if is_single else "V4_PREFERRED",
         "outlier_detection": {},
         "load_assignment": {
             "cluster_name": name,
-            "endpoints": [{"lb_endpoints": [only]}],
+            "endpoints": [{"lb_endpoints": members}],
         },
         **more,
     }
@@ -128,7 +128,7 @@ def of_chain(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
         name = cluster_name(chain, all_targets[0])
         timeout = node.resolver.connect_timeout if node.resolver else 0
         uris = [inputs.uri(one.service, one.datacenter) for one in all_targets]
-        sni = active_target(inputs, all_targets, upstream).sni
+        sni = (active_target(inputs, all_targets, upstream) or all_targets[0]).sni
         found.append(
             eds_cluster(
                 name,
@@ -161,18 +161,22 @@ def custom_cluster(given: str, name: str) -> Plain:
 
 def of_query(inputs: Inputs, caller: str, upstream: Upstream) -> list[Plain]:
     """Return the cluster of a prepared query."""
-    name = query_name(inputs, upstream.name)
-    found = inputs.query(upstream.name)
+    name = query_name(inputs, upstream)
+    options = _limits(upstream) | protocol_options(upstream.protocol)
+    try:
+        found = inputs.query(upstream.name, upstream.datacenter)
+    except InputUnavailableError:
+        found, options[COMPLETENESS] = None, Completeness.PLACEHOLDER
     services = [
         (one.service.proxy or {}).get("DestinationServiceName") or one.service.service
         for one in (found.nodes if found else ())
     ]
     services = services or [found.service if found else upstream.name]
-    datacenter = found.datacenter if found else ""
-    uris = [inputs.uri(service, datacenter) for service in services]
+    datacenter = found.datacenter if found else upstream.datacenter
+    uris = [inputs.uri(service, datacenter) for service in sorted(services)]
     socket = tls.upstream_socket(inputs, caller, uris, name)
     timeout = upstream.timeout or _QUERY_TIMEOUT
-    return [eds_cluster(name, timeout, **_limits(upstream), transport_socket=socket)]
+    return [eds_cluster(name, timeout, **options, transport_socket=socket)]
 
 
 def _limits(upstream: Upstream) -> Plain:
@@ -204,8 +208,3 @@ def roots_of(roots: CARoots) -> str:
     """Return the certificates of all roots, the active one first, in PEM."""
     listed = sorted(roots.roots or (), key=lambda one: not one.active)
     return "".join(one.root_cert.strip() + "\n" for one in listed)
-
-
-def unique(found: Iterable[Plain]) -> dict[str, Plain]:
-    """Index resources by name to remove duplicates, which upstreams can share."""
-    return {one.get("name") or one["cluster_name"]: one for one in found}

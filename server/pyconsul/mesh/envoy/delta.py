@@ -1,7 +1,8 @@
 """The incremental (delta) xDS protocol state for one Envoy, without I/O.
 
-Responses never wait for an ACK. Envoy acknowledges clusters only after it receives
-their endpoints, so waiting would deadlock.
+Resources are sent in dependency order: a cluster, its endpoints, and then the listeners
+and routes that use it. Removals come last. Responses never wait for an ACK, because
+Envoy acknowledges clusters only after it receives their endpoints.
 """
 
 from __future__ import annotations
@@ -10,11 +11,15 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from pyconsul.mesh.envoy.builder import CLUSTER, ENDPOINTS, LISTENER, ROUTES, Resource
+from pyconsul.mesh.envoy.inputs import Completeness
 
 Resources = Mapping[str, Mapping[str, Resource]]
 """Resources by type URL and name."""
 _REMOVED = ""
 """The version recorded for a resource that was already reported as removed."""
+_KINDS = (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
+_UNACKNOWLEDGED_MAX = 1024
+"""Responses that are remembered until their ACK; a NACK of an older one is ignored."""
 
 
 class Request(NamedTuple):
@@ -40,13 +45,41 @@ class Response(NamedTuple):
 
 
 class _Subscription:
-    __slots__ = ("all", "names", "sent")
+    __slots__ = ("all", "incomplete", "names", "rejected", "sent")
 
-    def __init__(self, *, wants_all: bool) -> None:
-        self.all = wants_all
+    def __init__(self, known: Mapping[str, str]) -> None:
+        self.all = False
         self.names: set[str] = set()
-        self.sent: dict[str, str] = {}
-        """The version last sent for each resource name."""
+        self.sent = dict(known)
+        """The version last sent for each resource name, on any connection."""
+        self.incomplete: set[str] = set()
+        """The resources whose last sent version lacked an input."""
+        self.rejected: dict[str, Resource] = {}
+        """The resources whose last sent version Envoy has rejected."""
+
+    def record(self, resource: Resource) -> None:
+        """Remember that Envoy has this version of a resource."""
+        if self.sent.get(resource.name) != resource.version:
+            self.sent[resource.name] = resource.version
+            self.rejected.pop(resource.name, None)
+        if resource.completeness is not Completeness.COMPLETE:
+            self.incomplete.add(resource.name)
+        elif self.incomplete:
+            self.incomplete.discard(resource.name)
+
+    def forget(self, name: str) -> None:
+        """Remember that Envoy does not have a resource."""
+        self.sent.pop(name, None)
+        self.rejected.pop(name, None)
+        self.incomplete.discard(name)
+
+    def may_replace(self, resource: Resource) -> bool:
+        """Return false for a placeholder that would overwrite Envoy's real data."""
+        return (
+            resource.completeness is not Completeness.PLACEHOLDER
+            or resource.name in self.incomplete
+            or self.sent.get(resource.name, _REMOVED) in (_REMOVED, resource.version)
+        )
 
 
 class DeltaStream:
@@ -54,95 +87,159 @@ class DeltaStream:
 
     def __init__(self) -> None:
         self._resources: Resources = {}
-        self._is_whole = False
+        self._is_complete = False
         self._subscribed: dict[str, _Subscription] = {}
         self._nonces = 0
-        self._batches: dict[str, list[Resource]] = {}
-        """The resources of each unacknowledged multi-resource response, by nonce."""
+        self._unacknowledged: dict[str, Response] = {}
+        self._warming: set[str] = set()
+        """The sent clusters whose endpoints have not been sent after them."""
+        self._deferred: set[str] = set()
+        """The types that have a change which must wait for another resource."""
 
     def handle_request(self, request: Request) -> list[Response]:
         """Process a request from Envoy and return the responses to send."""
-        if request.kind not in (CLUSTER, ENDPOINTS, LISTENER, ROUTES):
+        if request.kind not in _KINDS:
             return []
-        again = self._resend_individually(request)
+        found: list[Response] = []
+        answered = self._unacknowledged.pop(request.nonce, None)
+        if answered is not None and request.is_nack:
+            self._handle_nack(found, answered)
         one = self._subscribed.get(request.kind)
+        has_wildcard = request.kind in (CLUSTER, LISTENER)
         if one is None:
-            has_all = request.kind in (CLUSTER, LISTENER)
-            all_of_it = has_all and not set(request.subscribe) - {"*"}
-            one = self._subscribed[request.kind] = _Subscription(wants_all=all_of_it)
-            one.sent.update(request.known)
-        elif not (request.subscribe or request.unsubscribe):
-            return again
+            one = self._subscribed[request.kind] = _Subscription(request.known)
+            one.all = has_wildcard and not request.subscribe
+        elif not (request.subscribe or request.unsubscribe or request.is_nack):
+            return []
         for name in request.subscribe:
+            if name == "*" and has_wildcard:
+                one.all = True
+                continue
             one.names.add(name)
             if name not in request.known:
-                one.sent.pop(name, None)  # Envoy has discarded its copy
+                one.forget(name)  # Envoy has discarded its copy
         for name in request.unsubscribe:
+            one.all = one.all and name != "*"
             one.names.discard(name)
-            one.sent.pop(name, None)
-        return again + self._pending_responses({request.kind})
+            one.forget(name)
+        return found + self._pending_responses({request.kind})
 
-    def _resend_individually(self, request: Request) -> list[Response]:
-        """Resend the resources of a rejected response, one per response.
-
-        Envoy rejects a whole response if a single value is invalid.
-        """
-        batch = self._batches.pop(request.nonce, [])
-        found: list[Response] = []
-        if request.is_nack:
-            sent = self._subscribed[request.kind].sent
-            for one in batch:
-                if sent.get(one.name) == one.version:
-                    self._add_response(found, request.kind, [one], [])
-        return found
-
-    def update(self, resources: Resources, *, is_whole: bool) -> list[Response]:
+    def update(self, resources: Resources, *, is_complete: bool) -> list[Response]:
         """Set the current resources and return the responses that update Envoy.
 
         Removals are reported only if ``is_complete`` is true.
         """
         before, self._resources = self._resources, resources
-        if self._is_whole and is_whole:  # most changes affect one resource type
+        if self._is_complete and is_complete:  # most changes affect one resource type
             kinds = {kind for kind in resources if resources[kind] is not before[kind]}
         else:
             kinds = {*resources}
-        self._is_whole = is_whole
+        self._is_complete = is_complete
         return self._pending_responses(kinds)
+
+    def retry(self) -> list[Response]:
+        """Resend the rejected resources, because causes such as a busy port can end."""
+        found: list[Response] = []
+        for kind in _KINDS:
+            if (one := self._subscribed.get(kind)) is not None:
+                rejected, one.rejected = one.rejected, {}
+                for resource in rejected.values():
+                    self._add_response(found, kind, [resource], [])
+        return found + self._pending_responses(set())
+
+    def _handle_nack(self, found: list[Response], response: Response) -> None:
+        """Resend the parts of a rejected response separately, or mark its only part.
+
+        Envoy rejects a whole response if a single value is invalid.
+        """
+        kind, one = response.kind, self._subscribed[response.kind]
+        resources = [x for x in response.resources if one.sent.get(x.name) == x.version]
+        if len(response.resources) == 1 and not response.removed:
+            one.rejected.update((x.name, x) for x in resources)
+        elif response.resources:
+            gone = [x for x in response.removed if not one.sent.get(x)]
+            self._add_response(found, kind, [], gone)
+            for resource in resources:
+                self._add_response(found, kind, [resource], [])
 
     def _pending_responses(self, kinds: set[str]) -> list[Response]:
         """Return the pending responses, with dependencies first and removals last."""
         if not self._resources:
             return []
         found: list[Response] = []
-        clusters = self._changed(CLUSTER) if CLUSTER in kinds else []
-        endpoints = self._subscribed.get(ENDPOINTS)
-        if endpoints is not None and clusters:
-            kinds = {*kinds, ENDPOINTS}
-            for one in clusters:  # a changed cluster loses its endpoints
-                endpoints.sent.pop(one.name, None)
-        self._add_response(found, CLUSTER, clusters, [])
-        for kind in (ENDPOINTS, LISTENER, ROUTES):
-            if kind in kinds:
-                self._add_response(
-                    found, kind, self._changed(kind), self._removed(kind)
-                )
+        kinds, self._deferred = kinds | self._deferred, set()
         if CLUSTER in kinds:
-            self._add_response(found, CLUSTER, [], self._removed(CLUSTER))
+            self._add_response(found, CLUSTER, self._changed(CLUSTER), [])
+        if self._warming or ENDPOINTS in kinds:
+            self._add_response(found, ENDPOINTS, self._changed(ENDPOINTS), [])
+        for kind in (LISTENER, ROUTES):
+            if kind in kinds:  # A listener can take the address of a removed one.
+                changed = self._changed(kind)
+                self._add_response(found, kind, changed, self._removed(kind))
+        for kind in (CLUSTER, ENDPOINTS):
+            if kind in kinds:
+                self._add_response(found, kind, [], self._removed(kind))
         return found
 
     def _changed(self, kind: str) -> list[Resource]:
+        """Return the resources that Envoy lacks and can use now; mark them as sent."""
         one = self._subscribed.get(kind)
         if one is None:
             return []
         current, sent = self._resources[kind], one.sent
         listed = current.values() if one.all else map(current.get, sorted(one.names))
-        changed = [x for x in listed if x is not None and sent.get(x.name) != x.version]
-        sent.update((x.name, x.version) for x in changed)
+        # A changed cluster loses its endpoints.
+        lost = self._warming if kind == ENDPOINTS else ()
+        changed: list[Resource] = []
+        for resource in listed:
+            if resource is None:
+                continue
+            if sent.get(resource.name) != resource.version or resource.name in lost:
+                if not (one.may_replace(resource) and self._has_needs(resource)):
+                    self._deferred.add(kind)
+                    continue
+                changed.append(resource)
+            one.record(resource)
         return changed
 
+    def _has_needs(self, resource: Resource) -> bool:
+        """Return whether everything that a resource depends on is available."""
+        if resource.kind == CLUSTER:
+            return all(map(self._can_send_endpoints, resource.needs))
+        return all(map(self._is_cluster_ready, resource.needs))
+
+    def _can_send_endpoints(self, name: str) -> bool:
+        resource = self._resources[ENDPOINTS].get(name)
+        if resource is None:
+            return self._is_complete  # A custom cluster has its own source.
+        if (endpoints := self._subscribed.get(ENDPOINTS)) is not None:
+            return endpoints.may_replace(resource)
+        # An Envoy that has reconnected is about to report the endpoints that it has.
+        is_new = name not in self._subscribed[CLUSTER].sent
+        return is_new or resource.completeness is not Completeness.PLACEHOLDER
+
+    def _is_cluster_ready(self, name: str) -> bool:
+        clusters = self._subscribed.get(CLUSTER)
+        if clusters is None or name in clusters.rejected:
+            return True  # Waiting would not help.
+        if clusters.sent.get(name):
+            return name not in self._warming
+        # A custom listener can use a cluster from the bootstrap configuration.
+        is_coming = name in self._resources[CLUSTER]
+        return self._is_complete and not (is_coming and self._is_subscribed(name))
+
+    def _is_subscribed(self, cluster: str) -> bool:
+        clusters = self._subscribed[CLUSTER]
+        return clusters.all or cluster in clusters.names
+
     def _removed(self, kind: str) -> list[str]:
+        """Return the resources that Envoy must delete now; mark them as removed."""
         one = self._subscribed.get(kind)
-        if one is None or not self._is_whole:
+        if one is None or not self._is_complete:
+            return []
+        if not self._deferred.isdisjoint((LISTENER, ROUTES)):
+            # Envoy's current listeners and routes might still use the old resources.
+            self._deferred.add(kind)
             return []
         current, sent = self._resources[kind], one.sent
         wanted = sent.keys() if one.all else one.names
@@ -151,19 +248,28 @@ class DeltaStream:
             for name in wanted
             if name not in current and sent.get(name) != _REMOVED
         )
-        if one.all:
-            for name in gone:
-                del sent[name]
-        else:
-            sent.update(dict.fromkeys(gone, _REMOVED))
+        for name in gone:
+            one.forget(name)
+            if not one.all:
+                sent[name] = _REMOVED
+        if kind == CLUSTER:
+            self._warming.difference_update(gone)
         return gone
 
     def _add_response(
         self, found: list[Response], kind: str, changed: list[Resource], gone: list[str]
     ) -> None:
-        if changed or gone:
-            self._nonces += 1
-            nonce = f"{self._nonces:08x}"
-            found.append(Response(kind, changed, gone, nonce))
-            if len(changed) > 1:
-                self._batches[nonce] = changed
+        if not (changed or gone):
+            return
+        if kind in (CLUSTER, ENDPOINTS):
+            for one in changed:
+                if one.needs and one.name in self._resources[ENDPOINTS]:
+                    self._warming.add(one.name)
+                else:
+                    self._warming.discard(one.name)
+        self._nonces += 1
+        response = Response(kind, changed, gone, f"{self._nonces:08x}")
+        found.append(response)
+        if len(self._unacknowledged) >= _UNACKNOWLEDGED_MAX:
+            del self._unacknowledged[next(iter(self._unacknowledged))]
+        self._unacknowledged[response.nonce] = response

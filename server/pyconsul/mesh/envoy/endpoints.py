@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import partial
 
-from pyconsul.mesh.envoy.addresses import address, instance_address, pipe
+from pyconsul.mesh.envoy.addresses import (
+    address,
+    instance_address,
+    is_host_name,
+    is_ip,
+    pipe,
+)
 from pyconsul.mesh.envoy.chains import (
     active_target,
     cluster_name,
@@ -16,8 +23,15 @@ from pyconsul.mesh.envoy.chains import (
     upstream_chain,
     uses_gateway,
 )
-from pyconsul.mesh.envoy.inputs import Inputs, Plain
-from pyconsul.mesh.envoy.settings import Upstream
+from pyconsul.mesh.envoy.inputs import (
+    COMPLETENESS,
+    Completeness,
+    Inputs,
+    InputUnavailableError,
+    Plain,
+    unless_unavailable,
+)
+from pyconsul.mesh.envoy.settings import PORT_MAX, Upstream
 from pyconsul.types.discovery_chain import DiscoveryTarget
 from pyconsul.types.records import CheckServiceNode
 
@@ -26,6 +40,13 @@ _ALL_HEALTHY = 100_000
 """An overprovisioning factor so high that Envoy fails over only when no endpoint is
 healthy.
 """
+_PATH_MAX = 107
+"""The longest path of a Unix socket, in bytes."""
+_WEIGHT_MAX = 65535
+"""Envoy rejects a cluster whose weights add up to more than 32 bits."""
+
+Group = list[Plain] | None
+"""The endpoints of one target, or ``None`` if its instances are unavailable."""
 
 
 def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
@@ -34,71 +55,115 @@ def of_chain(inputs: Inputs, upstream: Upstream) -> list[Plain]:
     found: list[Plain] = []
     for node in resolvers(chain):
         all_targets = targets(chain, node)
-        name = cluster_name(chain, all_targets[0])
-        if len(all_targets) == 1:
-            groups = [_instances(inputs, all_targets[0], upstream)]
-        elif uses_gateway(inputs, all_targets, upstream):
-            groups = [
-                _instances(
-                    inputs, active_target(inputs, all_targets, upstream), upstream
-                )
-            ]
-        else:
-            groups = [_instances(inputs, one, upstream) for one in all_targets]
-        found.append(assignment(name, groups))
+        used: Sequence[DiscoveryTarget | None] = all_targets
+        if uses_gateway(inputs, all_targets, upstream):
+            used = [active_target(inputs, all_targets, upstream)]
+        groups = [
+            one and unless_unavailable(partial(_of_target, inputs, one, upstream))
+            for one in used
+        ]
+        found.append(assignment(cluster_name(chain, all_targets[0]), groups))
     return found
 
 
 def of_query(inputs: Inputs, upstream: Upstream) -> list[Plain]:
     """Return the endpoints of a prepared query."""
-    found = inputs.query(upstream.name)
+    name = query_name(inputs, upstream)
+    try:
+        found = inputs.query(upstream.name, upstream.datacenter)
+    except InputUnavailableError:
+        return [assignment(name, [None])]
     is_remote = found is not None and found.datacenter != inputs.settings.datacenter
     nodes = found.nodes if found is not None else ()
-    name = query_name(inputs, upstream.name)
-    return [assignment(name, [lb_endpoints(nodes, wan=is_remote)])]
+    return [assignment(name, [lb_endpoints(inputs, nodes, wan=is_remote)])]
 
 
 def lb_endpoints(
+    inputs: Inputs,
     instances: Iterable[CheckServiceNode],
     *,
     wan: bool = False,
     only_passing: bool = False,
+    host_names: bool = False,
 ) -> list[Plain]:
-    """Return an Envoy endpoint, with health and weight, for each instance."""
-    return [_endpoint(one, wan, only_passing) for one in instances]
+    """Return an Envoy endpoint, with health and weight, for each usable instance.
+
+    One invalid address makes Envoy reject all endpoints, so such an instance is
+    omitted and reported. EDS accepts no host names; a DNS cluster sets ``host_names``.
+    """
+    found: list[Plain] = []
+    for one in instances:
+        try:
+            place = _address(one, wan=wan, host_names=host_names)
+        except ValueError as error:
+            inputs.report(f"instance {one.service.id} on node {one.node.node}: {error}")
+        else:
+            found.append(_endpoint(one, place, only_passing))
+    return found
 
 
-def assignment(name: str, groups: list[list[Plain]]) -> Plain:
+def assignment(name: str, groups: Sequence[Group]) -> Plain:
     """Return a cluster's load assignment; ``groups`` are in failover order."""
     found: Plain = {
         "@type": _ENDPOINTS,
         "cluster_name": name,
         "endpoints": [
-            {"lb_endpoints": group, **({"priority": at} if at else {})}
+            {"lb_endpoints": group or [], **({"priority": at} if at else {})}
             for at, group in enumerate(groups)
         ],
     }
     if len(groups) > 1:
         found["policy"] = {"overprovisioning_factor": _ALL_HEALTHY}
+    if None in groups:
+        serves = any(is_healthy(one) for group in groups for one in group or ())
+        found[COMPLETENESS] = (
+            Completeness.PARTIAL if serves else Completeness.PLACEHOLDER
+        )
     return found
 
 
-def _instances(
+def is_healthy(endpoint: Plain) -> bool:
+    """Return whether Envoy may send traffic to an endpoint."""
+    return endpoint["health_status"] == "HEALTHY"
+
+
+def host_of(endpoint: Plain) -> str:
+    """Return an endpoint's IP address or host name, or ``""`` for a Unix socket."""
+    return endpoint["endpoint"]["address"].get("socket_address", {}).get("address", "")
+
+
+def _of_target(
     inputs: Inputs, target: DiscoveryTarget, upstream: Upstream
 ) -> list[Plain]:
     is_remote = target.datacenter != inputs.settings.datacenter
     match gateway_mode(inputs, target, upstream):
         case "local":
-            return lb_endpoints(inputs.gateways(inputs.settings.datacenter))
+            return lb_endpoints(inputs, inputs.gateways(inputs.settings.datacenter))
         case "remote":
-            return lb_endpoints(inputs.gateways(target.datacenter), wan=True)
+            return lb_endpoints(inputs, inputs.gateways(target.datacenter), wan=True)
         case _:
             found = target_instances(inputs, target)
             only_passing = target.subset.only_passing
-            return lb_endpoints(found, wan=is_remote, only_passing=only_passing)
+            return lb_endpoints(inputs, found, wan=is_remote, only_passing=only_passing)
 
 
-def _endpoint(instance: CheckServiceNode, wan: bool, only_passing: bool) -> Plain:
+def _address(instance: CheckServiceNode, *, wan: bool, host_names: bool) -> Plain:
+    """Return an instance's address; raises ``ValueError`` if Envoy would reject it."""
+    if path := instance.service.socket_path:
+        if len(path.encode()) > _PATH_MAX or "\0" in path:
+            raise ValueError(f"{path!r} is not a valid Unix socket path")
+        return pipe(path)
+    host, port = instance_address(instance, wan=wan)
+    host = host.removeprefix("[").removesuffix("]")
+    if not 0 <= port <= PORT_MAX:
+        raise ValueError(f"{port} is not a valid port")
+    if not (is_ip(host) or (host_names and is_host_name(host))):
+        expected = "an IP address or a host name" if host_names else "an IP address"
+        raise ValueError(f"the address {host!r} is not {expected}")
+    return address(host, port)
+
+
+def _endpoint(instance: CheckServiceNode, place: Plain, only_passing: bool) -> Plain:
     weights = instance.service.weights
     weight = weights.passing if weights else 1
     healthy = True
@@ -109,10 +174,8 @@ def _endpoint(instance: CheckServiceNode, wan: bool, only_passing: bool) -> Plai
             weight = weights.warning
     if not healthy and weights:
         weight = weights.passing
-    path = instance.service.socket_path
-    place = pipe(path) if path else address(*instance_address(instance, wan=wan))
     return {
         "endpoint": {"address": place},
         "health_status": "HEALTHY" if healthy else "UNHEALTHY",
-        "load_balancing_weight": max(weight, 1),
+        "load_balancing_weight": min(max(weight, 1), _WEIGHT_MAX),
     }

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
+from functools import partial
 from itertools import groupby
 
 from pyconsul.mesh.envoy import clusters, endpoints, rbac, routes, tls
-from pyconsul.mesh.envoy.addresses import address
+from pyconsul.mesh.envoy.addresses import address, is_host_name
 from pyconsul.mesh.envoy.chains import upstream_chain
 from pyconsul.mesh.envoy.fragments import Fragment
-from pyconsul.mesh.envoy.inputs import Inputs, Plain, Proxy
+from pyconsul.mesh.envoy.inputs import (
+    COMPLETENESS,
+    Completeness,
+    InputDeniedError,
+    Inputs,
+    Plain,
+    Proxy,
+    unless_unavailable,
+)
 from pyconsul.mesh.envoy.listeners import (
     TLS_INSPECTOR,
     by_server_name,
@@ -33,6 +44,7 @@ from pyconsul.types.records import CheckServiceNode, NodeService
 
 _ANYWHERE = "0.0.0.0"
 _TIMEOUT = 5 * SECOND
+_PORT_SUFFIX = re.compile(r":[0-9]+$")
 _USER_TAGS = frozenset(("lan", "wan", "virtual"))
 """The tagged addresses that users set; the agent adds ``lan_ipv4`` and others."""
 Bound = tuple[tuple[str, str, int], ...]
@@ -81,10 +93,9 @@ def _ingress(
         name = f"{first.name}:{host}:{port}"
         return [listener(name, place, [chain], traffic_direction="OUTBOUND")]
     hosts = [
-        routes.of_chain(
-            upstream_chain(inputs, to), to.name, _domains(to.name, given, port)
-        )
-        for to, given in behind
+        routes.of_chain(upstream_chain(inputs, to), to.name, domains)
+        for (to, _), domains in zip(behind, _domains(behind, port), strict=True)
+        if domains
     ]
     manager = http(f"ingress_upstream_{port}", first.protocol, str(port))
     chain = {"filters": [manager], **more}
@@ -95,12 +106,33 @@ def _ingress(
     ]
 
 
-def _domains(service: str, hosts: tuple[str, ...], port: int) -> list[str]:
-    """Return the Host header values that match a service, with and without the port."""
-    if "*" in hosts:
-        return ["*"]
-    names = hosts or (f"{service}.ingress.*",)
-    return [*names, *(f"{name}:{port}" for name in names)]
+def _domains(behind: Behind, port: int) -> list[list[str]]:
+    """Return each service's Host header values, with and without the listener's port.
+
+    Envoy rejects all routes of a port if a domain is repeated, ignoring case. A listed
+    host takes precedence over one that is derived by adding the port.
+    """
+    listed = [
+        ("*",) if "*" in hosts else hosts or (f"{to.name}.ingress.*",)
+        for to, hosts in behind
+    ]
+    derived = [
+        [
+            f"{one}:{port}"
+            for one in hosts
+            if one != "*" and not _PORT_SUFFIX.search(one)
+        ]
+        for hosts in listed
+    ]
+    domains: list[list[str]] = [[] for _ in behind]
+    taken: set[str] = set()
+    for candidates in (listed, derived):
+        for own, hosts in zip(domains, candidates, strict=True):
+            for host in hosts:
+                if host.lower() not in taken:
+                    taken.add(host.lower())
+                    own.append(host)
+    return domains
 
 
 def _dns_names(inputs: Inputs, entry: Plain) -> tuple[str, ...]:
@@ -109,7 +141,7 @@ def _dns_names(inputs: Inputs, entry: Plain) -> tuple[str, ...]:
     names = [f"*.ingress.{domain}", f"*.ingress.{inputs.settings.datacenter}.{domain}"]
     for one in entry.get("Listeners") or ():
         for service in one.get("Services") or ():
-            names += service.get("Hosts") or ()
+            names += [_PORT_SUFFIX.sub("", host) for host in service.get("Hosts") or ()]
     return tuple(dict.fromkeys(name for name in names if name != "*"))
 
 
@@ -185,23 +217,50 @@ def _external_clusters(
     found: list[Plain] = []
     for group in _groups(inputs, one.service):
         within = timeout or group.timeout or _TIMEOUT
-        instances = inputs.instances(one.service, "", group.expression, connect=False)
-        hosts = [some for some in instances if _has_host_name(some)]
-        if hosts:
-            port = hosts[0].service.port
-            host = hosts[0].service.address or hosts[0].node.address
-            found.append(clusters.dns_cluster(group.name, within, host, port, **more))
-            continue
-        found.append(clusters.eds_cluster(group.name, within, **more))
-        listed = endpoints.lb_endpoints(instances, only_passing=group.only_passing)
-        found.append(endpoints.assignment(group.name, [listed]))
+        read = partial(
+            inputs.instances, one.service, "", group.expression, connect=False
+        )
+        found += _cluster(
+            inputs, group.name, within, read, only_passing=group.only_passing, more=more
+        )
     return found
 
 
-def _has_host_name(one: CheckServiceNode) -> bool:
-    """Return whether an instance's address is a host name rather than an IP address."""
-    host = one.service.address or one.node.address
-    return ":" not in host and not host.replace(".", "").isdecimal()
+def _cluster(
+    inputs: Inputs,
+    name: str,
+    timeout: int,
+    read_instances: Callable[[], list[CheckServiceNode]],
+    *,
+    wan: bool = False,
+    only_passing: bool = False,
+    more: Plain | None = None,
+) -> list[Plain]:
+    """Return a gateway's cluster and its endpoints, which can be host names.
+
+    Envoy resolves host names only in a DNS cluster, so that type is used while a host
+    name is among the healthy instances, or among all instances if none is healthy.
+    """
+    more = more or {}
+    instances = unless_unavailable(read_instances)
+    if instances is None:
+        more = {**more, COMPLETENESS: Completeness.PLACEHOLDER}
+        cluster = clusters.eds_cluster(name, timeout, **more)
+        return [cluster, endpoints.assignment(name, [None])]
+    members = endpoints.lb_endpoints(
+        inputs, instances, wan=wan, only_passing=only_passing, host_names=True
+    )
+    used = [one for one in members if endpoints.is_healthy(one)] or members
+    if any(map(_has_host_name, used)):
+        used = [one for one in used if endpoints.host_of(one)]
+        return [clusters.dns_cluster(name, timeout, used, **more)]
+    members = [one for one in members if not _has_host_name(one)]
+    cluster = clusters.eds_cluster(name, timeout, **more)
+    return [cluster, endpoints.assignment(name, [members])]
+
+
+def _has_host_name(endpoint: Plain) -> bool:
+    return is_host_name(endpoints.host_of(endpoint))
 
 
 def _terminating(
@@ -216,7 +275,10 @@ def _terminating(
         service = each.one.service
         speaks = inputs.chain(service).protocol
         host = f"upstream.{service}.default.{inputs.settings.datacenter}"
-        socket = tls.downstream_socket(inputs, service)
+        try:
+            socket = tls.downstream_socket(inputs, service)
+        except InputDeniedError:
+            continue  # The gateway still serves its other services.
         for group in _groups(inputs, service):
             name = group.name
             if is_http(speaks):
@@ -269,22 +331,19 @@ def _local_clusters(inputs: Inputs, service: str, timeout: int) -> list[Plain]:
         return []
     found: list[Plain] = []
     for group in _groups(inputs, service):
-        instances = inputs.instances(service, "", group.expression)
+        read = partial(inputs.instances, service, "", group.expression)
         within = timeout or group.timeout or _TIMEOUT
-        found.append(clusters.eds_cluster(group.name, within))
-        listed = endpoints.lb_endpoints(instances, only_passing=group.only_passing)
-        found.append(endpoints.assignment(group.name, [listed]))
+        found += _cluster(
+            inputs, group.name, within, read, only_passing=group.only_passing
+        )
     return found
 
 
 def _datacenter(inputs: Inputs, name: str, timeout: int) -> list[Plain]:
     """Return the cluster of the gateways of another datacenter."""
     cluster = f"{name}.internal.{inputs.trust().domain}"
-    listed = endpoints.lb_endpoints(inputs.gateways(name), wan=True)
-    return [
-        clusters.eds_cluster(cluster, timeout or _TIMEOUT),
-        endpoints.assignment(cluster, [listed]),
-    ]
+    read = partial(inputs.gateways, name)
+    return _cluster(inputs, cluster, timeout or _TIMEOUT, read, wan=True)
 
 
 def _mesh(inputs: Inputs, others: tuple[str, ...], bound: Bound) -> list[Plain]:

@@ -6,8 +6,9 @@ build attempt tells the agent which inputs to fetch.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from enum import Enum
+from typing import Any, NamedTuple, TypeVar
 
 from pyconsul.mesh.names import ServiceName
 from pyconsul.types.config_entries import GatewayService
@@ -18,6 +19,7 @@ from pyconsul.types.prepared_queries import QueryResult
 from pyconsul.types.records import CheckServiceNode, NodeService
 
 Plain = dict[str, Any]
+T = TypeVar("T")
 
 
 class InputKey(NamedTuple):
@@ -37,7 +39,36 @@ class MissingError(Exception):
 
 
 class InputUnavailableError(Exception):
-    """An input could not be fetched; the message gives the reason."""
+    """An input could not be fetched; the message gives the reason.
+
+    This is never the same as an empty value, because Envoy might have the real one.
+    """
+
+
+class InputDeniedError(InputUnavailableError):
+    """The proxy's token is valid, but it lacks the permission to read an input."""
+
+
+class Completeness(Enum):
+    """Whether a resource was built from all of its inputs."""
+
+    COMPLETE = "complete"
+    PARTIAL = "partial"
+    """An input was unavailable, but the resource has healthy endpoints."""
+    PLACEHOLDER = "placeholder"
+    """The resource serves no traffic, and only lets a new Envoy finish starting."""
+
+
+COMPLETENESS = "@completeness"
+"""The key under which a resource's content holds a ``Completeness``, if incomplete."""
+
+
+def unless_unavailable(read: Callable[[], T]) -> T | None:
+    """Return the result of ``read``, or ``None`` if it needs an unavailable input."""
+    try:
+        return read()
+    except InputUnavailableError:
+        return None
 
 
 class Trust(NamedTuple):
@@ -90,6 +121,12 @@ class Inputs:
         self._token = token
         self.read: dict[InputKey, Any] = {}
         """The value of each input that was read, or ``None`` if it was missing."""
+        self.problems: dict[str, None] = {}
+        """The reasons why parts of the fragment were omitted, in order."""
+
+    def report(self, problem: str) -> None:
+        """Record why a part of the fragment is omitted, for the agent's log."""
+        self.problems[problem] = None
 
     def trust(self) -> Trust:
         """Return the trust domain and the CA root certificates."""
@@ -129,9 +166,11 @@ class Inputs:
             InputKey("instances", service, datacenter, detail, self._token)
         )
 
-    def query(self, name: str) -> QueryResult | None:
-        """Return the result of a prepared query."""
-        return self._get(InputKey("query", name, token=self._token))
+    def query(self, name: str, datacenter: str = "") -> QueryResult | None:
+        """Return the result of a prepared query, or ``None`` if it does not exist."""
+        if datacenter == self.settings.datacenter:
+            datacenter = ""
+        return self._get(InputKey("query", name, datacenter, token=self._token))
 
     def intentions(self, service: str) -> list[Intention]:
         """Return the intentions for a destination service, highest precedence first."""
@@ -177,5 +216,7 @@ class Inputs:
             raise MissingError(key)
         value = found[0]
         if isinstance(value, InputUnavailableError):
-            raise value
+            self.report(f"cannot read {key.what} {key.name}".strip() + f": {value}")
+            # The stored error must not collect a traceback for each read.
+            raise type(value)(*value.args)
         return value

@@ -17,6 +17,7 @@ _TIMEOUT = 5 * SECOND
 _DIGITS = 10
 """The number of digits in the largest number that Envoy accepts."""
 PORT_MAX = 65535
+UINT32_MAX = (1 << 32) - 1
 
 
 class Upstream(NamedTuple):
@@ -54,14 +55,19 @@ def text(config: Plain, name: str) -> str:
     return found if isinstance(found, str) else ""
 
 
-def number(config: Plain, name: str, most: int = (1 << 32) - 1) -> int:
+def number(config: Plain, name: str, most: int = UINT32_MAX) -> int:
     """Return an integer setting, or 0 if it is missing, invalid or out of range."""
+    return optional_number(config, name, most) or 0
+
+
+def optional_number(config: Plain, name: str, most: int = UINT32_MAX) -> int | None:
+    """Return an integer setting for which 0 has a meaning, or ``None`` if unset."""
     found = config.get(name)
     if isinstance(found, str) and found.isdecimal() and len(found) <= _DIGITS:
         found = int(found)
     if not isinstance(found, int | float) or isinstance(found, bool):
-        return 0
-    return int(found) if 0 <= found <= most else 0
+        return None
+    return int(found) if 0 <= found <= most else None
 
 
 def nested(settings: Plain, name: str) -> Plain:
@@ -118,9 +124,9 @@ def _limits(given: Any) -> tuple[tuple[str, int], ...]:
         return ()
     named = {_snake(name): value for name, value in given.items()}
     return tuple(
-        (envoy, number(named, name))
+        (envoy, limit)
         for name, envoy in _LIMITS.items()
-        if number(named, name) or named.get(name) == 0
+        if (limit := optional_number(named, name)) is not None
     )
 
 

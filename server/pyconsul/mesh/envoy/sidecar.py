@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
+from collections.abc import Iterable
 
 from pyconsul.mesh.envoy import clusters, endpoints, rbac, routes, tls
-from pyconsul.mesh.envoy.addresses import address, pipe, prefix
+from pyconsul.mesh.envoy.addresses import address, is_ip, pipe, prefix
 from pyconsul.mesh.envoy.chains import (
     cluster_name,
     is_direct,
@@ -32,12 +34,14 @@ from pyconsul.mesh.envoy.settings import (
     milliseconds,
     nested,
     number,
+    optional_number,
     parse_custom_json,
     protocol,
     seconds,
     text,
     upstream,
 )
+from pyconsul.types.durations import MILLISECOND
 from pyconsul.types.records import CheckServiceNode
 
 _LOCAL = "local_app"
@@ -162,8 +166,9 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
     if not is_http(app_protocol):
         return [rbac.network(inputs, service), tcp(_PUBLIC, _LOCAL)]
     to: Plain = {"cluster": _LOCAL}
-    if timeout := milliseconds(config, "local_request_timeout_ms", 0):
-        to["timeout"] = seconds(timeout)
+    timeout_ms = optional_number(config, "local_request_timeout_ms")
+    if timeout_ms is not None:  # 0 disables Envoy's default timeout of 15 s
+        to["timeout"] = seconds(timeout_ms * MILLISECOND)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
     return [http(_PUBLIC, app_protocol, table, rbac.requests(inputs, service))]
 
@@ -316,7 +321,7 @@ def _listener(inputs: Inputs, to: Upstream) -> list[Plain]:
 
 
 def _query_listener(inputs: Inputs, to: Upstream) -> list[Plain]:
-    cluster = query_name(inputs, to.name)
+    cluster = query_name(inputs, to)
     name = f"upstream.prepared_query_{to.name}"
     if is_http(to.protocol):
         table = routes.inline(to.id, to.name, {"cluster": cluster})
@@ -341,12 +346,13 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
     """
     chains: list[Plain] = []
     found: list[Plain] = []
+    owners: dict[str, str] = {}
     for to in implied:
         instances = inputs.instances(to.name)
-        virtual = sorted({host for one in instances if (host := _virtual(one))})
+        virtual = _claim(inputs, owners, to, filter(None, map(_virtual, instances)))
         if virtual:
             chains.append(_matching(virtual, upstream_filter(inputs, to)))
-        direct = sorted({_host(one) for one in instances if _is_direct(one)})
+        direct = _claim(inputs, owners, to, map(_host, filter(_is_direct, instances)))
         if direct:
             target = f"{to.name}.default.{inputs.settings.datacenter}"
             cluster = f"passthrough~{target}.internal.{inputs.trust().domain}"
@@ -366,6 +372,25 @@ def _outbound(inputs: Inputs, port: int, implied: tuple[Upstream, ...]) -> list[
             )
         )
     return found
+
+
+def _claim(
+    inputs: Inputs, owners: dict[str, str], to: Upstream, hosts: Iterable[str]
+) -> list[str]:
+    """Return the hosts that can select an upstream, and add them to ``owners``.
+
+    Envoy rejects the whole listener if a match is repeated or is not an IP address.
+    """
+    claimed: list[str] = []
+    for host in sorted(set(hosts)):
+        if not is_ip(host):
+            inputs.report(f"upstream {to.name}: {host!r} is not an IP address")
+        elif (ip := str(ipaddress.ip_address(host))) not in owners:
+            owners[ip] = to.name
+            claimed.append(host)
+        elif owners[ip] != to.name:
+            inputs.report(f"upstream {to.name}: {host} already leads to {owners[ip]}")
+    return claimed
 
 
 def direct_cluster(inputs: Inputs, caller: str, to: Upstream) -> list[Plain]:

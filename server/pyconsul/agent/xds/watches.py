@@ -1,0 +1,112 @@
+"""The loops that each keep one input of the Envoy configurations up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from asyncio import Future
+from collections.abc import Callable
+from random import Random
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.agent.mesh.leaf_certs import LeafCertCache, LeafDeniedError, LeafKey
+from pyconsul.agent.xds.queries import InputQuery
+from pyconsul.calls.watch import Watch
+from pyconsul.mesh.envoy.inputs import InputDeniedError, InputKey, InputUnavailableError
+from pyconsul.types.durations import MINUTE
+from pyconsul.types.errors import AclNotFoundError, ConsulError, PermissionDeniedError
+from pyconsul.types.messages import Caller
+from pyconsul_client.backoff import Backoff
+
+_log = logging.getLogger("agent.envoy")
+PAUSE_S = 0.05
+"""Changes within this many seconds are batched."""
+_WAIT = 10 * MINUTE
+_POLL_S = 10.0
+"""The polling interval for inputs that do not support blocking queries."""
+_PERMISSION_POLL_S = 1.0
+"""Seconds between checks that a token is still authorized for its proxy."""
+_RETRY_S, _RETRY_MAX_S = 1.0, 20.0
+"""The cap is low, because it delays new intentions and endpoints after an outage."""
+
+ALLOWED, DENIED, NOT_FOUND = "", "permission denied", "ACL not found"
+
+
+class InputSink(Protocol):
+    """Receives the results of the watches."""
+
+    def publish(self, key: InputKey, value: Any) -> None:
+        """Replace an input's value."""
+        ...
+
+    def report_failure(self, key: InputKey, error: ConsulError) -> None:
+        """Record that an input could not be refreshed; its last value stays valid."""
+        ...
+
+
+async def watch_query(
+    sink: InputSink, key: InputKey, query: InputQuery, caller: Caller, random: Random
+) -> None:
+    """Keep an input up to date with a blocking or polling RPC query."""
+    watch = Watch(
+        caller,
+        query.method,
+        replace(query.args, max_query_time=_WAIT),
+        on_error=lambda error: sink.report_failure(key, error),
+        backoff=Backoff(_RETRY_S, _RETRY_MAX_S, random.random),
+    )
+    async for reply in watch:
+        value = query.read(reply.value)
+        if value is not None or not query.blocks:
+            sink.publish(key, value)
+        if query.blocks:
+            watch.pause(PAUSE_S)
+        else:
+            watch.poll(random.uniform(_POLL_S / 2, _POLL_S))
+
+
+async def watch_leaf(
+    sink: InputSink, key: InputKey, leaves: LeafCertCache, datacenter: str
+) -> None:
+    """Keep a leaf certificate input up to date from the agent's cache."""
+    leaf_key = LeafKey(key.name, datacenter, key.token, key.detail)
+    index, backoff = 0, Backoff(_RETRY_S, _RETRY_MAX_S)
+    while True:
+        try:
+            issued = await leaves.get(leaf_key, index, _WAIT)
+        except ConsulError as error:
+            # The cache serves through outages, so the last certificate is unusable.
+            _log.warning('no certificate: service=%s error="%s"', key.name, error)
+            is_denied = isinstance(error, LeafDeniedError)
+            kind = InputDeniedError if is_denied else InputUnavailableError
+            sink.publish(key, kind(str(error)))
+            index = 0
+            await asyncio.sleep(backoff.next_delay())
+        else:
+            index = issued.modify_index
+            backoff.reset()
+            sink.publish(key, issued)
+
+
+async def watch_permission(
+    sink: InputSink,
+    key: InputKey,
+    get_authorizer: Callable[[str], Authorizer | Future[Authorizer]],
+) -> None:
+    """Poll whether a stream's token has ``service:write`` on the proxied service."""
+    while True:
+        try:
+            found = get_authorizer(key.token)
+            authorizer = await found if isinstance(found, Future) else found
+        except AclNotFoundError:
+            sink.publish(key, NOT_FOUND)
+        except PermissionDeniedError:
+            sink.publish(key, DENIED)
+        except ConsulError as error:
+            _log.debug('cannot resolve the token of a proxy: error="%s"', error)
+        else:
+            sink.publish(key, ALLOWED if authorizer.service_write(key.name) else DENIED)
+        await asyncio.sleep(_PERMISSION_POLL_S)
