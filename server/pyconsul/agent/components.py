@@ -108,6 +108,7 @@ class Components:
         agent.sync.members = pools.alive
         side.on_server.append(agent.sync.server_up)
         side.on_leader_change.append(self._on_leader_change)
+        side.on_failure.append(self._on_failure)
         self._collectors = Collectors(agent.telemetry)
         self._collectors.add_pools(pools.named(), pools.segments.members)
         self._cert_expiry = CertExpiryMonitor(
@@ -250,6 +251,12 @@ class Components:
             self._agent.sync.request_full_sync()
             self._entries.write(self._agent.caller)
             self._ready_if_leading()
+
+    def _on_failure(self) -> None:
+        """Exit with status 1, so that a supervisor restarts the agent."""
+        log.error("Raft cannot continue. Exiting")
+        # Pending requests get their error response first.
+        asyncio.get_running_loop().call_later(LEAVE_RESPONSE_S, self._end.now, 1)
 
     def _on_lan(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):

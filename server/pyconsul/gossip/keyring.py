@@ -23,7 +23,7 @@ OVERHEAD_BYTES = 1 + NONCE_BYTES + TAG_BYTES
 
 
 class KeyringError(GossipError):
-    """A key operation is not allowed."""
+    """A key operation is not allowed or cannot be saved."""
 
 
 class Keyring:
@@ -31,6 +31,9 @@ class Keyring:
 
     An empty keyring disables encryption. Nonces come from the operating system even in
     simulations, because reusing a nonce is unsafe and nonces do not affect behaviour.
+
+    ``save`` receives the new keys before a change takes effect. It rejects the change
+    by raising ``KeyringError``.
     """
 
     def __init__(
@@ -38,11 +41,14 @@ class Keyring:
         keys: Iterable[bytes] = (),
         *,
         random_bytes: Callable[[int], bytes] = os.urandom,
+        save: Callable[[list[bytes]], None] | None = None,
     ) -> None:
         self._ciphers: dict[bytes, AESGCM] = {}  # in order, primary first
         self._random_bytes = random_bytes
+        self._save = None
         for key in keys:
             self.add(key)
+        self._save = save
 
     def __bool__(self) -> bool:
         return bool(self._ciphers)
@@ -64,24 +70,28 @@ class Keyring:
         """
         if len(key) not in KEY_SIZES:
             raise KeyringError("key size must be 16, 24 or 32 bytes")
-        if key not in self._ciphers:
-            # Imported here so that agents without encryption start faster.
-            from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+        # Imported here so that agents without encryption start faster.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-            self._ciphers[key] = AESGCM(key)
+        self._replace(self._ciphers | {key: AESGCM(key)})
 
     def use(self, key: bytes) -> None:
         """Make an installed key primary. Raises ``KeyringError``."""
         cipher = self._ciphers.get(key)
         if cipher is None:
             raise KeyringError("Requested key is not in the keyring")
-        self._ciphers = {key: cipher} | self._ciphers
+        self._replace({key: cipher} | self._ciphers)
 
     def remove(self, key: bytes) -> None:
         """Remove a key, if installed; raise ``KeyringError`` for the primary key."""
         if key == self.primary:
             raise KeyringError("Removing the primary key is not allowed")
-        self._ciphers.pop(key, None)
+        self._replace({k: cipher for k, cipher in self._ciphers.items() if k != key})
+
+    def _replace(self, ciphers: dict[bytes, AESGCM]) -> None:
+        if self._save is not None:
+            self._save(list(ciphers))
+        self._ciphers = ciphers
 
     def encrypt(self, plain: bytes, associated: bytes = b"") -> bytes:
         """Encrypt a message with the primary key, in the version 1 format."""

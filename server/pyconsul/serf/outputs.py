@@ -1,7 +1,6 @@
 """The outputs that ``Serf`` produces in addition to memberlist's outputs.
 
-Member and user events are in ``member.py``. Outputs must take effect in order: for
-example, a ``KeyringChanged`` must be stored before the response after it is sent.
+Member and user events are in ``member.py``. Outputs must take effect in order.
 """
 
 from __future__ import annotations
@@ -52,12 +51,6 @@ class KeysDone(msgspec.Struct, frozen=True, kw_only=True):
     response: KeyResponse
 
 
-class KeyringChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """Tells the I/O layer to save the changed keyring; the primary key is first."""
-
-    keys: list[bytes]
-
-
 class SnapshotLine(msgspec.Struct, frozen=True, kw_only=True):
     """A line for the snapshot file, without its newline."""
 
@@ -86,7 +79,6 @@ SerfOutput = (
     | QueryReply
     | QueryDone
     | KeysDone
-    | KeyringChanged
     | SnapshotLine
     | LeaveDone
     | NameConflict

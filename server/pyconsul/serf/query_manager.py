@@ -28,7 +28,6 @@ from pyconsul.serf.messages import (
 )
 from pyconsul.serf.outputs import (
     ConflictLost,
-    KeyringChanged,
     KeysDone,
     QueryAck,
     QueryDone,
@@ -249,8 +248,6 @@ class QueryManager:
         if operation is not None:
             keyring = self._host.keyring
             done = apply_key_query(operation, event.payload, keyring)
-            if done.result and operation != "list":
-                self._host.emit(KeyringChanged(keys=keyring.keys))
             limit = self._host.settings.query_response_bytes_max
             for attempt in truncated_responses(done):
                 payload = codec.encode_typed(Kind.KEY_RESPONSE, attempt)

@@ -127,4 +127,4 @@ class StartError(ConsulError):
 
 
 class CorruptLogError(StartError):
-    """The Raft log is corrupt at a position before its tail."""
+    """The Raft log is damaged in a way that an interrupted write cannot explain."""

@@ -231,6 +231,15 @@ def test_keys_are_rolled_and_stored(tmp_path: Path) -> None:
             }
             for ring in rings:
                 assert json.loads(ring.read_text()) == [OTHER, KEY]
+            # A node that cannot save a change rejects it and keeps its keys.
+            rings[1].parent.rename(tmp_path / "moved")
+            rings[1].parent.touch()
+            for operation in ("remove", "use"):
+                response = await a.pool.key_operation(operation, KEY)
+                assert "Failed to write keyring file" in response.messages["b"]
+            response = await a.pool.key_operation("list")
+            assert response.keys == {KEY: 1, OTHER: 2}
+            assert response.primary_keys == {OTHER: 2}
         # The file wins over a key given at the start.
         c = Box("a", encrypt=KEY, keyring_file=rings[0])
         async with running(c):

@@ -189,6 +189,42 @@ def test_compaction_goes_on_while_the_disk_is_full(tmp_path: Path, disk: Disk) -
     store.close()
 
 
+def test_a_partial_write_is_erased_if_the_retry_needs_a_new_segment(
+    tmp_path: Path, disk: Disk
+) -> None:
+    store = DiskStore(tmp_path, segment_bytes=SEGMENT)
+    store.open()
+    assert submit(store, command(1)).wait() == [None]
+    disk.room = 1000
+    first = submit(store, command(2), command(3))
+    disk.wait_refused()
+    second = submit(store, command(4), command(5))
+    disk.wait_refused(3)
+    disk.room = None
+    assert first.wait() == second.wait() == [None]
+    store.close()
+    assert reopened(tmp_path) == [command(n) for n in range(1, 6)]
+
+
+@pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE])
+def test_writes_resume_when_file_descriptors_are_available_again(
+    tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    store = DiskStore(tmp_path, segment_bytes=SEGMENT)
+    reported: list[int | None] = []
+    store.on_full(lambda error: reported.append(error and error.errno))
+    store.open()
+    disk.number = number
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", lambda *_: disk.refuse())
+        outcome = submit(store, *(command(n) for n in range(1, 9)))
+        disk.wait_refused(2)
+    assert outcome.wait() == [None]
+    assert reported == [number, None]
+    store.close()
+    assert reopened(tmp_path) == [command(n) for n in range(1, 9)]
+
+
 def test_any_other_error_is_final(tmp_path: Path, disk: Disk) -> None:
     store = DiskStore(tmp_path, segment_bytes=SEGMENT)
     told: list[OSError | None] = []
@@ -265,5 +301,38 @@ def test_a_lone_leader_says_why_and_goes_on(tmp_path: Path, disk: Disk) -> None:
         await until(lambda: driver.is_leader)
         assert fsm.rows == expected
         await driver.stop()
+
+    asyncio.run(asyncio.wait_for(main(), 40))
+
+
+@pytest.mark.parametrize("fault", ["write", "writer thread", "read"])
+def test_an_unrecoverable_error_is_reported_once(
+    tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    async def main() -> None:
+        store = DiskStore(tmp_path, segment_bytes=SEGMENT)
+        driver = RaftDriver(store, Rows(), "a", "127.0.0.1:8300")
+        await driver.start()
+        await until(lambda: driver.is_leader)
+        await driver.propose(b"before")
+        await driver.stop()
+
+        store = DiskStore(tmp_path, segment_bytes=SEGMENT)
+        driver = RaftDriver(store, Rows(), "a", "127.0.0.1:8300")
+        failures: list[bool] = []
+        driver.on_failure.append(lambda: failures.append(True))
+        disk.number = errno.EIO
+        if fault == "write":
+            disk.room = 0
+        elif fault == "read":
+            monkeypatch.setattr(os, "pread", lambda *_: disk.refuse())
+        else:
+            monkeypatch.setattr(os, "pwrite", None)
+        await driver.start()
+        await until(lambda: bool(failures))
+        with pytest.raises(ConsulError, match="the log cannot be"):
+            await driver.propose(b"after")
+        await driver.stop()
+        assert failures == [True]
 
     asyncio.run(asyncio.wait_for(main(), 40))

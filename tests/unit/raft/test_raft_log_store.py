@@ -11,7 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul.net.disk.records import HEADER_BYTES, record_size
+from pyconsul.net.disk.records import (
+    HEADER_BYTES,
+    RECORD_BYTES,
+    is_corruption,
+    record_size,
+)
 from pyconsul.net.disk.store import MemoryStore, RecoveredState
 from pyconsul.net.disk.writer import DiskStore
 from pyconsul.raft.messages import (
@@ -180,6 +185,47 @@ def test_a_flip_inside_the_last_batch_is_no_torn_write(tmp_path: Path) -> None:
     segment.write_bytes(data)
     with pytest.raises(CorruptLogError):
         opened(tmp_path)
+
+
+@pytest.mark.parametrize("data", [b"", b"value", b"value\0\0", b"v" * 1100])
+def test_each_flipped_bit_of_the_last_entry_is_reported(
+    tmp_path: Path, data: bytes
+) -> None:
+    store, _ = opened(tmp_path)
+    write(store, [command(1)], [Entry(2, 1, COMMAND, data)])
+    store.close()
+    segment = only_segment(tmp_path)
+    whole = segment.read_bytes()
+    start = HEADER_BYTES + record_size(40)
+    end = start + RECORD_BYTES + len(data)
+    for at in {*range(start, min(start + 48, end)), end - 1}:
+        for bit in range(8):
+            changed = bytearray(whole)
+            changed[at] ^= 1 << bit
+            if changed[end - 8 : end] == bytes(8):
+                continue  # This is also what an interrupted write leaves.
+            assert is_corruption(bytes(changed), start, 2), (at, bit)
+    damaged(segment, start + 4)
+    evidence = segment.read_bytes()
+    with pytest.raises(CorruptLogError, match=f"{segment.name} at offset {start}"):
+        opened(tmp_path)
+    assert segment.read_bytes() == evidence
+
+
+def test_a_damaged_last_entry_is_skipped_if_the_snapshot_includes_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store, _ = opened(tmp_path)
+    write(store, [command(1)], [command(2)])
+    snapshot(store, 2)
+    store.close()
+    damaged(only_segment(tmp_path), HEADER_BYTES + record_size(40) + 50)
+    store, found = opened(tmp_path)
+    assert found.last_index == 2
+    assert "the snapshot covers the lost entries" in caplog.text
+    write(store, [command(3)])
+    store.close()
+    assert entries_in(tmp_path) == [command(3)]
 
 
 def test_damage_in_an_older_segment_and_a_missing_one(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ from pyconsul.serf.keys import KeyResponse, KeyTally, decode_key, truncated_resp
 from pyconsul.serf.messages import EventMessage, Kind, NodeKeyResponse, QueryResponse
 from pyconsul.serf.outputs import (
     ConflictLost,
-    KeyringChanged,
     KeysDone,
     NameConflict,
     QueryAck,
@@ -222,7 +221,7 @@ def test_keys_install_use_remove_list() -> None:
     assert failed.error == "3/3 nodes reported failure"
     assert set(failed.messages.values()) == {"Requested key is not in the keyring"}
     assert operate("install", TWO).error == ""
-    assert pool.of("b", KeyringChanged)[-1].keys == [ONE, TWO]
+    assert pool.nodes["b"].keyring.keys == [ONE, TWO]
     assert operate("use", TWO).error == ""
     assert operate("remove", ONE).error == ""
     removed = operate("remove", TWO)

@@ -75,6 +75,7 @@ class ClientDelegate:
         settings = acl_cache_settings(config)
         self._resolver = CachingAclResolver(self.caller, config.datacenter, settings)
         self.on_server = self.caller.on_server
+        self.on_failure: list[Callable[[], None]] = []
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.signs_agents = False
 

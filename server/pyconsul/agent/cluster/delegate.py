@@ -26,6 +26,8 @@ class AgentDelegate(Protocol):
     """Callbacks that receive the new state when this agent gains or loses
     leadership.
     """
+    on_failure: list[Callable[[], None]]
+    """Callbacks that run after an error that this role cannot recover from."""
     on_server: list[Callable[[], None]]
     """Callbacks that run when a server becomes available."""
     signs_agents: bool

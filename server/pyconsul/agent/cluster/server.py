@@ -198,6 +198,7 @@ class ServerDelegate:
         self.driver.on_leader_change.append(_freeze)
         self.caller: Caller = self.server
         self.on_leader_change = self.driver.on_leader_change
+        self.on_failure = self.driver.on_failure
         self.on_server: list[Callable[[], None]] = []
         folder = Path(config.data_dir) if config.data_dir else None
         self.snapshots = ServerSnapshots(

@@ -12,7 +12,8 @@ extensions (a u16 length and the bytes).
 ``batch`` is the first index of the synced batch that contains the record. It
 distinguishes a torn write from corruption: a batch starts only after the previous batch
 is durable, so a bad record followed by a valid record of a *later* batch must have been
-intact once.
+intact once. If no valid record follows, only zeros indicate a torn write, because a
+sector that was not written keeps the zeros of the preallocation.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ _MAGIC = b"\xa5RL1"
 _CRC_START = 8
 EXTENDED = 0x100
 _SECTOR = 512
+_ALIGNMENT = 8
 _pack_body = _BODY.pack
 _PADS = (b"", b"\0" * 7, b"\0" * 6, b"\0" * 5, b"\0" * 4, b"\0" * 3, b"\0" * 2, b"\0")
 _U32 = struct.Struct("<I").pack
@@ -138,7 +140,8 @@ def is_corruption(data: bytes, at: int, bad_index: int) -> bool:
 
     It is corruption if a valid record of a later batch follows, or if a valid record of
     the same batch follows and every sector in between was written. A torn write leaves
-    at least one sector with the preallocated zeros.
+    at least one sector with the preallocated zeros. If no valid record follows, it is
+    corruption if the record was completely written.
     """
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
@@ -146,7 +149,14 @@ def is_corruption(data: bytes, at: int, bad_index: int) -> bool:
         if found is not None and found[0].index > bad_index:
             return found[1] > bad_index or not _has_empty_sector(data, at, position)
         position = data.find(_MAGIC, position + 1)
-    return False
+    return _is_complete(data, at)
+
+
+def is_last_record(data: bytes, at: int) -> bool:
+    """Return whether only zeros follow the possibly damaged record at ``at``."""
+    size = _RECORD.unpack_from(data, at)[2]
+    end = at + record_size(size)
+    return end - 2 * _ALIGNMENT < len(data.rstrip(b"\0")) <= end
 
 
 def has_records(data: bytes) -> bool:
@@ -161,3 +171,32 @@ def _has_empty_sector(data: bytes, start: int, end: int) -> bool:
             return True
         start = stop
     return False
+
+
+def _is_complete(data: bytes, at: int) -> bool:
+    """Return whether all bytes of the invalid record at ``at`` reached the disk.
+
+    A damaged record that contains a whole sector of zeros, or ends with eight zeros,
+    cannot be distinguished from a torn write.
+    """
+    if not _was_written(data, at, at + RECORD_BYTES):
+        return False
+    magic, crc, size, *fields = _RECORD.unpack_from(data, at)
+    start = at + RECORD_BYTES
+    if magic != _MAGIC or _was_written(data, at, start + size):
+        return True
+    # The size field might be the damaged part, so try the size of the written data.
+    written = max(len(data.rstrip(b"\0")) - start, 0)
+    view = memoryview(data)
+    return any(
+        crc32(view[start : start + other], crc32(_pack_body(other, *fields))) == crc
+        for other in range(written, written + _ALIGNMENT)
+    )
+
+
+def _was_written(data: bytes, start: int, end: int) -> bool:
+    """Return whether a range has neither an unwritten sector nor a cut-off end."""
+    if end > len(data) or not any(data[end - _ALIGNMENT : end]):
+        return False
+    sector_end = min(-(-end // _SECTOR) * _SECTOR, len(data))
+    return not _has_empty_sector(data, start, sector_end)

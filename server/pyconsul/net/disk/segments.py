@@ -7,6 +7,7 @@ list; it is held for list updates and reads, never during a sync.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
 import os
@@ -22,6 +23,7 @@ from pyconsul.net.disk.records import (
     encode_records,
     has_records,
     is_corruption,
+    is_last_record,
     parse_record,
     scan_after_damage,
     scan_segment,
@@ -29,7 +31,6 @@ from pyconsul.net.disk.records import (
 from pyconsul.net.disk.store import RecoveredState
 from pyconsul.raft.messages import CONFIGURATION, Entry, SnapshotMeta
 from pyconsul.types.errors import CorruptLogError
-from pyconsul_client.system.atomic_files import sync_directory
 
 _log = logging.getLogger(__name__)
 
@@ -66,6 +67,9 @@ class LogSegments:
         self._spare_thread: threading.Thread | None = None
         self._lock = threading.Lock()
         self._next = 1
+        self._log_dir_fd = -1
+        """Stays open, so that running out of descriptors cannot interrupt a change."""
+        self._has_partial_write = False
 
     def open(self, found: RecoveredState) -> None:
         """Verify all records, truncate a torn tail, and fill in ``found``.
@@ -74,6 +78,14 @@ class LogSegments:
         if the log is damaged.
         """
         self._log_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._log_dir_fd = os.open(self._log_dir, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            self._load(found)
+        except BaseException:
+            self.close()
+            raise
+
+    def _load(self, found: RecoveredState) -> None:
         snapshot = found.snapshot
         if snapshot is not None and not any(self._log_dir.glob("*.seg")):
             # A crash while installing the leader's snapshot also leaves this state.
@@ -163,6 +175,9 @@ class LogSegments:
 
     def append(self, entries: list[Entry]) -> None:
         """Write entries durably, replacing any from the first new index on."""
+        if self._has_partial_write:
+            self._zero_tail(self._segments[-1])
+            self._has_partial_write = False
         first = entries[0].index
         if first < self._next:
             self._truncate_from(first)
@@ -171,8 +186,13 @@ class LogSegments:
         if segment.end + len(data) > segment.size:
             segment = self._roll(first, len(data))
         start = segment.end
-        write_all(segment.fd, data, start)
-        os.fdatasync(segment.fd)
+        try:
+            write_all(segment.fd, data, start)
+            os.fdatasync(segment.fd)
+        except OSError:
+            # The retry can be a larger batch that goes to a new segment.
+            self._has_partial_write = True
+            raise
         with self._lock:
             segment.offsets.extend(array("Q", [start + o for o in offsets]))
             segment.end = start + len(data)
@@ -193,6 +213,9 @@ class LogSegments:
         if spare is not None:
             os.close(spare.fd)
             spare.path.unlink(missing_ok=True)
+        if self._log_dir_fd >= 0:
+            os.close(self._log_dir_fd)
+            self._log_dir_fd = -1
 
     def corrupt(self, path: Path, offset: int, what: str) -> CorruptLogError:
         """Return a ``CorruptLogError`` for a damaged file, with recovery steps."""
@@ -273,11 +296,14 @@ class LogSegments:
             is_torn = not later or _first_of(later[0]) == bad
             if is_torn and not is_corruption(data, scan.end, bad):
                 return scan
-            what = f"entry {bad} is damaged or missing, but later entries exist"
             behind = scan_after_damage(data, scan.end)
-            self._skip_damage(
-                path, scan.end, what, behind.first if behind else later, found
-            )
+            what = f"entry {bad} is damaged or missing, but later entries exist"
+            resumes_at = behind.first if behind else later
+            if behind is None and not later:
+                what = f"entry {bad} was completely written, but is damaged"
+                if is_last_record(data, scan.end):
+                    resumes_at = bad + 1
+            self._skip_damage(path, scan.end, what, resumes_at, found)
             if behind is None:
                 return None
             scan = behind
@@ -346,7 +372,7 @@ class LogSegments:
             write_all(spare.fd, HEADER.pack(HEADER_MAGIC, first), 0)
             os.fsync(spare.fd)
             spare.path.rename(path)
-            sync_directory(self._log_dir)
+            os.fsync(self._log_dir_fd)
         except OSError:
             os.close(spare.fd)
             spare.path.unlink(missing_ok=True)
@@ -377,10 +403,13 @@ class LogSegments:
             and self._spare_thread is None
             and segment.end * 2 >= segment.size
         ):
-            self._spare_thread = threading.Thread(
+            thread = threading.Thread(
                 target=self._make_spare, name="raft-log-spare", daemon=True
             )
-            self._spare_thread.start()
+            # If no thread can be started, ``_roll`` allocates the segment itself.
+            with contextlib.suppress(RuntimeError):
+                thread.start()
+                self._spare_thread = thread
 
     def _make_spare(self) -> None:
         try:
@@ -403,7 +432,7 @@ class LogSegments:
                 segment = self._segments.pop()
             os.close(segment.fd)
             segment.path.unlink()
-            sync_directory(self._log_dir)
+            os.fsync(self._log_dir_fd)
         segment = self._segments[-1]
         keep = index - segment.first
         if keep < 0:
@@ -428,7 +457,7 @@ class LogSegments:
                 segment = self._segments.pop(0)
             os.close(segment.fd)
             segment.path.unlink()
-        sync_directory(self._log_dir)
+        os.fsync(self._log_dir_fd)
 
     def _drop_all(self) -> None:
         with self._lock:
@@ -437,7 +466,7 @@ class LogSegments:
         for segment in reversed(dropped):
             os.close(segment.fd)
             segment.path.unlink()
-        sync_directory(self._log_dir)
+        os.fsync(self._log_dir_fd)
 
 
 def write_all(fd: int, data: bytes, at: int) -> None:

@@ -9,6 +9,7 @@ the previous snapshot is used; the log is retained from that point
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
 import os
@@ -41,7 +42,10 @@ class SnapshotWriter(Protocol):
         ...
 
     def commit(self) -> None:
-        """Make this the newest snapshot. Call ``sync`` first."""
+        """Make this the newest snapshot. Call ``sync`` first.
+
+        If it fails for lack of space or file descriptors, it can be called again.
+        """
         ...
 
     def abort(self) -> None:
@@ -146,7 +150,11 @@ class SnapshotFiles:
     def committed(self, meta: SnapshotMeta, path: Path) -> None:
         """Register a new snapshot and delete all but the newest two."""
         self._paths[meta.term, meta.index] = path
-        for old in self._newest_first()[_RETAINED:]:
+        try:
+            outdated = self._newest_first()[_RETAINED:]
+        except OSError:
+            return  # The next snapshot deletes them.
+        for old in outdated:
             shutil.rmtree(old, ignore_errors=True)
             for key in [k for k, p in self._paths.items() if p == old]:
                 del self._paths[key]
@@ -211,12 +219,18 @@ class _FileWriter:
 
     def commit(self) -> None:
         final = self._owner.directory / self._id
-        self._path.rename(final)
-        sync_directory(self._owner.directory)
+        # Open the directory first, so that a lack of descriptors changes nothing.
+        directory = os.open(self._owner.directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            self._path.rename(final)
+            os.fsync(directory)
+        finally:
+            os.close(directory)
         self._owner.committed(self._meta, final)
 
     def abort(self) -> None:
-        self._file.close()
+        with contextlib.suppress(OSError):  # Closing flushes, possibly to a full disk.
+            self._file.close()
         shutil.rmtree(self._path, ignore_errors=True)
 
 

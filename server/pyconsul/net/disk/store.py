@@ -6,6 +6,7 @@ mode.
 
 from __future__ import annotations
 
+import errno
 from array import array
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -17,6 +18,11 @@ from pyconsul.net.disk.snapshots import MemorySnapshots, Snapshots
 from pyconsul.raft.messages import Entry, HardState, SnapshotMeta
 
 DoneCallback = Callable[[OSError | None], None]
+
+TEMPORARY_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
+"""Errors that clear once disk space or file descriptors are freed."""
+RETRY_S = 0.5
+"""Seconds between attempts after a temporary error."""
 
 
 class RecoveredState(msgspec.Struct, kw_only=True):
@@ -50,15 +56,15 @@ class LogStore(Protocol):
 
         ``done(error)`` is called from the writer thread. An entry with an existing
         index replaces that entry and all later entries. After an error, every later
-        submission fails with the same error. A full disk is not an error unless the
-        store is closed.
+        submission fails with the same error. The ``TEMPORARY_ERRORS`` are retried until
+        the store is closed.
         """
         ...
 
     def on_full(self, callback: DoneCallback) -> None:
-        """Register a callback for when the disk fills up or has space again.
+        """Register a callback for when disk space or file descriptors run out.
 
-        It receives the error, or ``None`` once space is available. It is called from
+        It receives the error, or ``None`` once a write succeeds. It is called from
         the writer thread, before the ``done`` callbacks of the delayed writes.
         """
         ...

@@ -2,8 +2,8 @@
 
 Its directory holds ``log/*.seg`` (``segments.py``), ``state`` (term and vote) and
 ``snapshots/`` (``snapshots.py``). Writes submitted during a sync form the next batch. A
-full disk is treated as a slow disk: the writer reports it through ``on_full`` and
-retries until there is space.
+lack of disk space or file descriptors is treated as a slow disk: the writer reports it
+through ``on_full`` and retries until the write succeeds.
 
 ``open()`` and the writer thread can block. ``submit`` and ``read`` are meant to be
 called from the event loop.
@@ -12,7 +12,6 @@ called from the event loop.
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 import os
 import sys
@@ -27,16 +26,16 @@ import msgspec
 
 from pyconsul.net.disk.segments import SEGMENT_BYTES, LogSegments
 from pyconsul.net.disk.snapshots import SnapshotFiles, Snapshots
-from pyconsul.net.disk.store import DoneCallback, RecoveredState
+from pyconsul.net.disk.store import (
+    RETRY_S,
+    TEMPORARY_ERRORS,
+    DoneCallback,
+    RecoveredState,
+)
 from pyconsul.raft.messages import Entry, HardState
 from pyconsul_client.system.atomic_files import replace_file
 
 _log = logging.getLogger(__name__)
-
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-"""Errors that clear once disk space is freed."""
-RETRY_S = 0.5
-"""Seconds between write attempts while the disk is full."""
 
 
 def _raise_priority() -> None:
@@ -96,7 +95,7 @@ class DiskStore:
         self._jobs.put(_Job(hard_state, entries, done))
 
     def on_full(self, callback: DoneCallback) -> None:
-        """Register a callback for when the disk fills up or has space again."""
+        """Register a callback for when writes stall and when they resume."""
         self._full_callback = callback
 
     def reset(self, index: int, done: DoneCallback) -> None:
@@ -141,6 +140,10 @@ class DiskStore:
             except OSError as error:
                 self._error = error
                 _log.error("raft: the log cannot be written: error=%s", error)
+            except Exception as error:
+                # If this thread ended, Raft would wait for it indefinitely.
+                self._error = OSError(f"internal error: {error!r}")
+                _log.exception("raft: the log cannot be written")
             for job in work:
                 if job.done is not None:
                     job.done(self._error)
@@ -148,7 +151,7 @@ class DiskStore:
                 self._files.prepare_spare()
 
     def _write_with_retry(self, work: list[_Job], closing: bool) -> bool:
-        """Write the jobs, retrying while the disk is full.
+        """Write the jobs, retrying after temporary errors.
 
         Jobs submitted during the wait are added to ``work`` and also written. Return
         ``False`` if the store was closed before the write succeeded.
@@ -160,18 +163,20 @@ class DiskStore:
                 self._write(left)
                 break
             except OSError as error:
-                if error.errno not in FULL:
+                if error.errno not in TEMPORARY_ERRORS:
                     raise
                 if not reported:
                     reported = True
-                    _log.error("raft: the disk is full, waiting: error=%s", error)
+                    _log.error(
+                        "raft: cannot write the log, will retry: error=%s", error
+                    )
                     if self._full_callback is not None:
                         self._full_callback(error)
                 if closing or not self._wait_for_space(work, left):
                     self._error = error
                     return False
         if reported:
-            _log.warning("raft: disk space is available again")
+            _log.warning("raft: the log can be written again")
             if self._full_callback is not None:
                 self._full_callback(None)
         return True

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
-from pyconsul.gossip.keyring import Keyring
+from pyconsul.gossip.keyring import Keyring, KeyringError
 from pyconsul.gossip.messages import (
     Joined,
     MergeRefused,
@@ -42,7 +42,6 @@ from pyconsul.serf.keys import KeyResponse
 from pyconsul.serf.member import Member, MemberEvent, UserEvent
 from pyconsul.serf.outputs import (
     ConflictLost,
-    KeyringChanged,
     KeysDone,
     LeaveDone,
     NameConflict,
@@ -100,7 +99,10 @@ class GossipPool:
         options = self.options
         self._loop = asyncio.get_running_loop()
         self._keyring = Keyring(
-            await asyncio.to_thread(open_keyring, options.keyring_file, options.encrypt)
+            await asyncio.to_thread(
+                open_keyring, options.keyring_file, options.encrypt
+            ),
+            save=self._store_keyring,
         )
         streams = self._streams = StreamExchanges(
             options,
@@ -380,8 +382,6 @@ class GossipPool:
             case KeysDone():
                 if output.id in self._keys:
                     succeed(self._keys[output.id], output.response)
-            case KeyringChanged():
-                self._store_keyring(output.keys)
             case LeaveDone():
                 if self._left is not None:
                     succeed(self._left, None)
@@ -421,13 +421,15 @@ class GossipPool:
         task.add_done_callback(self._tasks.discard)
 
     def _store_keyring(self, keys: Sequence[bytes]) -> None:
-        # Write synchronously: the key must be saved before the response is sent.
+        # Write synchronously: the key must be saved before it is used or confirmed.
         if self.options.keyring_file is None:
             return
         try:
             save_keyring(self.options.keyring_file, keys)
         except OSError as error:
-            _log.error("serf: Failed to write keyring file: %s", error.strerror)
+            text = f"Failed to write keyring file: {error.strerror}"
+            _log.error("serf: %s", text)
+            raise KeyringError(text) from error
 
     # -- packets ----------------------------------------------------------
 

@@ -2,8 +2,7 @@
 
 The event processing is in ``pump.py``, snapshots are in ``snapshots.py``, and startup
 is in ``startup.py``. A client that disconnects cancels only its own future. If the disk
-fails, pending proposals fail with the disk error and this server cannot be the leader
-until it is restarted.
+fails, pending proposals fail with the disk error, Raft stops and ``on_failure`` runs.
 """
 
 from __future__ import annotations
@@ -127,7 +126,7 @@ class RaftDriver(RaftPump):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._snapshots.stop()
-        self.fail(ConsulError("raft is shutting down"))
+        self._halt(ConsulError("raft is shutting down"))
         await asyncio.get_running_loop().run_in_executor(None, self.store.close)
 
     # --- public API ---

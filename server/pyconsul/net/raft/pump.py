@@ -41,6 +41,7 @@ from pyconsul.raft.messages import (
 from pyconsul.types.errors import (
     CommandError,
     ConsulError,
+    CorruptLogError,
     NoLeaderError,
     UnknownCommandError,
 )
@@ -86,6 +87,8 @@ class RaftPump:
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.on_leader_known: list[Callable[[str], None]] = []
         """Called with the new leader's address, or "", whenever the leader changes."""
+        self.on_failure: list[Callable[[], None]] = []
+        """Called when Raft stops because of an error that it cannot recover from."""
         self.is_leader = False
         """Whether this server is the leader and has applied all earlier terms."""
         self.store = store
@@ -97,7 +100,7 @@ class RaftPump:
         self._clock = clock
         self._failed: ConsulError | None = None
         self._stalled: ConsulError | None = None
-        """The error that proposals fail with while the disk is full."""
+        """The error that proposals fail with while the log cannot be written."""
         self.waiting = PendingFutures(in_chunks=isinstance(fsm, ChunkedFsm))
         self._applying: list[Entry] = []
         self._apply_at = 0
@@ -181,6 +184,22 @@ class RaftPump:
         core = self.core
         if core is None or self._failed is not None:
             return
+        try:
+            self._run_slice(core)
+        except Exception as error:
+            self._crashed(error)
+
+    def _crashed(self, error: Exception) -> None:
+        """Stop Raft after an exception that left the core in an unknown state."""
+        if isinstance(error, CorruptLogError):
+            self.fail(error)
+        elif isinstance(error, OSError):
+            self.fail(ConsulError(f"raft: the log cannot be read: {error}"))
+        else:
+            self.fail(ConsulError(f"raft: internal error: {error!r}"))
+            raise error  # The event loop logs the traceback.
+
+    def _run_slice(self, core: Raft) -> None:
         deadline = time.perf_counter() + SLICE_SECONDS
         while self._failed is None:
             has_capacity = len(self._in_flight) < MAX_SYNCS_QUEUED and not core.held
@@ -244,10 +263,13 @@ class RaftPump:
             return
         self._in_flight.remove(ready)
         if error is not None:
-            _log.error("raft: stopped: error=%s", error)
             self.fail(ConsulError(f"raft: the log cannot be written: {error}"))
             return
-        core.persisted(ready)
+        try:
+            core.persisted(ready)
+        except Exception as raised:
+            self._crashed(raised)
+            return
         self._send(ready.after_persist)
         if self.store.durable:
             self._pump()
@@ -330,7 +352,6 @@ class RaftPump:
             f"raft: this version of pyconsul does not know log entry {entry.index}: "
             f"{error}; start a newer version with this data directory"
         )
-        _log.error(text)
         self.fail(ConsulError(text))
 
     def _apply_chunk(self, entry: Entry) -> object:
@@ -379,6 +400,14 @@ class RaftPump:
         self._applying, self._apply_at = [], 0
 
     def fail(self, error: ConsulError) -> None:
+        """Stop Raft after an unrecoverable error, and notify ``on_failure``."""
+        if self._failed is None:
+            _log.error("raft: stopped: error=%s", error)
+            for callback in list(self.on_failure):
+                callback()
+            self._halt(error)
+
+    def _halt(self, error: ConsulError) -> None:
         """Stop Raft permanently; pending and future operations fail with ``error``."""
         if self._failed is not None:
             return
@@ -410,7 +439,10 @@ class RaftPump:
         self._timer = None
         self._timer_at = None
         if self.core is not None and self._failed is None:
-            self.core.tick(self._clock())
+            try:
+                self.core.tick(self._clock())
+            except Exception as error:
+                self._crashed(error)
             self._pump()
 
     # --- messages between servers ---
@@ -451,7 +483,10 @@ class RaftPump:
             if len(self._callers) >= MAX_CALLERS:
                 self._callers.clear()
             self._callers[message.sender] = address
-        core.step(message, self._clock())
+        try:
+            core.step(message, self._clock())
+        except (CorruptLogError, OSError) as error:
+            self._crashed(error)
         self.schedule()
 
     step = receive
@@ -483,10 +518,15 @@ class RaftPump:
         return ""
 
     async def _install(self, ready: Ready, snapshot: SnapshotRequest) -> None:
-        if await self._snapshots.install(ready, snapshot) and self.core is not None:
+        try:
+            if not await self._snapshots.install(ready, snapshot) or self.core is None:
+                return
             self.core.persisted(ready)
-            self._send(ready.after_persist)
-            self._pump()
+        except Exception as error:
+            self._crashed(error)
+            return
+        self._send(ready.after_persist)
+        self._pump()
 
 
 def _resolve_all(results: list[tuple[asyncio.Future[object], object]]) -> None:

@@ -13,12 +13,12 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import Protocol, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
 from pyconsul.net.disk.snapshots import SnapshotWriter
-from pyconsul.net.disk.store import LogStore
+from pyconsul.net.disk.store import RETRY_S, TEMPORARY_ERRORS, LogStore
 from pyconsul.raft.core import Raft
 from pyconsul.raft.messages import (
     Message,
@@ -34,6 +34,7 @@ _log = logging.getLogger(__name__)
 SLICE_SECONDS = 0.003
 """The longest time that applying entries or serializing a snapshot blocks the loop."""
 _WRITE_PIECE = 1 << 20
+T = TypeVar("T")
 
 
 class FsmSnapshot(Protocol):
@@ -336,7 +337,7 @@ class RaftSnapshots:
         try:
             if ready.hard_state is not None:
                 await durably(partial(submit, ready.hard_state, ()))
-            await asyncio.to_thread(writer.commit)
+            await _with_retry(writer.commit)
             take = await self.prepare_restore(meta)
             await durably(partial(self._store.reset, meta.index))
             if ready.entries:
@@ -347,7 +348,6 @@ class RaftSnapshots:
             return False
         except ConsulError as error:
             text = f"raft: this version of pyconsul cannot read the snapshot: {error}"
-            _log.error(text)
             self._host.fail(ConsulError(text))
             return False
         self.applied_bytes = 0
@@ -367,7 +367,7 @@ class RaftSnapshots:
 
     async def prepare_restore(self, meta: SnapshotMeta) -> _SwapState:
         """Load a stored snapshot; return a function that swaps it in as the state."""
-        chunks = self._store.snapshots.read(meta)
+        chunks = await _with_retry(partial(self._store.snapshots.read, meta))
         if isinstance(self._fsm, PreparingFsm):
             # Garbage collection passes over the new objects would block the loop.
             gc.disable()
@@ -432,6 +432,21 @@ class RaftSnapshots:
         except OSError:
             writer.abort()
             raise
+
+
+async def _with_retry(step: Callable[[], T]) -> T:
+    """Run a disk operation in a thread, retrying it after temporary errors."""
+    reported = False
+    while True:
+        try:
+            return await asyncio.to_thread(step)
+        except OSError as error:
+            if error.errno not in TEMPORARY_ERRORS:
+                raise
+            if not reported:
+                reported = True
+                _log.error("raft: cannot load a snapshot, will retry: error=%s", error)
+        await asyncio.sleep(RETRY_S)
 
 
 async def write_slices(write: Callable[[bytes], object], view: FsmSnapshot) -> None:
