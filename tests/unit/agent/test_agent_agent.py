@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
+import threading
 from collections.abc import Callable
 from dataclasses import replace as with_changes
 from pathlib import Path
@@ -376,6 +379,116 @@ def test_reload_takes_new_files_and_keeps_states() -> None:
         assert set(agent.services()) == {"web"}
         assert agent.checks()["service:web"].status == "passing"
         assert agent.local.options.meta["a"] == "b"
+        agent.stop_checks()
+
+    asyncio.run(run())
+
+
+def with_sidecar(name: str, port: int) -> ServiceDefinition:
+    sidecar = ServiceDefinition(check=CheckDefinition(ttl=30 * SECOND))
+    return ttl_service(
+        name, port=port, connect=ConnectDefinition(sidecar_service=sidecar)
+    )
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("files_that_fit", range(4))
+def test_a_registration_on_a_full_disk_changes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files_that_fit: int
+) -> None:
+    async def run() -> None:
+        agent, catalog = agent_of(with_changes(CONFIG, data_dir=str(tmp_path)))
+        await agent.register_service(with_sidecar("web", 1), "", replace_checks=False)
+        before = agent.services(), agent.checks(), len(catalog.calls)
+        files = files_in(tmp_path)
+        space = threading.Semaphore(files_that_fit)
+
+        def fsync(descriptor: int) -> None:
+            if not space.acquire(blocking=False):
+                raise OSError(errno.ENOSPC, "No space left on device")
+
+        monkeypatch.setattr(os, "fsync", fsync)
+        for register in (
+            lambda: agent.register_service(
+                with_sidecar("web", 2), "", replace_checks=True
+            ),
+            lambda: agent.register_service(ttl_service("db"), "", replace_checks=False),
+            lambda: agent.register_check(CheckDefinition(name="c", ttl=SECOND), ""),
+            lambda: agent.node_maintenance(True, "", ""),
+        ):
+            with pytest.raises(ConsulError, match=r"not applied.*No space left"):
+                await register()
+        assert (agent.services(), agent.checks(), len(catalog.calls)) == before
+        assert {path: path.read_bytes() for path in files} == files
+        # A heartbeat still counts, and its failure does not affect other requests.
+        heartbeat = agent.update_ttl("service:web", "passing", "", "")
+        await agent.deregister_check("service:web-sidecar-proxy", "")
+        with pytest.raises(ConsulError, match="updated, but its result was not saved"):
+            await heartbeat
+        assert agent.checks()["service:web"].status == "passing"
+        agent.stop_checks()
+
+    asyncio.run(run())
+
+
+def test_concurrent_registrations_get_different_sidecar_ports(tmp_path: Path) -> None:
+    async def run() -> None:
+        agent, _ = agent_of(with_changes(CONFIG, data_dir=str(tmp_path)))
+        await asyncio.gather(
+            *(
+                agent.register_service(with_sidecar(name, 1), "", replace_checks=False)
+                for name in "abc"
+            )
+        )
+        assert len({agent.service(f"{n}-sidecar-proxy").port for n in "abc"}) == 3
+        # A check is rejected if its service is removed while the file is written.
+        check = CheckDefinition(name="late", service_id="a", ttl=SECOND)
+        late = agent.register_check(check, "")
+        await agent.deregister_service("a", "")
+        with pytest.raises(ConsulError, match="does not exist"):
+            await late
+        agent.stop_checks()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_files_override_the_api_after_a_reload_or_restart(
+    tmp_path: Path, restart: bool
+) -> None:
+    async def run() -> None:
+        config = with_changes(
+            CONFIG,
+            data_dir=str(tmp_path),
+            services=(ttl_service("a", port=1), with_sidecar("b", 1), ttl_service("c")),
+            checks=(CheckDefinition(name="disk", notes="file", ttl=MINUTE),),
+        )
+        agent, _ = agent_of(config)
+        agent.load(config)
+        services, checks = agent.services(), agent.checks()
+        for name in ("a", "b-sidecar-proxy"):
+            override = ServiceDefinition(name=name, port=5)
+            await agent.register_service(override, "", replace_checks=False)
+        for name in ("disk", "service:c"):
+            check = CheckDefinition(name=name, notes="api", ttl=MINUTE)
+            await agent.register_check(check, "")
+        extra = CheckDefinition(name="extra", service_id="a", ttl=MINUTE)
+        await agent.register_check(extra, "")
+        if restart:
+            agent.stop_checks()
+            agent, _ = agent_of(config)
+            agent.load(config)
+        else:
+            agent.reconfigure(config)
+        await agent.deregister_check("unknown", "")  # This waits for the deletions.
+        assert agent.service("a").port == 1
+        assert agent.service("b-sidecar-proxy").kind == "connect-proxy"
+        assert agent.services().keys() == services.keys()
+        assert agent.checks() == {**checks, "extra": agent.check("extra")}
+        assert len(files_in(tmp_path)) == 1
         agent.stop_checks()
 
     asyncio.run(run())

@@ -227,9 +227,12 @@ async def test_files_are_written_in_order_and_the_last_one_stays(
     tmp_path: Path,
 ) -> None:
     store = Persistence(str(tmp_path))
-    for port in range(1, 50):
-        store.save_service(NodeService(id="web", service="web", port=port), "")
-    store.save_service(NodeService(id="gone", service="gone"), "")
+    services = [NodeService(id="web", service="web", port=n) for n in range(1, 50)]
+    services.append(NodeService(id="gone", service="gone"))
+    for staged in [
+        await store.stage([persist.StoredService(service=one)]) for one in services
+    ]:
+        store.commit(staged)
     store.drop_service("gone")
     await flushed(store)
     assert store.flush() is None
@@ -256,7 +259,7 @@ async def test_who_waits_for_a_file_hears_of_a_full_disk(
 
     monkeypatch.setattr(persist, "replace_file", full)
     store = Persistence(str(tmp_path))
-    store.save_service(NodeService(id="web", service="web"), "")
+    store.save_state(persist.StoredState(check_id="c"))
     with pytest.raises(OSError, match="No space left"):
         await flushed(store)
 

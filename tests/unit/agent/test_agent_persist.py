@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 
-from pyconsul.agent.local.persist import Persistence
+from pyconsul.agent.local.persist import Persistence, StoredCheck, StoredService
 from pyconsul.config.definitions import CheckDefinition
 from pyconsul.types.records import HealthCheck, NodeService
 
@@ -15,12 +16,23 @@ def nulls(value):
     return value is None or (isinstance(value, list) and any(map(nulls, value)))
 
 
+def save(files, *records):
+    async def main():
+        files.commit(await files.stage(records))
+        await files.flush()
+
+    asyncio.run(main())
+
+
 def test_no_member_is_null_and_all_is_read_back(tmp_path):
     files = Persistence(str(tmp_path))
     service = NodeService(id="web", service="web", tags=["a"], meta={"k": "v"})
     check = HealthCheck(node="n", check_id="c", status="passing")
-    files.save_service(service, "secret")
-    files.save_check(check, CheckDefinition(ttl=10), "")
+    save(
+        files,
+        StoredService(service=service, token="secret"),
+        StoredCheck(check=check, chk_type=CheckDefinition(ttl=10)),
+    )
     paths = [path for path in tmp_path.glob("*/*") if path.is_file()]
     assert len(paths) == 2
     for path in paths:
@@ -33,7 +45,7 @@ def test_no_member_is_null_and_all_is_read_back(tmp_path):
 
 def test_a_flipped_bit_is_no_other_service(tmp_path, caplog):
     files = Persistence(str(tmp_path))
-    files.save_service(NodeService(id="web", service="web", port=80), "")
+    save(files, StoredService(service=NodeService(id="web", service="web", port=80)))
     [path] = (tmp_path / "services").iterdir()
     path.write_bytes(path.read_bytes().replace(b'"Port":80', b'"Port":90'))
     assert list(files.services()) == []

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pyconsul.agent.local.tokens import AgentTokens
-from pyconsul.types.errors import NotFoundError, StartError
+from pyconsul.types.errors import ConsulError, NotFoundError, StartError
 
 
 def tokens(folder: Path | None = None, **given: str) -> AgentTokens:
@@ -83,3 +83,11 @@ def test_a_damaged_file_is_no_other_token(
     # As Consul and earlier versions write it.
     file.write_text('{"agent": "secret"}')
     assert tokens(tmp_path).agent == "secret"
+
+
+def test_a_token_that_cannot_be_persisted_is_never_used(tmp_path: Path) -> None:
+    held = tokens(tmp_path / "missing")
+    with pytest.raises(ConsulError, match="the token was not changed"):
+        held.set("default", "secret")
+    held.apply_config({})
+    assert held.default == ""

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 
 from msgspec.structs import replace
@@ -25,8 +25,9 @@ from pyconsul.agent.local.from_files import (
     validate_definitions,
     with_token,
 )
+from pyconsul.agent.local.records import PlannedCheck, PlannedService
 from pyconsul.calls.watch import await_call
-from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
+from pyconsul.config.definitions import ServiceDefinition
 from pyconsul.config.model import AgentConfig
 from pyconsul.serf.consul import encode_user_event
 from pyconsul.types.errors import ConsulError
@@ -53,8 +54,9 @@ class Agent(Registrations):
         self.remote_exec = RemoteExec(
             config.node_name, caller, lambda: self.tokens.agent
         )
-        self._file_services: dict[str, ServiceDefinition] = {}
-        self._file_checks: dict[str, CheckDefinition] = {}
+        self._file_services: dict[str, tuple[ServiceDefinition, list[PlannedService]]]
+        self._file_services = {}
+        self._file_checks: dict[str, PlannedCheck] = {}
 
     # -- files --------------------------------------------------------------
 
@@ -64,58 +66,79 @@ class Agent(Registrations):
         Raises ``StartError`` with the failed step and the reason.
         """
         self._load_services(config)
-        self._restore_services(set(self._file_services))
+        self._restore_services()
         self._load_checks(config)
-        self._restore_checks(set(self._file_checks))
+        self._restore_checks()
 
     def _load_services(self, config: AgentConfig) -> None:
-        """Apply the services in the configuration, skipping unchanged services."""
+        """Apply the services in the configuration, skipping unchanged services.
+
+        As after a restart, a file overrides an API registration with the same ID.
+        """
         fresh = {one.id or one.name: with_token(one, config) for one in config.services}
         for service_id in self._file_services.keys() - fresh.keys():
-            self._remove_service(service_id)
             del self._file_services[service_id]
+            if service_id in self._configured_services:
+                self._remove_service(service_id)
         for service_id, service in fresh.items():
-            known = self.local.service(service_id) is not None
-            if known and self._file_services.get(service_id) == service:
+            before, old_plans = self._file_services.get(service_id, (None, []))
+            if before == service and all(map(self._is_in_effect, old_plans)):
                 continue
             with naming_service(service):
-                self._register(service, service.token, known, stored=False)
-            self._file_services[service_id] = service
+                plans = self._plan_services(service, service.token)
+            for check_id in _check_ids(old_plans) - _check_ids(plans):
+                if check_id in self._configured_checks:
+                    self._remove_check(check_id)
+            for plan in plans:
+                self._drop_overridden(plan.service.id, _check_ids([plan]))
+                self._add_service(plan, configured=True)
+            self._file_services[service_id] = service, plans
+
+    def _is_in_effect(self, plan: PlannedService) -> bool:
+        """Return whether the API has not replaced or removed any part of a service."""
+        return (
+            plan.service.id in self._configured_services
+            and _check_ids([plan]) <= self._configured_checks
+        )
+
+    def _drop_overridden(self, service_id: str, check_ids: Iterable[str]) -> None:
+        """Delete the files of the API registrations that the configuration replaces."""
+        if self.local.service(service_id) is not None:
             self._store.drop_service(service_id)
+        for check_id in check_ids:
+            if self.local.check(check_id) is not None:
+                self._store.drop_check(check_id)
 
     def _load_checks(self, config: AgentConfig) -> None:
-        """Apply the checks in the configuration; a changed check keeps its last
-        result.
-        """
+        """Apply the checks in the configuration; a changed check keeps its result."""
         fresh = {one.key or one.name: with_token(one, config) for one in config.checks}
         for check_id in self._file_checks.keys() - fresh.keys():
-            self._remove_check(check_id)
             del self._file_checks[check_id]
+            if check_id in self._configured_checks:
+                self._remove_check(check_id)
         for check_id, check in fresh.items():
-            old = self.local.check(check_id)
-            if old is not None and self._file_checks.get(check_id) == check:
-                continue
             with naming_check(check):
-                self._register_check(check, check.token, stored=False)
-            self._file_checks[check_id] = check
-            new = self.local.check(check_id)
-            if old is not None and new is not None:
-                kept = replace(new, status=old.status, output=old.output)
-                self.local.add_check(kept, self._clock(), check.token)
+                plan = self._plan_check(check, check.token)
+            is_in_effect = check_id in self._configured_checks
+            if is_in_effect and self._file_checks.get(check_id) == plan:
+                continue
+            self._drop_overridden("", [check_id])
+            self._add_check(plan, configured=True)
+            self._file_checks[check_id] = plan
 
-    def _restore_services(self, from_files: set[str]) -> None:
+    def _restore_services(self) -> None:
         for stored in list(self._store.services()):
-            if stored.service.id in from_files:
+            if stored.service.id in self._configured_services:
                 self._store.drop_service(stored.service.id)
                 continue
             self.local.add_service(stored.service, stored.token)
 
-    def _restore_checks(self, from_files: set[str]) -> None:
+    def _restore_checks(self) -> None:
         now = self._clock()
         for stored in list(self._store.checks()):
             check = stored.check
             owner = check.service_id
-            if check.check_id in from_files or (
+            if check.check_id in self._configured_checks or (
                 owner and self.local.service(owner) is None
             ):
                 self._store.drop_check(check.check_id)
@@ -147,8 +170,8 @@ class Agent(Registrations):
     def reconfigure(self, config: AgentConfig) -> None:
         """Apply reloaded services, checks and node metadata, keeping check results.
 
-        Registrations made through the API are not affected. On ``StartError``, the
-        previous configuration stays in effect.
+        An API registration is affected only if a file defines the same ID. On
+        ``StartError``, the previous configuration stays in effect.
         """
         before = self.config
         validate_definitions(config)
@@ -217,3 +240,7 @@ class Agent(Registrations):
         it.
         """
         return subscribe(self.event_log.on_change, callback)
+
+
+def _check_ids(plans: Iterable[PlannedService]) -> set[str]:
+    return {planned.check.check_id for plan in plans for planned in plan.checks}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from random import Random
 from typing import Any, TypeVar
 
@@ -20,13 +20,18 @@ from pyconsul.agent.checks.factory import RunnerFactory, check_tls
 from pyconsul.agent.checks.runner import ProbeLimiter, Runner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
-from pyconsul.agent.local.persist import Persistence, StoredState
+from pyconsul.agent.local.persist import (
+    Persistence,
+    StoredCheck,
+    StoredService,
+    StoredState,
+)
 from pyconsul.agent.local.records import (
     SIDECAR_SUFFIX,
     PlannedCheck,
+    PlannedService,
     check_record,
-    service_checks,
-    service_record,
+    plan_service,
     sidecar_definition,
     validate_check,
     validate_completed_sidecar,
@@ -40,7 +45,7 @@ from pyconsul.config.definitions import (
     dns_name_error,
 )
 from pyconsul.config.model import AgentConfig
-from pyconsul.lib.futures import fail, succeed
+from pyconsul.lib.futures import then, then_shielded
 from pyconsul.net.tls import IssuedCertificate
 from pyconsul.types.durations import MINUTE, SECOND
 from pyconsul.types.errors import (
@@ -103,6 +108,11 @@ class Registrations:
         self._store = Persistence(config.data_dir)
         self._runners: dict[str, Runner | TtlRunner] = {}
         self._definitions: dict[str, CheckDefinition] = {}
+        self._configured_services: set[str] = set()
+        """The IDs of the services whose current definition is from a file."""
+        self._configured_checks: set[str] = set()
+        self._pending: list[NodeService] = []
+        """The services that are being written to disk and are not registered yet."""
         ports = config.ports
         self.exposed_checks = ExposedChecks(
             self.local,
@@ -226,23 +236,27 @@ class Registrations:
         """Add or replace a service, its checks and its sidecar."""
         validate_service(definition)
         self._allow_scripts(definition.all_checks)
-        self._register(definition, definition.token or token, replace_checks)
-        return self._synced()
+        plans = self._plan_services(definition, definition.token or token)
 
-    def _register(
-        self,
-        definition: ServiceDefinition,
-        token: str,
-        replace_checks: bool = False,
-        *,
-        stored: bool = True,
-    ) -> None:
+        def apply() -> None:
+            for plan in plans:
+                self._add_service(plan, replace_checks=replace_checks)
+
+        services = [StoredService(token=p.token, service=p.service) for p in plans]
+        checks = [_stored_check(check) for plan in plans for check in plan.checks]
+        return self._persist_and_apply([*services, *checks], apply)
+
+    def _plan_services(
+        self, definition: ServiceDefinition, token: str
+    ) -> list[PlannedService]:
+        """Return the records of a service and its sidecar, without changing state."""
         validate_service(definition)
-        service_id = definition.id or definition.name
-        kept = self.local.service(service_id + SIDECAR_SUFFIX)
+        node = self.config.node_name
+        plans = [plan_service(definition, token, node)]
+        kept = self.local.service(plans[0].service.id + SIDECAR_SUFFIX)
         ports = self.config.ports
         wanted = definition.connect and definition.connect.sidecar_service
-        others = self.local.services().values() if wanted else ()
+        others = (*self.local.services().values(), *self._pending) if wanted else ()
         sidecar = sidecar_definition(
             definition,
             {service.port for service in others},
@@ -251,31 +265,32 @@ class Registrations:
         )
         if sidecar is not None:
             validate_completed_sidecar(sidecar)
-        self._add_service(definition, token, replace_checks, stored)
-        if sidecar is not None:
-            self._add_service(sidecar, sidecar.token or token, replace_checks, stored)
+            plans.append(plan_service(sidecar, sidecar.token or token, node))
+        return plans
 
     def _add_service(
-        self, definition: ServiceDefinition, token: str, only: bool, stored: bool
+        self,
+        plan: PlannedService,
+        *,
+        replace_checks: bool = False,
+        configured: bool = False,
     ) -> None:
-        service = service_record(definition)
+        """Register a service in memory; ``configured`` means that it is from a file."""
+        service = plan.service
         if self.local.service(service.id) is None:
             _warn_of_dns(service)
-        planned = service_checks(definition, service, self.config.node_name)
-        if not self.local.add_service(service, token) and stored:
+        if not self.local.add_service(service, plan.token) and not configured:
             self.sync.schedule_full_sync()
-        if stored:
-            self._store.save_service(service, token)
-        named = {plan.check.check_id for plan in planned}
-        for check in self.local.checks_of(service.id):
-            if only and check.check_id not in named and not _maintenance(check):
+        if configured:
+            self._configured_services.add(service.id)
+        else:
+            self._configured_services.discard(service.id)
+        named = {planned.check.check_id for planned in plan.checks}
+        for check in self.local.checks_of(service.id) if replace_checks else ():
+            if check.check_id not in named and not _maintenance(check):
                 self._remove_check(check.check_id)
-        for plan in planned:
-            self._add_planned(plan, token, stored)
-
-    def _add_planned(self, plan: PlannedCheck, token: str, stored: bool) -> None:
-        definition = plan.definition
-        self._add_check(plan.check, definition, definition.token or token, stored)
+        for planned in plan.checks:
+            self._add_check(planned, configured=configured)
 
     def deregister_service(self, service_id: str, token: str) -> Done:
         """Remove a service, its checks and its sidecar; an unknown ID is ignored."""
@@ -287,6 +302,7 @@ class Registrations:
             if self.local.service(one) is None:
                 continue
             self.local.remove_service(one)
+            self._configured_services.discard(one)
             for check in self.local.checks_of(one):
                 self._remove_check(check.check_id)
             self._store.drop_service(one)
@@ -297,23 +313,33 @@ class Registrations:
         """Add or replace a check."""
         validate_check(definition)
         self._allow_scripts([definition])
-        self._register_check(definition, definition.token or token, stored=True)
-        return self._synced()
+        return self._register_check(
+            self._plan_check(definition, definition.token or token)
+        )
 
-    def _register_check(
-        self, definition: CheckDefinition, token: str, *, stored: bool
-    ) -> None:
+    def _plan_check(self, definition: CheckDefinition, token: str) -> PlannedCheck:
         validate_check(definition)
-        owner = definition.service_id
-        service = self.local.service(owner) if owner else None
-        if owner and service is None:
-            raise ConsulError(f'ServiceID "{owner}" does not exist')
+        service = self._owner(definition.service_id)
         check = check_record(definition, service, self.config.node_name)
-        self._add_check(check, definition, token, stored)
+        return PlannedCheck(check, definition, token)
 
-    def _add_check(
-        self, check: HealthCheck, definition: CheckDefinition, token: str, stored: bool
-    ) -> None:
+    def _owner(self, service_id: str) -> NodeService | None:
+        """Return the service of a check, or ``None`` for a node check."""
+        service = self.local.service(service_id) if service_id else None
+        if service_id and service is None:
+            raise ConsulError(f'ServiceID "{service_id}" does not exist')
+        return service
+
+    def _register_check(self, plan: PlannedCheck) -> Done:
+        def apply() -> None:
+            self._owner(plan.check.service_id)  # It might have been deregistered.
+            self._add_check(plan)
+
+        return self._persist_and_apply([_stored_check(plan)], apply)
+
+    def _add_check(self, plan: PlannedCheck, *, configured: bool = False) -> None:
+        """Register a check in memory; ``configured`` means that it is from a file."""
+        check = plan.check
         old = self.local.check(check.check_id)
         if old is not None:
             # A redefined check keeps its last result.
@@ -323,10 +349,12 @@ class Registrations:
                 output=old.output,
                 exposed_port=old.exposed_port,
             )
-        self.local.add_check(check, self._clock(), token)
-        self._start_runner(check.check_id, definition)
-        if stored:
-            self._store.save_check(check, definition, token)
+        self.local.add_check(check, self._clock(), plan.token)
+        self._start_runner(check.check_id, plan.definition)
+        if configured:
+            self._configured_checks.add(check.check_id)
+        else:
+            self._configured_checks.discard(check.check_id)
 
     def _start_runner(
         self, check_id: str, definition: CheckDefinition, remaining: float | None = None
@@ -362,6 +390,7 @@ class Registrations:
         if runner is not None:
             runner.stop()
         self._definitions.pop(check_id, None)
+        self._configured_checks.discard(check_id)
         self.exposed_checks.forget(check_id)
         self.local.remove_check(check_id)
         self._store.drop_check(check_id)
@@ -371,6 +400,9 @@ class Registrations:
     ) -> Done | None:
         """Update a TTL check; the returned future, if any, is done once it is
         persisted.
+
+        The update takes effect even if it cannot be persisted. Otherwise a full disk
+        would make every TTL check on the agent critical.
         """
         runner = self._runners.get(check_id)
         if not isinstance(runner, TtlRunner):
@@ -380,7 +412,11 @@ class Registrations:
         self._store.save_state(
             StoredState(check_id=check_id, output=kept, status=status, expires=expires)
         )
-        return self._store.flush()
+        written = self._store.flush()
+        if written is None:
+            return None
+        what = "the check was updated, but its result was not saved"
+        return then(written, lambda _: None, lambda error: _disk_error(what, error))
 
     def _allow_scripts(self, checks: Iterable[CheckDefinition]) -> None:
         if self.config.enable_script_checks:
@@ -399,21 +435,19 @@ class Registrations:
             raise NotFoundError(f'No service registered with ID "{service_id}"')
         check_id = SERVICE_MAINTENANCE + service_id
         if enable:
-            self._begin_maintenance(
+            return self._begin_maintenance(
                 check_id, "Service Maintenance Mode", reason, "service", service, token
             )
-        else:
-            self._remove_check(check_id)
+        self._remove_check(check_id)
         return self._synced()
 
     def node_maintenance(self, enable: bool, reason: str, token: str) -> Done:
         """Enable or disable maintenance mode for the node."""
         if enable:
-            self._begin_maintenance(
+            return self._begin_maintenance(
                 NODE_MAINTENANCE, "Node Maintenance Mode", reason, "node", None, token
             )
-        else:
-            self._remove_check(NODE_MAINTENANCE)
+        self._remove_check(NODE_MAINTENANCE)
         return self._synced()
 
     def _begin_maintenance(
@@ -424,9 +458,9 @@ class Registrations:
         what: str,
         service: NodeService | None,
         token: str,
-    ) -> None:
+    ) -> Done:
         if self.local.check(check_id) is not None:
-            return
+            return self._synced()
         check = HealthCheck(
             node=self.config.node_name,
             check_id=check_id,
@@ -438,38 +472,61 @@ class Registrations:
             service_tags=service.tags if service else None,
             type="maintenance",
         )
-        self._add_check(check, CheckDefinition(), token, stored=True)
+        return self._register_check(PlannedCheck(check, CheckDefinition(), token))
 
     # -- syncing ---------------------------------------------------------------
 
-    def _synced(self) -> Done:
-        """Return a future that is done after one sync attempt and all file writes.
+    def _persist_and_apply(
+        self, records: Sequence[StoredService | StoredCheck], apply: Callable[[], None]
+    ) -> Done:
+        """Write records to disk, and only then call ``apply`` and sync the result.
 
-        The future fails with ``OSError`` if a file cannot be written.
+        If the disk is full, the future fails and nothing changes. ``apply`` can reject
+        the change by raising ``ConsulError``.
         """
-        done: Done = asyncio.get_running_loop().create_future()
-        written = self._store.flush()
+        if not self._store.enabled:
+            apply()
+            return self._synced()
+        services = [one.service for one in records if isinstance(one, StoredService)]
+        self._pending += services
 
-        async def both() -> None:
+        async def register() -> None:
+            try:
+                staged = await self._store.stage(records)
+            except OSError as error:
+                raise _disk_error("the registration was not applied", error) from error
+            finally:
+                for service in services:
+                    self._pending.remove(service)
+            try:
+                apply()
+            except ConsulError:
+                self._store.discard(staged)
+                raise
+            self._store.commit(staged)
+            await self._sync(self._store.flush())
+
+        return self._detached(register())
+
+    def _synced(self) -> Done:
+        """Return a future that is done after one sync attempt and the file changes."""
+        return self._detached(self._sync(self._store.flush()))
+
+    async def _sync(self, written: Done | None) -> None:
+        try:
             await self.sync.push()
+        except Exception:
+            log.exception("sync failed")  # Anti-entropy retries it.
+        try:
             if written is not None:
                 await written
+        except OSError as error:
+            what = "the change was applied, but will be lost at the next restart"
+            raise _disk_error(what, error) from error
 
-        task = asyncio.get_running_loop().create_task(both())
-        self._tasks.add(task)
-
-        def finish(ended: asyncio.Task[None]) -> None:
-            self._tasks.discard(ended)
-            error = None if ended.cancelled() else ended.exception()
-            if isinstance(error, OSError):
-                fail(done, error)
-                return
-            if error is not None:
-                log.error("sync failed", exc_info=error)
-            succeed(done, None)
-
-        task.add_done_callback(finish)
-        return done
+    def _detached(self, work: Coroutine[Any, Any, None]) -> Done:
+        """Return the outcome of ``work``, which continues if the client disconnects."""
+        return then_shielded(self._task(work), lambda _: None)
 
     def _task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``work`` in a task and keep a reference to the task until it finishes."""
@@ -498,6 +555,17 @@ def subscribe(
             callbacks.remove(callback)
 
     return end
+
+
+def _stored_check(plan: PlannedCheck) -> StoredCheck:
+    return StoredCheck(check=plan.check, chk_type=plan.definition, token=plan.token)
+
+
+def _disk_error(what: str, error: BaseException) -> BaseException:
+    """Return the error that tells a client the outcome of a failed file change."""
+    if not isinstance(error, OSError):
+        return error
+    return ConsulError(f"{what}: cannot write to data_dir: {error.strerror}")
 
 
 def _warn_of_dns(service: NodeService) -> None:

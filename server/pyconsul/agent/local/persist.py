@@ -4,6 +4,9 @@ Each object is one JSON file, named by the SHA-256 of its ID, readable only by t
 owner, and replaced atomically. Unreadable files are skipped. When an event loop is
 running, a thread pool does the writes. Writes to one file are ordered, and superseded
 pending writes are dropped.
+
+A registration has several files and must not be half applied on a full disk. So
+``stage`` first writes all of them under temporary names, and ``commit`` renames them.
 """
 
 from __future__ import annotations
@@ -13,8 +16,9 @@ import contextlib
 import logging
 import os
 from asyncio import Future
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, TypeVar, cast
 
@@ -24,7 +28,11 @@ from pyconsul.config.definitions import CheckDefinition
 from pyconsul.lib.checksummed_json import ChecksumError, add_checksum, verify_checksum
 from pyconsul.types.errors import StartError, format_os_error
 from pyconsul.types.records import HealthCheck, NodeService, Record
-from pyconsul_client.system.atomic_files import TEMP_SUFFIX, replace_file
+from pyconsul_client.system.atomic_files import (
+    TEMP_SUFFIX,
+    open_temp_file,
+    replace_file,
+)
 
 log = logging.getLogger("agent")
 T = TypeVar("T")
@@ -64,21 +72,70 @@ class StoredState(Record, frozen=True, kw_only=True):
     expires: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class StagedFile:
+    """A completely written temporary file that is ready to be renamed to ``path``."""
+
+    path: str
+    temp_path: str
+
+
+_Change = bytes | StagedFile | None
+"""The new content of a file; ``None`` deletes the file."""
+
+
 class Persistence:
     """Stores services and checks under ``data_dir``; does nothing if that is empty."""
 
     def __init__(self, data_dir: str) -> None:
         self._root = data_dir
-        self._threads: ThreadPoolExecutor | None = None
-        self._next: dict[str, bytes | None] = {}
-        """The latest queued content for each path; ``None`` deletes the file."""
-        self._writing: dict[str, bytes | None] = {}
+        self._threads = ThreadPoolExecutor(THREADS, "agent-files")
+        self._next: dict[str, _Change] = {}
+        """The latest queued change for each path."""
+        self._writing: dict[str, _Change] = {}
+        self._unflushed: set[str] = set()
+        """The paths with a pending change that no ``flush`` has covered yet."""
         self._flushes: list[_Flush] = []
 
-    def save_service(self, service: NodeService, token: str) -> None:
-        """Persist a service and its token."""
-        stored = StoredService(token=token, service=service)
-        self._write("services", service.id, stored)
+    @property
+    def enabled(self) -> bool:
+        """Whether the agent has a ``data_dir``."""
+        return bool(self._root)
+
+    async def stage(
+        self, records: Sequence[StoredService | StoredCheck]
+    ) -> list[StagedFile]:
+        """Write records to temporary files; on ``OSError``, no file is left."""
+        loop = asyncio.get_running_loop()
+        contents = {self._path_of(record): _text(record) for record in records}
+        results = await asyncio.gather(
+            *(
+                loop.run_in_executor(self._threads, _stage, path, data)
+                for path, data in contents.items()
+            ),
+            return_exceptions=True,
+        )
+        staged = [result for result in results if isinstance(result, StagedFile)]
+        for result in results:
+            if isinstance(result, BaseException):
+                self.discard(staged)
+                raise result
+        return staged
+
+    def commit(self, staged: Sequence[StagedFile]) -> None:
+        """Move staged files into place, which needs no more disk space."""
+        for file in staged:
+            self._put(file.path, file)
+
+    def discard(self, staged: Sequence[StagedFile]) -> None:
+        """Delete staged files."""
+        for file in staged:
+            self._threads.submit(_replace, file.temp_path, None)
+
+    def _path_of(self, record: StoredService | StoredCheck) -> str:
+        if isinstance(record, StoredService):
+            return self._path("services", record.service.id)
+        return self._path("checks", record.check.check_id)
 
     def drop_service(self, service_id: str) -> None:
         """Delete a persisted service."""
@@ -91,13 +148,6 @@ class Persistence:
             StoredService,
             lambda one: one.service.id and one.service.service,
         )
-
-    def save_check(
-        self, check: HealthCheck, definition: CheckDefinition, token: str
-    ) -> None:
-        """Persist a check with its definition and token."""
-        stored = StoredCheck(check=check, chk_type=definition, token=token)
-        self._write("checks", check.check_id, stored)
 
     def drop_check(self, check_id: str) -> None:
         """Delete a persisted check and its state."""
@@ -134,14 +184,14 @@ class Persistence:
         return os.path.join(self._root, kind, sha256(key.encode()).hexdigest())
 
     def flush(self) -> Future[None] | None:
-        """Return a future for all pending writes, or ``None`` if there are none.
+        """Return a future for the changes since the last call, or ``None``.
 
-        The future fails with ``OSError`` if a write fails.
+        The future fails with ``OSError`` if one of these changes fails.
         """
-        left = self._next.keys() | self._writing.keys()
+        left, self._unflushed = self._unflushed, set()
         if not left:
             return None
-        flush = _Flush(set(left), asyncio.get_running_loop().create_future())
+        flush = _Flush(left, asyncio.get_running_loop().create_future())
         self._flushes.append(flush)
         return flush.done
 
@@ -151,6 +201,7 @@ class Persistence:
                 data = waiting[path]
                 if data is None:
                     raise FileNotFoundError(path)
+                assert isinstance(data, bytes), "check states are not staged"
                 return data
         with open(path, "rb") as file:
             return file.read(MAX_FILE)
@@ -163,22 +214,21 @@ class Persistence:
         if self._root:
             self._put(self._path(kind, key), None)
 
-    def _put(self, path: str, data: bytes | None) -> None:
+    def _put(self, path: str, data: _Change) -> None:
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
             _replace(path, data)
             return
+        self._unflushed.add(path)
         if path in self._writing:
+            if isinstance(superseded := self._next.get(path), StagedFile):
+                self.discard([superseded])
             self._next[path] = data
         else:
             self._begin(loop, path, data)
 
-    def _begin(
-        self, loop: asyncio.AbstractEventLoop, path: str, data: bytes | None
-    ) -> None:
-        if self._threads is None:
-            self._threads = ThreadPoolExecutor(THREADS, "agent-files")
+    def _begin(self, loop: asyncio.AbstractEventLoop, path: str, data: _Change) -> None:
         self._writing[path] = data
         work = loop.run_in_executor(self._threads, _replace, path, data)
         work.add_done_callback(lambda done: self._written(loop, path, done))
@@ -192,8 +242,8 @@ class Persistence:
             log.error("Failed persisting: file=%s error=%s", path, error)
         if path in self._next:
             self._begin(loop, path, self._next.pop(path))
-            if error is None:
-                return
+            return
+        self._unflushed.discard(path)
         for flush in list(self._flushes):
             if path in flush.left and flush.ended(path, error):
                 self._flushes.remove(flush)
@@ -269,7 +319,24 @@ class _Flush:
         return self.done.done()
 
 
-def _replace(path: str, data: bytes | None) -> None:
+def _stage(path: str, data: bytes) -> StagedFile:
+    os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+    descriptor, temp_path = open_temp_file(path)
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(descriptor)
+    except OSError:
+        os.unlink(temp_path)
+        raise
+    return StagedFile(path, temp_path)
+
+
+def _replace(path: str, data: _Change) -> None:
+    if isinstance(data, StagedFile):
+        os.replace(data.temp_path, path)
+        return
     if data is None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)

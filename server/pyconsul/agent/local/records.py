@@ -43,10 +43,20 @@ _ANYWHERE = frozenset({"0.0.0.0", "::", "[::]"})
 
 @dataclass(slots=True, frozen=True)
 class PlannedCheck:
-    """A check to register: its catalog record and its definition."""
+    """A check to register: its catalog record, its definition and its token."""
 
     check: HealthCheck
     definition: CheckDefinition
+    token: str
+
+
+@dataclass(slots=True, frozen=True)
+class PlannedService:
+    """A service to register: its catalog record, its token and its embedded checks."""
+
+    service: NodeService
+    token: str
+    checks: list[PlannedCheck]
 
 
 _FAMILIES = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
@@ -190,12 +200,11 @@ def _tagged(definition: ServiceDefinition) -> dict[str, ServiceAddress]:
     return found
 
 
-def service_checks(
-    definition: ServiceDefinition, service: NodeService, node: str
-) -> list[PlannedCheck]:
-    """Return the checks embedded in a service definition, with IDs and names
-    assigned.
-    """
+def plan_service(
+    definition: ServiceDefinition, token: str, node: str
+) -> PlannedService:
+    """Return the records of a service and its checks, with IDs and names assigned."""
+    service = service_record(definition)
     given = definition.all_checks
     planned: list[PlannedCheck] = []
     for position, check in enumerate(given, 1):
@@ -211,8 +220,8 @@ def service_checks(
             service_tags=service.tags,
             type=check.kind,
         )
-        planned.append(PlannedCheck(record, check))
-    return planned
+        planned.append(PlannedCheck(record, check, check.token or token))
+    return PlannedService(service, token, planned)
 
 
 def check_record(

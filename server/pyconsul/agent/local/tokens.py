@@ -16,7 +16,12 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.identities import recovery_rules
 from pyconsul.config.model import AgentConfig
 from pyconsul.lib.checksummed_json import add_checksum, verify_checksum
-from pyconsul.types.errors import NotFoundError, StartError, format_os_error
+from pyconsul.types.errors import (
+    ConsulError,
+    NotFoundError,
+    StartError,
+    format_os_error,
+)
 from pyconsul_client.system.atomic_files import replace_file
 
 log = logging.getLogger("agent")
@@ -92,12 +97,17 @@ class AgentTokens:
         name = _KINDS.get(kind)
         if name is None:
             raise NotFoundError(f'Token "{kind}" is unknown')
-        self._set[name] = secret
+        changed = {**self._set, name: secret}
         if self._file is not None:
-            stored = {_STORED_AS.get(one, one): text for one, text in self._set.items()}
-            replace_file(
-                self._file, add_checksum(json.dumps(stored).encode()), mode=0o600
-            )
+            stored = {_STORED_AS.get(one, one): text for one, text in changed.items()}
+            try:
+                replace_file(self._file, add_checksum(json.dumps(stored).encode()))
+            except OSError as error:
+                raise ConsulError(
+                    f"the token was not changed: cannot write {self._file}: "
+                    f"{error.strerror}"
+                ) from error
+        self._set = changed
         self._use({**self._secrets, name: secret})
 
     def _use(self, secrets: dict[str, str]) -> None:

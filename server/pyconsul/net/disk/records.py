@@ -179,11 +179,15 @@ def _is_complete(data: bytes, at: int) -> bool:
     A damaged record that contains a whole sector of zeros, or ends with eight zeros,
     cannot be distinguished from a torn write.
     """
-    if not _was_written(data, at, at + RECORD_BYTES):
+    start = at + RECORD_BYTES
+    if start > len(data) or _has_unwritten_sector(data, at, start):
         return False
     magic, crc, size, *fields = _RECORD.unpack_from(data, at)
-    start = at + RECORD_BYTES
-    if magic != _MAGIC or _was_written(data, at, start + size):
+    if magic != _MAGIC:
+        return any(data[at + len(_MAGIC) : start])
+    end = start + size
+    is_cut_off = end > len(data) or not any(data[end - _ALIGNMENT : end])
+    if not is_cut_off and not _has_unwritten_sector(data, at, end):
         return True
     # The size field might be the damaged part, so try the size of the written data.
     written = max(len(data.rstrip(b"\0")) - start, 0)
@@ -194,9 +198,7 @@ def _is_complete(data: bytes, at: int) -> bool:
     )
 
 
-def _was_written(data: bytes, start: int, end: int) -> bool:
-    """Return whether a range has neither an unwritten sector nor a cut-off end."""
-    if end > len(data) or not any(data[end - _ALIGNMENT : end]):
-        return False
+def _has_unwritten_sector(data: bytes, start: int, end: int) -> bool:
+    """Return whether a sector that overlaps the range has only zeros from ``start``."""
     sector_end = min(-(-end // _SECTOR) * _SECTOR, len(data))
-    return not _has_empty_sector(data, start, sector_end)
+    return _has_empty_sector(data, start, sector_end)
