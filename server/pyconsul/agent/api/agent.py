@@ -81,7 +81,7 @@ class Agent(Registrations):
             if service_id in self._configured_services:
                 self._remove_service(service_id)
         for service_id, service in fresh.items():
-            before, old_plans = self._file_services.get(service_id, (None, []))
+            before, old_plans = self._file_services.get(service_id, (None, ()))
             if before == service and all(map(self._is_in_effect, old_plans)):
                 continue
             with naming_service(service):
