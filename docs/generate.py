@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import ast
 import importlib
+import inspect
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
+from pyconsul.calls.method_spec import Flag
+from pyconsul.calls.methods import METHODS
 from pyconsul.config import key_table
 from pyconsul_client.limits import Limit
 
@@ -30,6 +33,23 @@ TOOLS_INTRO = """
 ## Tool and client library limits
 
 When one of these limits is exceeded, the program returns an error or logs a message.
+"""
+RPC_METHODS = """\
+# RPC methods
+
+This page is generated from `calls/methods.py` by `make docs`.
+[Request handling](calls.md) explains how calls are routed and retried.
+
+## Methods
+
+| Method | Kind | Arguments | `Reply.value` | ACL permission | Flags |
+|---|---|---|---|---|---|
+"""
+FLAGS_HEAD = """
+## Flags
+
+| Flag | Meaning |
+|---|---|
 """
 HEAD = """
 | Name | Maximum | Applies to | Behaviour at the limit |
@@ -86,7 +106,38 @@ def _format_value(name: str, value: int) -> str:
     return f"{value} bytes"
 
 
+def rpc_methods() -> str:
+    """Return the Markdown for the list of RPC methods."""
+    rows = [
+        (
+            f"`{method.name}`",
+            method.kind.value,
+            f"`{method.args.__name__}`",
+            f"`{method.reply}`".replace("|", r"\|"),
+            str(method.permission),
+            ", ".join(f"`{flag.name}`" for flag in method.flags),
+        )
+        for method in METHODS.values()
+    ]
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return RPC_METHODS + table + FLAGS_HEAD + "".join(_flag_rows())
+
+
+def _flag_rows() -> Iterator[str]:
+    (flags,) = ast.parse(inspect.getsource(Flag)).body
+    assert isinstance(flags, ast.ClassDef)
+    for node, after in pairwise(flags.body):
+        match node, after:
+            case ast.Assign(targets=[ast.Name(name)]), ast.Expr(
+                ast.Constant(str(text))
+            ):
+                yield f"| `{name}` | {' '.join(text.split())} |\n"
+            case _:
+                pass
+
+
 PAGES = {
+    "design/rpc-methods.md": rpc_methods,
     "reference/configuration-keys.md": key_table.table,
     "reference/limits.md": limits,
 }

@@ -17,6 +17,9 @@ from typing import Any, Protocol
 
 import msgspec
 
+from pyconsul.calls.methods import (
+    IDEMPOTENT_WRITES,
+)
 from pyconsul.lib.futures import fail
 from pyconsul.types.errors import RELAY_PREFIX, ConsulError, NoLeaderError
 from pyconsul.types.messages import Reply
@@ -29,9 +32,6 @@ RPC_TIMEOUT_S = 60.0
 
 HOLD_FRACTION = 16
 """A call sleeps for up to 1/16 of the hold timeout between attempts."""
-
-IDEMPOTENT_WRITES = frozenset(("Session.Renew", "Coordinate.Update"))
-"""Writes that are idempotent and therefore safe to retry."""
 
 GRACE_S = 1.0
 """Seconds to keep waiting for a write's reply after its server was replaced."""

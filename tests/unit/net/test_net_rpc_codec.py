@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
-from pyconsul.net.rpc.codec.requests import ARGUMENTS
 from pyconsul.net.rpc.framing import encode_pair
 from pyconsul.types import (
     acl,
@@ -108,7 +107,7 @@ def test_every_captured_method_is_here():
 
 
 def test_the_tables_name_the_same_methods_and_all_exist_in_consul():
-    assert set(ARGUMENTS) == set(REPLY_FORMATS) == set(METHODS)
+    assert set(REPLY_FORMATS) == set(METHODS)
     assert set(METHODS) - LATER <= set(SCHEMA["methods"])
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from pyconsul.net.rpc.codec.methods import METHODS, is_read
+from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.codec.values import RowCache, check_service_node_from_plain
 from pyconsul.types import config_entries, messages, operator, prepared_queries, records
 from pyconsul.types.errors import BadRequestError, NotFoundError
@@ -231,35 +231,6 @@ def test_lists_of_entries_of_every_kind_cross():
             op="upsert-cas", entry=entry, token="t", datacenter="dc1"
         )
         assert sent("ConfigEntry.Apply", change) == change
-
-
-def test_methods_that_may_be_repeated():
-    assert is_read("KVS.Get")
-    assert is_read("Session.Renew")
-    assert not is_read("KVS.Apply")
-    assert not is_read("Internal.EventFire")
-    assert not is_read("Nope.Bogus")
-    changes = {name for name, method in METHODS.items() if not method.reads}
-    verbs = (
-        "Apply",
-        "Register",
-        "Delete",
-        "Update",
-        "Fire",
-        "Set",
-        "Remove",
-        "Keyring",
-        "Transfer",
-        "Bootstrap",
-        "Clone",
-        "Log",
-        "Sign",
-    )
-    assert changes == {n for n in METHODS if any(v in n for v in verbs)} | {
-        "Area.Join",
-        "AutoConfig.InitialConfiguration",
-        "Catalog.Deregister",
-    }
 
 
 def test_an_unchanged_instance_is_the_same_row_on_the_client():

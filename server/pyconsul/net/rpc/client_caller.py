@@ -21,7 +21,9 @@ from pyconsul.calls.forwarding import (
     ForwardedCalls,
     RpcTimeouts,
 )
-from pyconsul.net.rpc.codec.methods import METHODS
+from pyconsul.calls.methods import (
+    READ_METHODS,
+)
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.server_list import ServerList, TokenBucket
 from pyconsul.types.errors import ConsulError, NoServersError, TooManyRequestsError
@@ -37,7 +39,6 @@ RATE = Limit(-1, "client_rpc")
 """RPCs per second from a client agent to its servers (`limits.rpc_rate`); additional
 requests get HTTP 429.
 """
-READS = frozenset(name for name, method in METHODS.items() if method.reads)
 
 
 class ClientCaller:
@@ -52,7 +53,7 @@ class ClientCaller:
         self,
         pool: CallPool,
         *,
-        reads: Container[str] = READS,
+        reads: Container[str] = READ_METHODS,
         random: Random | None = None,
         hold_s: float = RPC_HOLD_TIMEOUT_S,
         rate: float = math.inf,

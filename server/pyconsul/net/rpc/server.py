@@ -17,6 +17,8 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
+from pyconsul.calls.method_spec import Flag
+from pyconsul.calls.methods import method_names
 from pyconsul.lib.tls_errors import describe_handshake_error
 from pyconsul.net.rpc.connections import (
     READER_LIMIT,
@@ -49,7 +51,7 @@ TAG_SNAPSHOT = 5
 TAG_GOSSIP = 6
 TAG_GRPC = 8
 _POLL_S = 0.01  # Polling interval during shutdown.
-INSECURE_METHODS = frozenset({"AutoEncrypt.Sign", "AutoConfig.InitialConfiguration"})
+INSECURE_METHODS = method_names(flag=Flag.NO_CLIENT_CERT)
 """The RPC methods that an agent can call before it has a certificate."""
 _REFUSED = {
     TAG_TLS: "TLS is not configured",

@@ -19,8 +19,11 @@ from typing import Any, cast
 
 from pyconsul.calls.coalescing import ReadCoalescer
 from pyconsul.calls.forwarding import ForwardedCall, ForwardedCalls, RpcTimeouts
+from pyconsul.calls.methods import (
+    READ_METHODS,
+)
 from pyconsul.lib.futures import succeed, then
-from pyconsul.net.rpc.client_caller import PING_METHOD, READS
+from pyconsul.net.rpc.client_caller import PING_METHOD
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.pool import RpcPoolLimits
 from pyconsul.net.rpc.server_list import ServerList
@@ -82,7 +85,7 @@ class WanCaller:
         """
         if args.datacenter not in self._servers:
             raise NoPathToDatacenterError
-        if method in READS:
+        if method in READ_METHODS:
             return self._shared.call(method, args)
         return self._routed.start(method, args)
 

@@ -1,0 +1,122 @@
+"""Declarations of the ACL permissions that RPC methods, routes and UI pages require.
+
+A declaration enforces nothing, because only the handler knows the names involved. It
+documents the handler, and ``tests/e2e/security/test_declared_permissions.py`` checks
+that the two agree.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES, Level
+
+
+class Access(NamedTuple):
+    """An access level for a type of resource, written ``key:read``."""
+
+    resource: str
+    level: Level
+
+    def __str__(self) -> str:
+        return f"{self.resource}:{self.level.name.lower()}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Permission:
+    """The permissions that one operation requires; ``str`` returns them as Markdown."""
+
+    required: tuple[Access, ...] = ()
+    """A request is denied unless its token has all of these."""
+    conditional: tuple[Access, ...] = ()
+    """Each applies to some requests, which ``note`` describes."""
+    filters: tuple[Access, ...] = ()
+    """Results are omitted unless the token has all of these for them."""
+    credential: str = ""
+    """A credential that is required instead of an ACL rule."""
+    note: str = ""
+
+    @property
+    def is_public(self) -> bool:
+        """Whether any client can use the operation in full."""
+        return not (
+            self.required or self.conditional or self.filters or self.credential
+        )
+
+    def __str__(self) -> str:
+        parts = [
+            _join(self.required, " and "),
+            _join(self.conditional, " or "),
+            f"filtered by {_join(self.filters, ' and ')}" if self.filters else "",
+            self.credential,
+        ]
+        text = "; ".join(part for part in parts if part) or "none"
+        return f"{text} ({self.note})" if self.note else text
+
+
+def requires(
+    required: str = "", *, conditional: str = "", filters: str = "", note: str = ""
+) -> Permission:
+    """Declare permissions, each as a list such as ``"node:read service:read"``."""
+    if not (required or conditional or filters):
+        raise ValueError("no permission is given; use public()")
+    if conditional and not note:
+        raise ValueError(
+            "conditional permissions need a note that says when they apply"
+        )
+    return Permission(
+        required=parse_accesses(required),
+        conditional=parse_accesses(conditional),
+        filters=parse_accesses(filters),
+        note=note,
+    )
+
+
+def filtered_by(filters: str, note: str = "") -> Permission:
+    """Declare an operation that omits the results that the token cannot read."""
+    return requires(filters=filters, note=note)
+
+
+def authenticated(credential: str) -> Permission:
+    """Declare an operation that requires a credential but no ACL rule."""
+    return Permission(credential=credential)
+
+
+def public(reason: str) -> Permission:
+    """Declare an operation that any client can use, with the reason why it is safe."""
+    return Permission(note=reason)
+
+
+def parse_accesses(text: str) -> tuple[Access, ...]:
+    """Parse a list such as ``"node:read service:read"``; raises ``ValueError``."""
+    accesses: list[Access] = []
+    for word in text.split():
+        resource, _, level = word.partition(":")
+        is_known = resource in (*NAMED_RESOURCES, *UNNAMED_RESOURCES, INTENTION)
+        if not is_known or level not in ("read", "list", "write"):
+            raise ValueError(f"invalid permission {word!r}")
+        accesses.append(Access(resource, Level[level.upper()]))
+    return tuple(accesses)
+
+
+def _join(accesses: tuple[Access, ...], separator: str) -> str:
+    return separator.join(f"`{access}`" for access in accesses)
+
+
+ACL_READ, ACL_WRITE = requires("acl:read"), requires("acl:write")
+AGENT_READ, AGENT_WRITE = requires("agent:read"), requires("agent:write")
+INTENTION_READ = requires("intention:read")
+INTENTION_WRITE = requires("intention:write")
+KEY_READ, KEY_WRITE = requires("key:read"), requires("key:write")
+NODE_READ, NODE_WRITE = requires("node:read"), requires("node:write")
+OPERATOR_READ, OPERATOR_WRITE = requires("operator:read"), requires("operator:write")
+SERVICE_READ, SERVICE_WRITE = requires("service:read"), requires("service:write")
+SESSION_WRITE = requires("session:write")
+BY_INTENTION = filtered_by("intention:read")
+BY_KEY = filtered_by("key:read")
+BY_NODE = filtered_by("node:read")
+BY_SERVICE = filtered_by("service:read")
+BY_SESSION = filtered_by("session:read")
+BY_INSTANCE = filtered_by("node:read service:read")
+"""Service instances and their checks, which need both their node and their service."""

@@ -1,0 +1,73 @@
+"""The row type of the RPC method table in ``methods.py``."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+import msgspec
+
+from pyconsul.acl.permissions import Permission
+
+
+class Kind(enum.Enum):
+    """Whether a method has side effects, which decides whether it can be retried."""
+
+    READ = "read"
+    WRITE = "write"
+
+
+class Flag(enum.Flag):
+    """The exceptions to the usual handling of a read or a write."""
+
+    NONE = 0
+    LOCAL = enum.auto()
+    """The receiving server handles the call, even without a leader. The call does not
+    count against the server's rate limits.
+    """
+    LEADER = enum.auto()
+    """The read depends on state that is not replicated, so a follower forwards it to
+    the leader unless it is a stale read.
+    """
+    PRIMARY = enum.auto()
+    """The primary datacenter handles the call, whichever datacenter it specifies."""
+    IDEMPOTENT = enum.auto()
+    """The write is retried when its outcome is unknown."""
+    NON_BLOCKING = enum.auto()
+    """The read has consistency modes but never blocks. Its handler returns a `Reply`
+    instead of a `Read`.
+    """
+    LAZY = enum.auto()
+    """The read's handler can return a `LazyValue`, which is computed incrementally."""
+    IGNORES_TOKEN = enum.auto()
+    """The request's token is ignored, even if it is expired or unknown."""
+    READS_TOKEN = enum.auto()
+    """The write's handler receives the request's token. Other writes have it removed,
+    so that it cannot enter the Raft log.
+    """
+    NO_CLIENT_CERT = enum.auto()
+    """An agent can call the method before it has a TLS client certificate."""
+
+
+_READ_FLAGS = Flag.LEADER | Flag.NON_BLOCKING | Flag.LAZY
+_WRITE_FLAGS = Flag.IDEMPOTENT | Flag.READS_TOKEN
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """One RPC method."""
+
+    name: str
+    args: type[msgspec.Struct]
+    reply: str
+    """The type of ``Reply.value``, as shown in the method reference."""
+    kind: Kind
+    permission: Permission
+    flags: Flag = Flag.NONE
+
+    def __post_init__(self) -> None:
+        invalid = self.flags & (_WRITE_FLAGS if self.kind is Kind.READ else _READ_FLAGS)
+        if invalid:
+            raise ValueError(
+                f"{self.name}: a {self.kind.value} cannot be {invalid.name}"
+            )
