@@ -120,3 +120,4 @@ BY_SERVICE = filtered_by("service:read")
 BY_SESSION = filtered_by("session:read")
 BY_INSTANCE = filtered_by("node:read service:read")
 """Service instances and their checks, which need both their node and their service."""
+NO_DATA = public("the response contains no cluster data")

@@ -13,6 +13,9 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from ipaddress import ip_address
 
+from pyconsul.acl.permissions import (
+    NO_DATA,
+)
 from pyconsul.http.cross_origin import is_cross_origin_write, is_dns_rebinding
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
@@ -320,6 +323,6 @@ def index_routes(routes: Routes, ui_path: str) -> None:
     def robots(request: Request) -> Response:
         return Response(200, b"User-agent: *\nDisallow: /\n", TEXT)
 
-    routes.add("/", GET=index, other=index)
+    routes.add("/", GET=index, other=index, acl=NO_DATA)
     if ui_path:
-        routes.add("/robots.txt", GET=robots, HEAD=robots)
+        routes.add("/robots.txt", GET=robots, HEAD=robots, acl=NO_DATA)

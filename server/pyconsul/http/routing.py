@@ -5,6 +5,9 @@ to ``/v1/`` unless it starts with ``/``. A pattern that ends in a slash is a pre
 the rest of the path is in ``Request.argument``. The order of the keywords is the order
 of the ``Allow`` header.
 
+``acl`` declares the ACL permission that the route's handlers check. ``write_acl``
+replaces it for all HTTP methods except ``GET`` and ``HEAD``.
+
 A handler is a plain function ``(Request) -> Response | Future[Response]``. It can raise
 ``ConsulError``, which ``errors.py`` converts to a response.
 """
@@ -17,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import BinaryIO, Protocol, TypeAlias, TypeVar
 from urllib.parse import quote, quote_plus, unquote_to_bytes
 
+from pyconsul.acl.permissions import Permission
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.response_cache import AgentCache
 from pyconsul.types.gomsgpack import replace_invalid_utf8
@@ -256,6 +260,7 @@ class Route:
     - ``spooled`` writes the body to a file, ``Request.upload``.
     - ``other`` handles all other methods, replacing the default 405 and ``OPTIONS``.
     - ``own_forms`` skips the cross-origin check, as the handler has CSRF protection.
+    - ``permissions`` has the declared ACL permission of each HTTP method.
     """
 
     __slots__ = (
@@ -265,6 +270,7 @@ class Route:
         "handlers",
         "other",
         "own_forms",
+        "permissions",
         "spooled",
         "v1",
     )
@@ -281,6 +287,7 @@ class Route:
     ) -> None:
         self.spooled = spooled
         self.own_forms = own_forms
+        self.permissions: dict[str, Permission] = {}
         self.handlers = handlers
         self.other = other
         self.allow = ",".join(["OPTIONS", *handlers]).encode()
@@ -306,9 +313,11 @@ class Routes:
         spooled: bool = False,
         other: Handler | None = None,
         own_forms: bool = False,
+        acl: Permission | None = None,
+        write_acl: Permission | None = None,
         **handlers: Handler,
     ) -> None:
-        """Add a pattern: ``add("session/create", PUT=create)``."""
+        """Add a pattern: ``add("session/create", PUT=create, acl=SESSION_WRITE)``."""
         absolute = pattern.startswith("/")
         path = pattern if absolute else "/v1/" + pattern
         route = Route(
@@ -320,6 +329,10 @@ class Routes:
             other,
             own_forms,
         )
+        for method in handlers:
+            permission = acl if method in ("GET", "HEAD") else write_acl or acl
+            if permission is not None:
+                route.permissions[method] = permission
         if path.endswith("/") and path != "/":
             entries = self._prefixes.setdefault(_group_key(path), [])
             entries.append((path, route))
@@ -327,6 +340,11 @@ class Routes:
             self._all_prefixes.add(path)
         else:
             self._exact[path] = route
+
+    def items(self) -> list[tuple[str, Route]]:
+        """Return all routes with their absolute patterns, sorted by pattern."""
+        prefixed = (entry for group in self._prefixes.values() for entry in group)
+        return sorted((*self._exact.items(), *prefixed), key=lambda entry: entry[0])
 
     def find(self, path: str) -> tuple[Route, str] | None:
         """Return the route for a path and the rest of the path, or ``None``."""

@@ -6,6 +6,7 @@ import asyncio
 from asyncio import Future
 from importlib import import_module
 
+from pyconsul.acl.permissions import public
 from pyconsul.http.routing import Request, Response, Routes
 
 TYPE_CHECKING = False
@@ -38,4 +39,5 @@ def add_routes(routes: Routes, path: str) -> None:
         GET=answer,
         HEAD=answer,
         POST=answer,
+        acl=public("each page declares its own permission"),
     )

@@ -6,6 +6,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     ANY,
     DURATION,
@@ -74,16 +79,28 @@ _LOGIN = Shape({"AuthMethod": STRING, "BearerToken": STRING, "Meta": map_of(STRI
 
 def add_routes(routes: Routes) -> None:
     """Add the auth method, binding rule and login routes, if ACLs are enabled."""
-    routes.add("acl/auth-method", PUT=create_method)
+    routes.add("acl/auth-method", PUT=create_method, acl=ACL_WRITE)
     routes.add(
-        "acl/auth-method/", GET=read_method, PUT=update_method, DELETE=delete_method
+        "acl/auth-method/",
+        GET=read_method,
+        PUT=update_method,
+        DELETE=delete_method,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
     )
-    routes.add("acl/auth-methods", GET=list_methods)
-    routes.add("acl/binding-rule", PUT=create_rule)
-    routes.add("acl/binding-rule/", GET=read_rule, PUT=update_rule, DELETE=delete_rule)
-    routes.add("acl/binding-rules", GET=list_rules)
-    routes.add("acl/login", POST=login)
-    routes.add("acl/logout", POST=logout)
+    routes.add("acl/auth-methods", GET=list_methods, acl=ACL_READ)
+    routes.add("acl/binding-rule", PUT=create_rule, acl=ACL_WRITE)
+    routes.add(
+        "acl/binding-rule/",
+        GET=read_rule,
+        PUT=update_rule,
+        DELETE=delete_rule,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    )
+    routes.add("acl/binding-rules", GET=list_rules, acl=ACL_READ)
+    routes.add("acl/login", POST=login, acl=rpc_acl("ACL.Login"))
+    routes.add("acl/logout", POST=logout, acl=rpc_acl("ACL.Logout"))
 
 
 # -- auth methods

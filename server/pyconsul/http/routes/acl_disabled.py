@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pyconsul.acl.permissions import public
 from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.errors import AclDisabledError
 
+_DISABLED = public("ACLs are disabled, so every request fails")
 _GET = (
     "explain",
     "info/",
@@ -49,14 +51,16 @@ _PUT = (
 def add_routes(routes: Routes) -> None:
     """Add the ACL endpoints of an agent without ACLs."""
     for pattern in _GET:
-        routes.add("acl/" + pattern, GET=reject)
+        routes.add("acl/" + pattern, GET=reject, acl=_DISABLED)
     for pattern in _GET_PUT_DELETE:
-        routes.add("acl/" + pattern, GET=reject, PUT=reject, DELETE=reject)
+        routes.add(
+            "acl/" + pattern, GET=reject, PUT=reject, DELETE=reject, acl=_DISABLED
+        )
     for pattern in _POST:
-        routes.add("acl/" + pattern, POST=reject)
+        routes.add("acl/" + pattern, POST=reject, acl=_DISABLED)
     for pattern in _PUT:
-        routes.add("acl/" + pattern, PUT=reject)
-    routes.add("internal/acl/authorize", POST=reject)
+        routes.add("acl/" + pattern, PUT=reject, acl=_DISABLED)
+    routes.add("internal/acl/authorize", POST=reject, acl=_DISABLED)
 
 
 def reject(request: Request) -> HandlerResult:

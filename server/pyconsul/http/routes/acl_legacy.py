@@ -7,6 +7,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.acl.legacy_rules import translate
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import STRING, UINT, Shape, decode_as
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, write_options
@@ -49,14 +54,14 @@ _ACL = Shape(
 
 def add_routes(routes: Routes) -> None:
     """Add the legacy ACL routes, for an agent with ACLs enabled."""
-    routes.add("acl/create", PUT=create)
-    routes.add("acl/update", PUT=update)
-    routes.add("acl/destroy/", PUT=destroy)
-    routes.add("acl/info/", GET=info)
-    routes.add("acl/clone/", PUT=clone)
-    routes.add("acl/list", GET=list_tokens)
-    routes.add("acl/rules/translate", POST=translate_rules)
-    routes.add("acl/rules/translate/", GET=translate_token)
+    routes.add("acl/create", PUT=create, acl=ACL_WRITE)
+    routes.add("acl/update", PUT=update, acl=ACL_WRITE)
+    routes.add("acl/destroy/", PUT=destroy, acl=ACL_WRITE)
+    routes.add("acl/info/", GET=info, acl=rpc_acl("ACL.Get"))
+    routes.add("acl/clone/", PUT=clone, acl=ACL_WRITE)
+    routes.add("acl/list", GET=list_tokens, acl=ACL_WRITE)
+    routes.add("acl/rules/translate", POST=translate_rules, acl=ACL_READ)
+    routes.add("acl/rules/translate/", GET=translate_token, acl=ACL_READ)
 
 
 def _view(acl: ACL) -> dict[str, Any]:

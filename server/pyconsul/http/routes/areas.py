@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    OPERATOR_READ,
+    OPERATOR_WRITE,
+)
 from pyconsul.http.bodies.decoding import (
     BOOL,
     STRING,
@@ -33,8 +37,21 @@ _AREA = Shape({"PeerDatacenter": STRING, "RetryJoin": list_of(STRING), "UseTLS":
 
 def add_routes(routes: Routes) -> None:
     """Add the routes of network areas."""
-    routes.add("operator/area", GET=list_areas, POST=create)
-    routes.add("operator/area/", GET=of_area, PUT=change, DELETE=delete)
+    routes.add(
+        "operator/area",
+        GET=list_areas,
+        POST=create,
+        acl=OPERATOR_READ,
+        write_acl=OPERATOR_WRITE,
+    )
+    routes.add(
+        "operator/area/",
+        GET=of_area,
+        PUT=change,
+        DELETE=delete,
+        acl=OPERATOR_READ,
+        write_acl=OPERATOR_WRITE,
+    )
 
 
 def list_areas(request: Request) -> HandlerResult:

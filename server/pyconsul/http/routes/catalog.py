@@ -4,6 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+    BY_NODE,
+    BY_SERVICE,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import Shape, build, decode
 from pyconsul.http.bodies.encoding import (
     TRUE,
@@ -47,15 +53,17 @@ from pyconsul.types.tagged_addresses import wan_instance, wan_node, wan_node_ser
 
 def add_routes(routes: Routes) -> None:
     """Add the catalog routes."""
-    routes.add("catalog/register", PUT=register)
-    routes.add("catalog/deregister", PUT=deregister)
-    routes.add("catalog/datacenters", GET=datacenters)
-    routes.add("catalog/nodes", GET=nodes)
-    routes.add("catalog/services", GET=services)
-    routes.add("catalog/service/", GET=service)
-    routes.add("catalog/connect/", GET=connect)
-    routes.add("catalog/node/", GET=node)
-    routes.add("catalog/node-services/", GET=node_services)
+    routes.add("catalog/register", PUT=register, acl=rpc_acl("Catalog.Register"))
+    routes.add("catalog/deregister", PUT=deregister, acl=rpc_acl("Catalog.Deregister"))
+    routes.add(
+        "catalog/datacenters", GET=datacenters, acl=rpc_acl("Catalog.ListDatacenters")
+    )
+    routes.add("catalog/nodes", GET=nodes, acl=BY_NODE)
+    routes.add("catalog/services", GET=services, acl=BY_SERVICE)
+    routes.add("catalog/service/", GET=service, acl=BY_INSTANCE)
+    routes.add("catalog/connect/", GET=connect, acl=BY_INSTANCE)
+    routes.add("catalog/node/", GET=node, acl=BY_INSTANCE)
+    routes.add("catalog/node-services/", GET=node_services, acl=BY_INSTANCE)
 
 
 def _write(request: Request, method: str, args: Any) -> HandlerResult:

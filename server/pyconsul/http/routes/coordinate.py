@@ -7,6 +7,12 @@ import contextlib
 import math
 from typing import Any, cast
 
+from pyconsul.acl.permissions import (
+    BY_NODE,
+    NODE_READ,
+    NODE_WRITE,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.decoding import (
     FLOAT,
@@ -70,11 +76,19 @@ def add_routes(routes: Routes, *, disabled: bool = False) -> None:
     def gate(handler: Handler) -> Handler:
         return _disabled_response if disabled else handler
 
-    routes.add("coordinate/datacenters", GET=gate(datacenters))
-    routes.add("coordinate/round-trip", GET=gate(round_trip))
-    routes.add("coordinate/nodes", GET=gate(nodes))
-    routes.add("coordinate/node/", GET=gate(node))
-    routes.add("coordinate/update", PUT=gate(update))
+    routes.add(
+        "coordinate/datacenters",
+        GET=gate(datacenters),
+        acl=rpc_acl("Coordinate.ListDatacenters"),
+    )
+    routes.add(
+        "coordinate/round-trip",
+        GET=gate(round_trip),
+        acl=rpc_acl("Coordinate.RoundTrips"),
+    )
+    routes.add("coordinate/nodes", GET=gate(nodes), acl=BY_NODE)
+    routes.add("coordinate/node/", GET=gate(node), acl=NODE_READ)
+    routes.add("coordinate/update", PUT=gate(update), acl=NODE_WRITE)
 
 
 def _disabled_response(request: Request) -> HandlerResult:

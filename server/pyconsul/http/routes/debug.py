@@ -27,6 +27,9 @@ from types import FrameType
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import (
+    OPERATOR_READ,
+)
 from pyconsul.http.routes.agent.api import AgentApi, with_authorizer
 from pyconsul.http.routing import (
     PLAIN,
@@ -65,12 +68,12 @@ def add_routes(routes: Routes, agent: AgentApi, command_line: Sequence[str]) -> 
         return Response(200, os.fsencode("\0".join(command_line)), PLAIN)
 
     profiler = _Profiler()
-    routes.add("/debug/pprof/cmdline", GET=guarded(cmdline))
-    routes.add("/debug/pprof/goroutine", GET=guarded(goroutine))
-    routes.add("/debug/pprof/heap", GET=guarded(heap))
-    routes.add("/debug/pprof/profile", GET=guarded(profiler.profile))
-    routes.add("/debug/pprof/trace", GET=guarded(profiler.trace))
-    routes.add("/debug/pprof/", GET=guarded(index))
+    routes.add("/debug/pprof/cmdline", GET=guarded(cmdline), acl=OPERATOR_READ)
+    routes.add("/debug/pprof/goroutine", GET=guarded(goroutine), acl=OPERATOR_READ)
+    routes.add("/debug/pprof/heap", GET=guarded(heap), acl=OPERATOR_READ)
+    routes.add("/debug/pprof/profile", GET=guarded(profiler.profile), acl=OPERATOR_READ)
+    routes.add("/debug/pprof/trace", GET=guarded(profiler.trace), acl=OPERATOR_READ)
+    routes.add("/debug/pprof/", GET=guarded(index), acl=OPERATOR_READ)
 
 
 def index(request: Request) -> Response:

@@ -6,6 +6,9 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
+from pyconsul.acl.permissions import (
+    SERVICE_READ,
+)
 from pyconsul.http.bodies.decoding import DecodeError, parse_json
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.config_entries import read_fields, struct_view
@@ -72,7 +75,7 @@ _CHAIN = (
 
 def add_routes(routes: Routes) -> None:
     """Add the discovery chain route."""
-    routes.add("discovery-chain/", GET=chain, POST=chain)
+    routes.add("discovery-chain/", GET=chain, POST=chain, acl=SERVICE_READ)
 
 
 def chain_view(chain: CompiledDiscoveryChain) -> dict[str, Any]:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+)
 from pyconsul.http.bodies.encoding import check_json, healthy_json
 from pyconsul.http.reads import (
     by_datacenter,
@@ -39,12 +42,12 @@ _instances = by_datacenter(rows_view(healthy_json), rows_view(_wan_healthy_json)
 
 def add_routes(routes: Routes) -> None:
     """Add the health routes."""
-    routes.add("health/node/", GET=node_checks)
-    routes.add("health/checks/", GET=service_checks)
-    routes.add("health/state/", GET=checks_in_state)
-    routes.add("health/service/", GET=service)
-    routes.add("health/connect/", GET=connect)
-    routes.add("health/ingress/", GET=ingress)
+    routes.add("health/node/", GET=node_checks, acl=BY_INSTANCE)
+    routes.add("health/checks/", GET=service_checks, acl=BY_INSTANCE)
+    routes.add("health/state/", GET=checks_in_state, acl=BY_INSTANCE)
+    routes.add("health/service/", GET=service, acl=BY_INSTANCE)
+    routes.add("health/connect/", GET=connect, acl=BY_INSTANCE)
+    routes.add("health/ingress/", GET=ingress, acl=BY_INSTANCE)
 
 
 def node_checks(request: Request) -> HandlerResult:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    requires,
+)
 from pyconsul.http.bodies.decoding import BOOL, STRING, UINT, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import parse_bool, token_of
@@ -24,7 +27,13 @@ _OPERATIONS = {"GET": "list", "POST": "install", "PUT": "use", "DELETE": "remove
 def add_routes(routes: Routes) -> None:
     """Add the keyring route."""
     routes.add(
-        "operator/keyring", GET=keyring, POST=keyring, PUT=keyring, DELETE=keyring
+        "operator/keyring",
+        GET=keyring,
+        POST=keyring,
+        PUT=keyring,
+        DELETE=keyring,
+        acl=requires("keyring:read"),
+        write_acl=requires("keyring:write"),
     )
 
 

@@ -7,6 +7,10 @@ from typing import Any
 
 import msgspec
 
+from pyconsul.acl.permissions import (
+    requires,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     BOOL,
     INT,
@@ -94,8 +98,26 @@ _ACTIONS = {
 
 def add_routes(routes: Routes) -> None:
     """Add the routes of prepared queries."""
-    routes.add("query", GET=all_queries, POST=create)
-    routes.add("query/", GET=one, PUT=update, DELETE=delete, other=_other)
+    routes.add(
+        "query",
+        GET=all_queries,
+        POST=create,
+        acl=rpc_acl("PreparedQuery.List"),
+        write_acl=rpc_acl("PreparedQuery.Apply"),
+    )
+    routes.add(
+        "query/",
+        GET=one,
+        PUT=update,
+        DELETE=delete,
+        other=_other,
+        acl=requires(
+            conditional="query:read node:read service:read",
+            note="`/execute` filters by node and service; "
+            "named queries need `query:read`",
+        ),
+        write_acl=rpc_acl("PreparedQuery.Apply"),
+    )
 
 
 def _body(request: Request) -> PreparedQuery:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_SESSION,
+    SESSION_WRITE,
+)
 from pyconsul.http.bodies.decoding import (
     LOCK_DELAY,
     STRING,
@@ -67,12 +71,12 @@ _CREATE = Shape(
 
 def add_routes(routes: Routes) -> None:
     """Add the session routes."""
-    routes.add("session/create", PUT=create)
-    routes.add("session/destroy/", PUT=destroy)
-    routes.add("session/renew/", PUT=renew)
-    routes.add("session/info/", GET=info)
-    routes.add("session/node/", GET=of_node)
-    routes.add("session/list", GET=all_sessions)
+    routes.add("session/create", PUT=create, acl=SESSION_WRITE)
+    routes.add("session/destroy/", PUT=destroy, acl=SESSION_WRITE)
+    routes.add("session/renew/", PUT=renew, acl=SESSION_WRITE)
+    routes.add("session/info/", GET=info, acl=BY_SESSION)
+    routes.add("session/node/", GET=of_node, acl=BY_SESSION)
+    routes.add("session/list", GET=all_sessions, acl=BY_SESSION)
 
 
 def create(request: Request) -> HandlerResult:

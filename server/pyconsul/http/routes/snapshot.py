@@ -10,6 +10,9 @@ import logging
 from functools import partial
 from typing import BinaryIO
 
+from pyconsul.acl.permissions import (
+    ACL_WRITE,
+)
 from pyconsul.http.reads import meta_headers, read_options, token_of
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes, StreamSink
 from pyconsul.http.streaming import streamed
@@ -41,6 +44,7 @@ def add_routes(routes: Routes, port: SnapshotService) -> None:
         spooled=True,
         GET=handlers.save,
         PUT=handlers.restore,
+        acl=ACL_WRITE,
     )
 
 

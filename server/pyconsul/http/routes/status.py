@@ -5,6 +5,7 @@ The common read parameters are validated, but only ``?dc`` has an effect.
 
 from __future__ import annotations
 
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import checked_write_options
 from pyconsul.http.routing import HandlerResult, Request, Routes
@@ -14,8 +15,8 @@ from pyconsul.types.messages import EmptyRequest
 
 def add_routes(routes: Routes) -> None:
     """Add the status routes."""
-    routes.add("status/leader", GET=leader)
-    routes.add("status/peers", GET=peers)
+    routes.add("status/leader", GET=leader, acl=rpc_acl("Status.Leader"))
+    routes.add("status/peers", GET=peers, acl=rpc_acl("Status.Peers"))
 
 
 def _call(request: Request, method: str) -> HandlerResult:

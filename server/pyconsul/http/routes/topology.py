@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.ui.data import summaries
 from pyconsul.http.routing import HandlerResult, Request, Routes
@@ -22,7 +23,11 @@ _KINDS = ("", "ingress-gateway")
 
 def add_routes(routes: Routes) -> None:
     """Add the service topology route."""
-    routes.add("internal/ui/service-topology/", GET=topology)
+    routes.add(
+        "internal/ui/service-topology/",
+        GET=topology,
+        acl=rpc_acl("Internal.ServiceTopology"),
+    )
 
 
 def topology(request: Request) -> HandlerResult:

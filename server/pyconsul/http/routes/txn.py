@@ -6,6 +6,9 @@ from typing import Annotated, Any
 
 import msgspec
 
+from pyconsul.acl.permissions import (
+    requires,
+)
 from pyconsul.http.bodies.decoding import build, decode_list
 from pyconsul.http.bodies.encoding import body_response, encode, result_json
 from pyconsul.http.bodies.schemas import TXN_OP
@@ -58,7 +61,17 @@ _FAST_DECODER = msgspec.json.Decoder(list[_KvOp])
 
 def add_routes(routes: Routes, *, max_body: int) -> None:
     """Add the transaction route. ``max_body`` is the body size limit in bytes."""
-    routes.add("txn", body_limit=max_body, body_option="txn_max_req_len", PUT=apply)
+    routes.add(
+        "txn",
+        body_limit=max_body,
+        body_option="txn_max_req_len",
+        PUT=apply,
+        acl=requires(
+            conditional="key:read key:write node:read node:write "
+            "service:read service:write",
+            note="each operation is authorized separately",
+        ),
+    )
 
 
 def apply(request: Request) -> HandlerResult:

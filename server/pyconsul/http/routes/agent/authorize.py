@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import (
+    SERVICE_WRITE,
+)
 from pyconsul.http.bodies.decoding import STRING, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import token_of
@@ -43,4 +46,8 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
 
         return asyncio.get_running_loop().create_task(respond())
 
-    routes.add("agent/connect/authorize", POST=with_authorizer(agent, authorize))
+    routes.add(
+        "agent/connect/authorize",
+        POST=with_authorizer(agent, authorize),
+        acl=SERVICE_WRITE,
+    )

@@ -7,6 +7,15 @@ from functools import partial
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import (
+    AGENT_READ,
+    AGENT_WRITE,
+    BY_NODE,
+    NODE_WRITE,
+    OPERATOR_READ,
+    OPERATOR_WRITE,
+    public,
+)
 from pyconsul.http.bodies.decoding import decode
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import bool_parameter, token_of
@@ -149,16 +158,22 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the routes for agent status and control."""
     handlers = _Info(agent)
     authorized = partial(with_authorizer, agent)
-    routes.add("agent/self", GET=authorized(handlers.self_))
-    routes.add("agent/members", GET=authorized(handlers.members))
-    routes.add("agent/metrics", GET=authorized(handlers.metrics))
-    routes.add("agent/metrics/stream", GET=authorized(handlers.metrics_stream))
-    routes.add("agent/host", GET=authorized(handlers.host))
-    routes.add("agent/version", GET=handlers.version)
-    routes.add("agent/monitor", GET=authorized(handlers.monitor))
-    routes.add("agent/maintenance", PUT=authorized(handlers.maintenance))
-    routes.add("agent/token/", PUT=authorized(handlers.token))
-    routes.add("agent/join/", PUT=authorized(handlers.join))
-    routes.add("agent/leave", PUT=authorized(handlers.leave))
-    routes.add("agent/force-leave/", PUT=authorized(handlers.force_leave))
-    routes.add("agent/reload", PUT=authorized(handlers.reload))
+    routes.add("agent/self", GET=authorized(handlers.self_), acl=AGENT_READ)
+    routes.add("agent/members", GET=authorized(handlers.members), acl=BY_NODE)
+    routes.add("agent/metrics", GET=authorized(handlers.metrics), acl=AGENT_READ)
+    routes.add(
+        "agent/metrics/stream", GET=authorized(handlers.metrics_stream), acl=AGENT_READ
+    )
+    routes.add("agent/host", GET=authorized(handlers.host), acl=OPERATOR_READ)
+    routes.add("agent/version", GET=handlers.version, acl=public("as in Consul"))
+    routes.add("agent/monitor", GET=authorized(handlers.monitor), acl=AGENT_READ)
+    routes.add(
+        "agent/maintenance", PUT=authorized(handlers.maintenance), acl=NODE_WRITE
+    )
+    routes.add("agent/token/", PUT=authorized(handlers.token), acl=AGENT_WRITE)
+    routes.add("agent/join/", PUT=authorized(handlers.join), acl=AGENT_WRITE)
+    routes.add("agent/leave", PUT=authorized(handlers.leave), acl=AGENT_WRITE)
+    routes.add(
+        "agent/force-leave/", PUT=authorized(handlers.force_leave), acl=OPERATOR_WRITE
+    )
+    routes.add("agent/reload", PUT=authorized(handlers.reload), acl=AGENT_WRITE)

@@ -11,6 +11,7 @@ import mimetypes
 import os
 from functools import partial
 
+from pyconsul.acl.permissions import NO_DATA
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes, header_line
 from pyconsul_client.limits import Limit
 
@@ -24,7 +25,7 @@ _NO_SNIFFING = header_line("X-Content-Type-Options", "nosniff")
 def add_routes(routes: Routes, path: str, folder: str) -> None:
     """Serve ``folder`` below ``path`` (which ends in a slash)."""
     files = partial(serve, os.path.realpath(folder))
-    routes.add(path, GET=files, HEAD=files)
+    routes.add(path, GET=files, HEAD=files, acl=NO_DATA)
 
 
 def serve(folder: str, request: Request) -> HandlerResult:
