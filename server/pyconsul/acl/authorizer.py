@@ -8,12 +8,14 @@ the same name, ``DENY`` wins, and otherwise the higher level wins.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, Level, Rule
 
 _READ, _LIST, _WRITE = Level.READ, Level.LIST, Level.WRITE
+_CASE_INSENSITIVE = frozenset(("node", "service", "session", "query", INTENTION))
 
 
 class Decision(NamedTuple):
@@ -87,6 +89,37 @@ class _RuleIndex:
                     yield rule
 
 
+class _CaseInsensitiveIndex(_RuleIndex):
+    """The rules for names that the state store compares without regard to case.
+
+    A rule grants access only to its own spelling, as in Consul. But it restricts every
+    spelling, so that ``PAYMENTS`` does not evade a rule that denies ``payments``.
+    """
+
+    __slots__ = ("_all_lower", "_folded", "_original")
+
+    def __init__(self, rules: Sequence[Rule], default: Level) -> None:
+        super().__init__(rules, default)
+        self._original = {replace(one, name=one.name.lower()): one for one in rules}
+        self._folded = _RuleIndex(self._original, default)
+        self._all_lower = all(one.name == one.name.lower() for one in rules)
+
+    def level(self, name: str) -> Level:
+        """Return the access level for a name, or the default if no rule matches."""
+        if self._all_lower and name.islower():
+            rule = self._exact.get(name) or self.find_prefix(name)
+        else:
+            rule = self.find(name)
+        return self._default if rule is None else rule.level
+
+    def find(self, name: str) -> Rule | None:
+        """Return the stricter of the rules that match with and without case."""
+        rule, folded = super().find(name), self._folded.find(name.lower())
+        if folded and folded.level < (rule.level if rule else self._default):
+            return self._original[folded]
+        return rule
+
+
 def _takes_precedence(one: Level, other: Level) -> bool:
     if Level.DENY in (one, other):
         return one is Level.DENY
@@ -135,7 +168,10 @@ class Authorizer:
         named[INTENTION] += _implied_intention_rules(named["service"], named[INTENTION])
         default = self._default.level
         self._names = {
-            kind: _RuleIndex(found, default) for kind, found in named.items()
+            kind: _CaseInsensitiveIndex(found, default)
+            if kind in _CASE_INSENSITIVE
+            else _RuleIndex(found, default)
+            for kind, found in named.items()
         }
         self.allows_all = all(map(self._allows_all_names, named))
         """Whether all named resources are writable, so that results need no

@@ -9,15 +9,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.catalog_writes import propose_deregister, propose_register
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.datacenters import known_datacenters
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.rtt_sort import sort_instances, sort_records
 from pyconsul.filter import NODE, NODE_SERVICE, SERVICE_NODE, Schema, compile_filter
 from pyconsul.lib.futures import then_shielded
-from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -156,10 +156,7 @@ def register(
     server: Context, args: RegisterRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Catalog.Register``: register a node, optionally with a service and checks."""
-    request = normalise(args)
-    if not authz.allows_all:
-        _authorize_register(server, request, authz)
-    return _propose(server, commands.encode_register(request))
+    return then_shielded(propose_register(server, normalise(args), authz), _done)
 
 
 def normalise(args: RegisterRequest) -> RegisterRequest:
@@ -261,83 +258,17 @@ def check_type(definition: HealthCheckDefinition) -> str:
     return "ttl" if definition.ttl else ""
 
 
-def _authorize_register(
-    server: Context, request: RegisterRequest, authz: Authorizer
-) -> None:
-    node = server.state.get_node(request.node)
-    changes_node = node is None or not (
-        request.skip_node_update
-        or (
-            node.id == request.id
-            and node.address == request.address
-            and (node.tagged_addresses or {}) == (request.tagged_addresses or {})
-            and (node.meta or {}) == (request.node_meta or {})
-        )
-    )
-    if changes_node and not authz.node_write(request.node):
-        raise PermissionDeniedError
-    service = request.service
-    if service is not None:
-        old = server.state.get_service(request.node, service.id)
-        names = [service.service]
-        if old is not None:
-            names.append(old.service)
-        if service.kind == "connect-proxy":
-            names.append((service.proxy or {}).get("DestinationServiceName") or "")
-        if not all(authz.service_write(name) for name in names):
-            raise PermissionDeniedError
-    checks = list(request.checks or ())
-    if request.check is not None:
-        checks.append(request.check)
-    for check in checks:
-        _authorize_check(server, request.node, check.service_id, service, authz)
-
-
-def _authorize_check(
-    server: Context,
-    node: str,
-    service_id: str,
-    registering: NodeService | None,
-    authz: Authorizer,
-) -> None:
-    if not service_id:
-        allowed = authz.node_write(node)
-    else:
-        found = server.state.get_service(node, service_id) or registering
-        allowed = found is not None and authz.service_write(found.service)
-    if not allowed:
-        raise PermissionDeniedError
-
-
 def deregister(
     server: Context, args: DeregisterRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
     """``Catalog.Deregister``: remove a service, a check, or a whole node."""
     if not args.node:
         raise ConsulError("Must provide node")
-    if not authz.allows_all:
-        _authorize_deregister(server, args, authz)
-    return _propose(server, commands.encode_deregister(args))
+    return then_shielded(propose_deregister(server, args, authz), _done)
 
 
-def _authorize_deregister(
-    server: Context, args: DeregisterRequest, authz: Authorizer
-) -> None:
-    if authz.node_write(args.node):
-        return
-    service_id = args.service_id
-    if args.check_id and not service_id:
-        check = server.state.get_check(args.node, args.check_id)
-        service_id = check.service_id if check is not None else ""
-    if service_id:
-        service = server.state.get_service(args.node, service_id)
-        if service is not None and authz.service_write(service.service):
-            return
-    raise PermissionDeniedError
-
-
-def _propose(server: Context, command: bytes) -> Future[Reply]:
-    return then_shielded(server.log.propose(command), lambda _: Reply(True))
+def _done(result: object) -> Reply:
+    return Reply(True)
 
 
 READS = {

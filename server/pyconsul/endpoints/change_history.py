@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pyconsul.state.memdb.journal import RecordChange
 from pyconsul.state.memdb.watch import Cell, CellIndex
 from pyconsul.state.store import StateStore
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
 from pyconsul.types.internal import Change
 from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 from pyconsul_client.limits import Limit
@@ -128,6 +129,8 @@ class ChangeHistory:
     def _key(self, now: int, old: DirEntry | None, new: DirEntry | None) -> None:
         one = new or old
         assert one is not None
+        if one.key.startswith(HIDDEN_PREFIX):
+            return
         kind, state, holder = "key", "written" if new else "deleted", ""
         before, after = old.session if old else "", new.session if new else ""
         if before != after:

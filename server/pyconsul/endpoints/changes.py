@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.endpoints.catalog import can_read_check
 from pyconsul.endpoints.context import Context
 from pyconsul.state.memdb.watch import Read
 from pyconsul.types.internal import Change, Changes
@@ -14,14 +17,22 @@ def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read
     history = server.history
     found, since = history.changes(), history.since
     if not authz.allows_all:
-        found = [change for change in found if _can_read(authz, change)]
+        found = [_redacted(authz, one) for one in found if _can_read(authz, one)]
         since = {
             name: at
             for name, at in since.items()
-            if authz.node_read(name.partition("/")[0])
+            if (check := server.state.get_check(*name.split("/", 1)))
+            and can_read_check(authz, check)
         }
     value = Changes(started=history.started, since=since, changes=found)
     return Read(value, history.index, (history.cell,))
+
+
+def _redacted(authz: Authorizer, change: Change) -> Change:
+    """Remove the holder of a lock if the token may not read that node's sessions."""
+    if change.kind == "lock" and not authz.session_read(change.node):
+        return replace(change, node="")
+    return change
 
 
 def _can_read(authz: Authorizer, change: Change) -> bool:

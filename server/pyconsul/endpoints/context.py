@@ -19,6 +19,7 @@ from pyconsul.calls.rate_limit import NO_LIMITS, RequestLimits
 from pyconsul.endpoints.authmethod.jwks import JwksCache
 from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.lock_delay import LockDelays
+from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
@@ -209,6 +210,7 @@ class Context(Protocol):
     options: ServerOptions
     resolver: Resolver
     lock_delays: LockDelays
+    pending: PendingWrites
     jwks_cache: JwksCache
     history: ChangeHistory
 

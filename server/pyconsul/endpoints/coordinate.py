@@ -13,6 +13,7 @@ from asyncio import Future
 from typing import Protocol
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.endpoints.leader.gossip_pools import server_of
@@ -110,7 +111,7 @@ def update(server: _Server, args: CoordinateUpdateRequest, authz: Authorizer) ->
         raise ConsulError("incompatible coordinate")
     if not all(map(math.isfinite, _numbers(coord))):
         raise ConsulError("invalid coordinate")
-    if not authz.node_write(args.node):
+    if not RecordWrites(authz, server.pending).node(args.node):
         raise PermissionDeniedError
     server.coordinates.add(
         Coordinate(node=args.node, segment=args.segment, coord=coord)

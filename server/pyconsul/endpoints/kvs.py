@@ -1,4 +1,9 @@
-"""The ``KVS`` endpoints, which read and write the key/value store."""
+"""The ``KVS`` endpoints, which read and write the key/value store.
+
+Network areas are stored in internal keys through these methods, so that they also work
+under a Consul leader. Those keys need the ``operator`` permissions of areas, and the
+HTTP API, the UI and transactions reject them for every token.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
-from pyconsul.endpoints.txn import preserve_hidden_keys
+from pyconsul.endpoints.txn import hidden_write_under, preserve_hidden_keys
 from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import LazyFilter, LazyValue
 from pyconsul.state import commands
@@ -75,7 +80,7 @@ def list_keys(server: Context, args: KeyListRequest, authz: Authorizer) -> Read:
     """``KVS.ListKeys``: return key names under a prefix, truncated at a separator."""
     _check_list(server, args.prefix, authz)
     read = server.state.kv_keys(args.prefix, args.seperator)
-    if not authz.allows_all:
+    if not authz.allows_all or args.prefix.startswith(HIDDEN_PREFIX):
         _filter_read(read, lambda key: may_read(authz, key))
     return read
 
@@ -99,7 +104,8 @@ def apply(
         raise ConsulError(f"unknown KVS operation: {args.op}")
     if not entry.key and args.op != "delete-tree":
         raise ConsulError("Must provide key")
-    if args.op == "delete-tree":
+    is_internal = entry.key.startswith(HIDDEN_PREFIX)
+    if args.op == "delete-tree" and not is_internal:
         allowed = authz.key_write_prefix(entry.key)
     else:
         allowed = may_write(authz, entry.key)
@@ -108,13 +114,16 @@ def apply(
     if args.op == "lock" and server.lock_delays.is_delayed(entry.key):
         return Reply(False)
     command = commands.encode_kvs(args)
-    if args.op == "delete-tree" and (
-        preserved := preserve_hidden_keys(server, entry.key)
-    ):
-        tree = TxnOp(kv=TxnKVOp(verb=args.op, dir_ent=entry))
-        request = TxnRequest(datacenter=args.datacenter, ops=[tree, *preserved])
-        command = commands.encode_txn(request)
+    if args.op == "delete-tree":
+        if (earlier := hidden_write_under(server, entry.key)) is not None:
+            return then_shielded(earlier, lambda _: apply(server, args, authz))
+        if preserved := preserve_hidden_keys(server, entry.key):
+            tree = TxnOp(kv=TxnKVOp(verb=args.op, dir_ent=entry))
+            request = TxnRequest(datacenter=args.datacenter, ops=[tree, *preserved])
+            command = commands.encode_txn(request)
     proposed = server.log.propose(command)
+    if is_internal:
+        server.pending.internal_key_write = proposed
     return then_shielded(proposed, _applied, refusal="raft apply failed: ")
 
 

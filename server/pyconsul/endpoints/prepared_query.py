@@ -10,6 +10,7 @@ from random import Random
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites, query_owners
 from pyconsul.config.definitions import validate_meta
 from pyconsul.endpoints.catalog import can_read_instance
 from pyconsul.endpoints.context import Context
@@ -56,39 +57,30 @@ def apply(
 ) -> Reply | Future[Reply]:
     """``PreparedQuery.Apply``: create, update or delete a query and return its ID."""
     query = args.query
-    _check_write(query, authz)
+    writes = RecordWrites(authz, server.pending)
+    if not writes.prepared_query(query):
+        raise PermissionDeniedError
     if args.op == "create":
         if query.id:
             raise ConsulError("ID must be empty when creating a new prepared query")
         # The leader generates the ID, because applying a command must be deterministic.
         query = replace(query, id=str(uuid.uuid4()))
     elif args.op in ("update", "delete"):
-        stored = _find_query(server, query.id)
-        if stored is None:
+        if _find_query(server, query.id) is None:
             raise ConsulError(
                 f"Cannot modify non-existent prepared query: '{query.id}'"
             )
-        _check_write(stored, authz)
     else:
         raise ConsulError(f"Unknown prepared query operation: {args.op}")
     if args.op != "delete":
         _check(query)
+    claims = writes.claims if args.op == "update" else {}  # A new ID is still secret.
     command = commands.encode_prepared_query(replace(args, query=query))
     return then_shielded(
-        server.log.propose(command),
+        server.pending.track(server.log.propose(command), claims),
         lambda _: Reply(query.id),
         refusal=_APPLY_ERROR_PREFIX,
     )
-
-
-def _check_write(query: PreparedQuery, authz: Authorizer) -> None:
-    """Require ``query:write`` for a named query; unnamed queries need no permission."""
-    if _has_name(query) and not authz.query_write(query.name):
-        raise PermissionDeniedError
-
-
-def _has_name(query: PreparedQuery) -> bool:
-    return bool(query.name or query.template.type)
 
 
 def _redacted(query: PreparedQuery, authz: Authorizer) -> PreparedQuery:
@@ -141,7 +133,7 @@ def _invalid(reason: str) -> ConsulError:
 
 
 def _may_read(query: PreparedQuery, authz: Authorizer) -> bool:
-    return authz.acl_write() or (_has_name(query) and authz.query_read(query.name))
+    return authz.acl_write() or any(map(authz.query_read, query_owners(query)))
 
 
 def _readable(query: PreparedQuery, authz: Authorizer) -> PreparedQuery:
@@ -149,7 +141,7 @@ def _readable(query: PreparedQuery, authz: Authorizer) -> PreparedQuery:
 
     Raises ``PermissionDeniedError``.
     """
-    if _has_name(query) and not _may_read(query, authz):
+    if query_owners(query) and not _may_read(query, authz):
         raise PermissionDeniedError
     return _redacted(query, authz)
 
@@ -223,6 +215,8 @@ def _matching_instances(
     ).value
     if query.token:
         authz = server.resolver.resolve(query.token)
+    if (wanted.connect or connect) and not authz.service_read(wanted.service):
+        return []
     nodes = [row.record for row in rows if selects(wanted, row.record)]
     nodes = [
         found for found in nodes if authz.allows_all or can_read_instance(authz, found)

@@ -88,6 +88,7 @@ from pyconsul.endpoints.leader.cluster_tasks import ClusterTasks
 from pyconsul.endpoints.leader.session_ttl import SessionTimers
 from pyconsul.endpoints.leader.tombstone_gc import TombstoneReaper
 from pyconsul.endpoints.lock_delay import LockDelays
+from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.lib.timeslice import LazyFilter, LazyValue, run_sliced
 from pyconsul.state.memdb.watch import Read
@@ -272,6 +273,7 @@ class Server:
             self.read_coalescer.call,
             self._applied_index,
         )
+        self.pending = PendingWrites(state)
         self.lock_delays = LockDelays(self.now)
         self.jwks_cache = JwksCache()
         self.session_timers = SessionTimers(self)

@@ -8,6 +8,7 @@ from asyncio import Future
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.session_ttl import SessionContext
 from pyconsul.lib.futures import then_shielded
@@ -60,7 +61,7 @@ def apply(
     if args.op != "create":
         raise ConsulError(f"Invalid session operation {args.op!r}")
     session = _validated(server, args.session)
-    if not authz.session_write(session.node):
+    if not RecordWrites(authz, server.pending).create_session(session.node):
         raise PermissionDeniedError
     # The leader generates the ID, because applying a command must be deterministic.
     session = replace(session, id=str(uuid.uuid4()))

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.endpoints.catalog import (
     ANY_ADDRESSES,
     NAMELESS_CHECK,
@@ -19,7 +20,8 @@ from pyconsul.endpoints.catalog import (
 from pyconsul.endpoints.context import Context
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state import commands
-from pyconsul.types.errors import ConsulError
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.types.errors import ConsulError, InternalKeyError
 from pyconsul.types.messages import (
     Reply,
     TxnKVOp,
@@ -33,6 +35,7 @@ from pyconsul.types.records import TxnError, TxnResult
 KV_READS = frozenset(
     ("get", "get-tree", "check-index", "check-session", "check-not-exists")
 )
+_DELETES = frozenset(("delete", "delete-cas"))
 
 
 def apply(
@@ -40,10 +43,14 @@ def apply(
 ) -> Reply | Future[Reply]:
     """``Txn.Apply``: apply all operations, or none if the response has errors."""
     ops = [_normalise(op) for op in args.ops]
-    errors = _precheck(server, ops, authz)
+    writes = RecordWrites(authz, server.pending)
+    errors = _precheck(server, ops, authz, writes)
     if errors:
         return Reply(TxnResponse(errors=errors))
     trees = [op.kv for op in ops if op.kv and op.kv.verb == "delete-tree"]
+    for tree in trees:
+        if (earlier := hidden_write_under(server, tree.dir_ent.key)) is not None:
+            return then_shielded(earlier, lambda _: apply(server, args, authz))
     preserved = [
         one for tree in trees for one in preserve_hidden_keys(server, tree.dir_ent.key)
     ]
@@ -56,7 +63,16 @@ def apply(
             result = replace(result, results=result.results[: -len(preserved)])
         return Reply(_readable(result, authz))
 
-    return then_shielded(server.log.propose(command), applied)
+    proposal = server.pending.track(server.log.propose(command), writes.claims)
+    return then_shielded(proposal, applied)
+
+
+def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:
+    """Return an unapplied write of an internal key that deleting ``prefix`` undoes."""
+    proposal = server.pending.internal_key_write
+    if proposal is None or proposal.done() or not HIDDEN_PREFIX.startswith(prefix):
+        return None
+    return proposal
 
 
 def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
@@ -69,19 +85,25 @@ def preserve_hidden_keys(server: Context, prefix: str) -> list[TxnOp]:
 
 def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
     """``Txn.Read``: run a read-only transaction directly against the state."""
-    errors = _precheck(server, args.ops, authz)
+    errors = _precheck(server, args.ops, authz, RecordWrites(authz, server.pending))
     if errors:
         return Reply(TxnResponse(errors=errors))
     return Reply(_readable(server.state.txn_read(args.ops), authz))
 
 
 def _normalise(op: TxnOp) -> TxnOp:
-    """Fill in the same defaults as the catalog endpoints before an operation is
-    logged.
+    """Return an operation as it is logged, with the catalog endpoints' defaults.
+
+    Only the part that is authorized is kept, because a Consul server might apply a
+    different part of an operation that has several.
     """
+    if op.kv is not None:
+        return TxnOp(kv=op.kv)
+    if op.node is not None:
+        return TxnOp(node=op.node)
     if op.service is not None:
         service = with_defaults(op.service.service)
-        return replace(op, service=replace(op.service, service=service))
+        return TxnOp(service=replace(op.service, service=service))
     if op.check is not None:
         check = op.check.check
         check = replace(
@@ -91,15 +113,18 @@ def _normalise(op: TxnOp) -> TxnOp:
         )
         if op.check.verb in ("set", "cas") and not check.status:
             check = replace(check, status="critical")
-        return replace(op, check=replace(op.check, check=check))
+        return TxnOp(check=replace(op.check, check=check))
     return op
 
 
-def _precheck(server: Context, ops: list[TxnOp], authz: Authorizer) -> list[TxnError]:
+def _precheck(
+    server: Context, ops: list[TxnOp], authz: Authorizer, writes: RecordWrites
+) -> list[TxnError]:
     """Return the ACL, validation and lock-delay errors to check before proposing."""
     errors: list[TxnError] = []
     for at, op in enumerate(ops):
-        if not authz.allows_all and not _allowed(op, authz):
+        # A token that allows everything is checked too, to collect its claims.
+        if not (_allowed(op, authz, writes) or authz.allows_all):
             errors.append(TxnError(op_index=at, what="Permission denied"))
             continue
         what = _problem(server, op)
@@ -114,6 +139,8 @@ def _problem(server: Context, op: TxnOp) -> str:
         # Only delete-tree accepts an empty key, which means all keys.
         if not key and op.kv.verb != "delete-tree":
             return "Must provide key"
+        if key.startswith(HIDDEN_PREFIX):
+            return str(InternalKeyError(HIDDEN_PREFIX))
         if op.kv.verb == "lock" and server.lock_delays.is_delayed(key):
             return f'failed to lock key "{key}" due to lock delay'
     if op.node is not None and op.node.verb != "get":
@@ -132,7 +159,7 @@ def _problem(server: Context, op: TxnOp) -> str:
     return ""
 
 
-def _allowed(op: TxnOp, authz: Authorizer) -> bool:
+def _allowed(op: TxnOp, authz: Authorizer, writes: RecordWrites) -> bool:
     if op.kv is not None:
         key = op.kv.dir_ent.key
         if op.kv.verb in ("get", "get-tree"):
@@ -143,19 +170,24 @@ def _allowed(op: TxnOp, authz: Authorizer) -> bool:
             return authz.key_write_prefix(key)
         return authz.key_write(key)
     if op.node is not None:
-        name = op.node.node.node
-        return op.node.verb == "get" or authz.node_write(name)
+        verb, node = op.node.verb, op.node.node
+        if verb in _DELETES:
+            return writes.delete_node(node.node)
+        return verb == "get" or writes.set_node(node.node, node.id)
     if op.service is not None:
-        return op.service.verb == "get" or authz.service_write(
-            op.service.service.service
-        )
+        verb, node, service = op.service.verb, op.service.node, op.service.service
+        if verb in _DELETES:
+            return authz.service_write(service.service) and writes.service(
+                node, service.id, must_exist=False
+            )
+        return verb == "get" or writes.set_service(node, service)
     if op.check is not None:
-        check = op.check.check
-        if op.check.verb == "get":
-            return True
-        if check.service_name:
-            return authz.service_write(check.service_name)
-        return authz.node_write(check.node)
+        verb, check = op.check.verb, op.check.check
+        if verb in _DELETES:
+            return writes.check_owner(check.node, check.service_id) and writes.check(
+                check.node, check.check_id, must_exist=False
+            )
+        return verb == "get" or writes.set_check(check.node, check)
     return False
 
 

@@ -495,6 +495,11 @@ class StateStore:
         """Return a node by name, ignoring case."""
         return self._catalog.get_node(name)
 
+    def get_node_by_id(self, node_id: str) -> Node | None:
+        """Return a node by its full ID, ignoring case."""
+        entry = self._catalog.by_id.get(node_id.lower())
+        return entry.node if entry is not None else None
+
     def get_service(self, node: str, service_id: str) -> NodeService | None:
         """Return a service instance by node name and service ID, or ``None``."""
         return self._catalog.get_service(node, service_id)

@@ -52,6 +52,13 @@ class AclNotFoundError(PermissionDeniedError):
         super().__init__(text)
 
 
+class InternalKeyError(PermissionDeniedError):
+    """A KV operation names one of the keys that the servers use internally."""
+
+    def __init__(self, prefix: str) -> None:
+        super().__init__(f"Permission denied: keys under {prefix} are reserved")
+
+
 class AclDisabledError(ConsulError):
     """An ACL endpoint was called while ACLs are disabled."""
 

@@ -15,11 +15,14 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.agent.api.exposed_checks import ExposedChecks
 from pyconsul.agent.checks.factory import RunnerFactory, check_tls
 from pyconsul.agent.checks.runner import ProbeLimiter, Runner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
+from pyconsul.agent.local.owners import LocalOwners
 from pyconsul.agent.local.persist import (
     Persistence,
     StoredCheck,
@@ -32,6 +35,7 @@ from pyconsul.agent.local.records import (
     PlannedService,
     check_record,
     plan_service,
+    planned_records,
     sidecar_definition,
     validate_check,
     validate_completed_sidecar,
@@ -70,6 +74,12 @@ SCRIPTS_DISABLED = (
 log = logging.getLogger("agent")
 T = TypeVar("T")
 Done = asyncio.Future[None]
+Authorize = Callable[[], None]
+"""Repeats a request's ACL check, because records can change during a disk write."""
+
+
+def _no_acls() -> None:
+    pass
 
 
 class Registrations:
@@ -230,8 +240,23 @@ class Registrations:
 
     # -- AgentApi: services ------------------------------------------------
 
+    def record_writes(self, authz: Authorizer) -> RecordWrites:
+        """Return the authorizer for one request's writes to the local records."""
+        return RecordWrites(authz, LocalOwners(self.local))
+
+    def planned_records(
+        self, definition: ServiceDefinition
+    ) -> Iterable[NodeService | HealthCheck]:
+        """Return the services and checks that ``register_service`` would write."""
+        return planned_records(definition, self.config.node_name)
+
     def register_service(
-        self, definition: ServiceDefinition, token: str, *, replace_checks: bool
+        self,
+        definition: ServiceDefinition,
+        token: str,
+        *,
+        replace_checks: bool,
+        authorize: Authorize = _no_acls,
     ) -> Done:
         """Add or replace a service, its checks and its sidecar."""
         validate_service(definition)
@@ -239,6 +264,7 @@ class Registrations:
         plans = self._plan_services(definition, definition.token or token)
 
         def apply() -> None:
+            authorize()
             for plan in plans:
                 self._add_service(plan, replace_checks=replace_checks)
 
@@ -298,7 +324,7 @@ class Registrations:
         return self._synced()
 
     def _remove_service(self, service_id: str) -> None:
-        for one in (service_id, service_id + SIDECAR_SUFFIX):
+        for one in (service_id, *self._sidecar_ids(service_id)):
             if self.local.service(one) is None:
                 continue
             self.local.remove_service(one)
@@ -307,14 +333,32 @@ class Registrations:
                 self._remove_check(check.check_id)
             self._store.drop_service(one)
 
+    def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
+        """Return the ID of the sidecar that is removed with a service, if any.
+
+        With ACLs, a matching ID is not enough, because anyone can choose a parent's ID.
+        """
+        local, sidecar_id = self.local, service_id + SIDECAR_SUFFIX
+        parent, sidecar = local.service(service_id), local.service(sidecar_id)
+        if self.acl_enabled and parent is not None and sidecar is not None:
+            destination = (sidecar.proxy or {}).get("DestinationServiceName")
+            same_token = local.service_token(sidecar_id) == local.service_token(
+                service_id
+            )
+            if destination != parent.service and not same_token:
+                return ()
+        return (sidecar_id,)
+
     # -- AgentApi: checks --------------------------------------------------
 
-    def register_check(self, definition: CheckDefinition, token: str) -> Done:
+    def register_check(
+        self, definition: CheckDefinition, token: str, authorize: Authorize = _no_acls
+    ) -> Done:
         """Add or replace a check."""
         validate_check(definition)
         self._allow_scripts([definition])
         return self._register_check(
-            self._plan_check(definition, definition.token or token)
+            self._plan_check(definition, definition.token or token), authorize
         )
 
     def _plan_check(self, definition: CheckDefinition, token: str) -> PlannedCheck:
@@ -330,8 +374,9 @@ class Registrations:
             raise ConsulError(f'ServiceID "{service_id}" does not exist')
         return service
 
-    def _register_check(self, plan: PlannedCheck) -> Done:
+    def _register_check(self, plan: PlannedCheck, authorize: Authorize) -> Done:
         def apply() -> None:
+            authorize()
             self._owner(plan.check.service_id)  # It might have been deregistered.
             self._add_check(plan)
 
@@ -427,7 +472,12 @@ class Registrations:
     # -- AgentApi: maintenance ---------------------------------------------
 
     def service_maintenance(
-        self, service_id: str, enable: bool, reason: str, token: str
+        self,
+        service_id: str,
+        enable: bool,
+        reason: str,
+        token: str,
+        authorize: Authorize = _no_acls,
     ) -> Done:
         """Enable or disable maintenance mode for a service."""
         service = self.local.service(service_id)
@@ -436,7 +486,13 @@ class Registrations:
         check_id = SERVICE_MAINTENANCE + service_id
         if enable:
             return self._begin_maintenance(
-                check_id, "Service Maintenance Mode", reason, "service", service, token
+                check_id,
+                "Service Maintenance Mode",
+                reason,
+                "service",
+                service,
+                token,
+                authorize,
             )
         self._remove_check(check_id)
         return self._synced()
@@ -458,6 +514,7 @@ class Registrations:
         what: str,
         service: NodeService | None,
         token: str,
+        authorize: Authorize = _no_acls,
     ) -> Done:
         if self.local.check(check_id) is not None:
             return self._synced()
@@ -472,7 +529,9 @@ class Registrations:
             service_tags=service.tags if service else None,
             type="maintenance",
         )
-        return self._register_check(PlannedCheck(check, CheckDefinition(), token))
+        return self._register_check(
+            PlannedCheck(check, CheckDefinition(), token), authorize
+        )
 
     # -- syncing ---------------------------------------------------------------
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -290,6 +290,17 @@ def sidecar_definition(
         checks=checks,
         connect=None,
     )
+
+
+def planned_records(
+    definition: ServiceDefinition, node: str
+) -> Iterator[NodeService | HealthCheck]:
+    """Yield the records that a registration writes; a sidecar's port is arbitrary."""
+    sidecar = sidecar_definition(definition, (), range(0), kept_port=1)
+    for one in (definition, sidecar) if sidecar else (definition,):
+        plan = plan_service(one, "", node)
+        yield plan.service
+        yield from (check.check for check in plan.checks)
 
 
 def _listens_at(proxy: dict[str, Any], address: str, port: int) -> str:

@@ -9,6 +9,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import Claims, RecordWrites
 from pyconsul.endpoints.connect.config_entry_validation import check
 from pyconsul.endpoints.connect.intention_migration import (
     CONFIG_ENTRY_REPLICATOR,
@@ -46,9 +47,6 @@ _READ_BY_SERVICE = frozenset(
 )
 _INTENTIONS = "service-intentions"
 _NO_SUCH_KIND = "invalid config entry kind"
-_WRITE_BY_SERVICE = frozenset(
-    ("service-defaults", "service-resolver", "service-router", "service-splitter")
-)
 
 
 # -- reads
@@ -59,7 +57,11 @@ def get(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
     _check_kind(args.kind)
     if not _may_read(authz, args.kind, args.name):
         raise PermissionDeniedError
-    return server.state.config_entry(args.kind, args.name)
+    read = server.state.config_entry(args.kind, args.name)
+    # The stored name can differ in case from the requested name.
+    if read.value and not _may_read(authz, args.kind, read.value.record.name):
+        raise PermissionDeniedError
+    return read
 
 
 def list_entries(server: Context, args: ConfigEntryQuery, authz: Authorizer) -> Read:
@@ -131,12 +133,12 @@ def apply(
     if args.op not in ("upsert", "upsert-cas"):
         raise ConsulError(f"invalid config entry operation type: {args.op}")
     request = replace(args, entry=normalise(args.entry))
-    _authorize_write(request.entry, authz)
+    claims = authorize_write(server, authz, request.entry.kind, request.entry.name)
     if request.entry.kind == _INTENTIONS:
         server.intentions.check_entries()
     if args.op == "upsert" or not _is_stale(server, request.entry):
         server.state.check_change(request.entry, server.options.datacenter)
-    return _propose(server, request)
+    return _propose(server, request, claims)
 
 
 def _is_stale(server: Context, entry: ConfigEntry) -> bool:
@@ -153,26 +155,25 @@ def delete(
     _check_kind(entry.kind)
     # Some kinds have a single entry, whatever name is given.
     entry = replace(entry, name=FIXED_NAMES.get(entry.kind, entry.name))
-    _authorize_write(entry, authz)
+    claims = authorize_write(server, authz, entry.kind, entry.name)
     server.state.check_change(entry, server.options.datacenter, gone=True)
-    return _propose(server, replace(args, op="delete", entry=entry))
+    return _propose(server, replace(args, op="delete", entry=entry), claims)
 
 
-def _propose(server: Context, request: ConfigEntryRequest) -> Future[Reply]:
+def _propose(
+    server: Context, request: ConfigEntryRequest, claims: Claims
+) -> Future[Reply]:
     proposed = server.log.propose(encode_config_entry(request))
+    server.pending.track(proposed, claims)
     return then_shielded(proposed, lambda result: Reply(result is not False))
 
 
-def _authorize_write(entry: ConfigEntry, authz: Authorizer) -> None:
-    """Require intention, service or operator write access, depending on the kind."""
-    if entry.kind == _INTENTIONS:
-        allowed = authz.intention_write(entry.name)
-    elif entry.kind in _WRITE_BY_SERVICE:
-        allowed = authz.service_write(entry.name)
-    else:
-        allowed = authz.operator_write()
-    if not allowed:
+def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) -> Claims:
+    """Return the claims of a config entry change; raises ``PermissionDeniedError``."""
+    writes = RecordWrites(authz, server.pending)
+    if not writes.config_entry(kind, name):
         raise PermissionDeniedError
+    return writes.claims
 
 
 def normalise(entry: ConfigEntry) -> ConfigEntry:

@@ -14,7 +14,9 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import Claims
 from pyconsul.endpoints.connect.ca_manager import CAManager
+from pyconsul.endpoints.connect.config_entry import authorize_write
 from pyconsul.endpoints.connect.intention import check_namespace
 from pyconsul.endpoints.connect.intention_migration import (
     IntentionMigration,
@@ -29,7 +31,7 @@ from pyconsul.endpoints.connect.intention_validation import (
 from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.lib.futures import then_shielded
 from pyconsul.state.tables.intentions import KIND, find_source
-from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import Plain, from_plain, to_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.intentions import (
@@ -77,7 +79,7 @@ def apply(
 def _create(
     server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
-    _authorize(authz, given.destination_name)
+    claims = authorize_write(server, authz, KIND, given.destination_name)
     if given.id:
         raise ConsulError("ID must be empty when creating a new intention")
     _check(given)
@@ -93,7 +95,7 @@ def _create(
     value = _validated_source(server, new.destination_name, as_source(new))
     destination = NamedService(name=new.destination_name)
     mutation = IntentionMutation(destination=destination, value=value)
-    return _propose(server, "create", mutation, new.id)
+    return _propose(server, claims, "create", mutation, new.id)
 
 
 def _update(
@@ -102,7 +104,7 @@ def _update(
     stored = _by_id(server, given.id)
     if stored is None:
         raise ConsulError(f"Cannot modify non-existent intention: '{given.id}'")
-    _authorize(authz, stored.destination_name)
+    claims = authorize_write(server, authz, KIND, stored.destination_name)
     if given.destination_name != stored.destination_name:
         raise ConsulError(
             "Cannot modify DestinationNS or DestinationName for an intention once it"
@@ -113,7 +115,9 @@ def _update(
     if server.intentions.uses_legacy_format():
         return _write_legacy(server, "update", new)
     value = _validated_source(server, new.destination_name, as_source(new))
-    return _propose(server, "update", IntentionMutation(id=new.id, value=value), new.id)
+    return _propose(
+        server, claims, "update", IntentionMutation(id=new.id, value=value), new.id
+    )
 
 
 def _delete(
@@ -122,10 +126,10 @@ def _delete(
     stored = _by_id(server, given.id)
     if stored is None:
         raise ConsulError(f"Cannot delete non-existent intention: '{given.id}'")
-    _authorize(authz, stored.destination_name)
+    claims = authorize_write(server, authz, KIND, stored.destination_name)
     if server.intentions.uses_legacy_format():
         return _write_legacy(server, "delete", stored)
-    return _propose(server, "delete", IntentionMutation(id=given.id), given.id)
+    return _propose(server, claims, "delete", IntentionMutation(id=given.id), given.id)
 
 
 def _check(given: Intention) -> None:
@@ -169,7 +173,7 @@ def _complete(given: Intention) -> Intention:
 def _upsert(
     server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Future[Reply]:
-    _authorize(authz, given.destination_name)
+    claims = authorize_write(server, authz, KIND, given.destination_name)
     check_no_partial_wildcard("Name", given.destination_name)
     stored = _by_names(server, given)
     if given.meta and stored is None:
@@ -190,19 +194,19 @@ def _upsert(
         description=given.description,
     )
     value = _validated_source(server, given.destination_name, value)
-    return _propose(server, "upsert", _mutation_by_name(given, value))
+    return _propose(server, claims, "upsert", _mutation_by_name(given, value))
 
 
 def _remove(
     server: IntentionContext, given: Intention, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    _authorize(authz, given.destination_name)
+    claims = authorize_write(server, authz, KIND, given.destination_name)
     stored = _by_names(server, given)
     if stored is None:
         return Reply("")  # Deleting a missing intention succeeds.
     if server.intentions.uses_legacy_format():
         return _write_legacy(server, "delete", stored)
-    return _propose(server, "delete", _mutation_by_name(given))
+    return _propose(server, claims, "delete", _mutation_by_name(given))
 
 
 def _mutation_by_name(
@@ -216,12 +220,6 @@ def _mutation_by_name(
 
 
 # -- shared helpers
-
-
-def _authorize(authz: Authorizer, destination: str) -> None:
-    """Require write access to the destination's intentions, not the source's."""
-    if not authz.intention_write(destination):
-        raise PermissionDeniedError
 
 
 def _by_id(server: IntentionContext, intention_id: str) -> Intention | None:
@@ -247,11 +245,16 @@ def _validated_source(
 
 
 def _propose(
-    server: IntentionContext, op: str, mutation: IntentionMutation, found: str = ""
+    server: IntentionContext,
+    claims: Claims,
+    op: str,
+    mutation: IntentionMutation,
+    found: str = "",
 ) -> Future[Reply]:
     datacenter = server.options.datacenter
     request = IntentionRequest(op=op, mutation=mutation, datacenter=datacenter)
     proposed = server.log.propose(command_of(request))
+    server.pending.track(proposed, claims)
     return then_shielded(proposed, lambda _: Reply(found))
 
 

@@ -11,6 +11,8 @@ import asyncio
 import logging
 from asyncio import Future, TimerHandle
 
+from pyconsul.acl.authorizer import ALLOW_ALL
+from pyconsul.endpoints.catalog_writes import propose_deregister, propose_register
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader.autopilot import Autopilot
 from pyconsul.endpoints.leader.gossip_pools import (
@@ -21,7 +23,6 @@ from pyconsul.endpoints.leader.gossip_pools import (
     server_of,
 )
 from pyconsul.serf.member import Member, MemberEvent, Status
-from pyconsul.state import commands
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.records import HealthCheck, Node, NodeService, Weights
 
@@ -117,22 +118,20 @@ class MemberReconciler:
         if node is not None and node.id.lower() != node_id.lower():
             self._retire(node)
         _log.info("member joined, marking health alive: member=%s", member.name)
-        self._propose(
-            commands.encode_register(
-                RegisterRequest(
-                    datacenter=self._server.options.datacenter,
-                    id=node_id,
-                    node=member.name,
-                    address=member.host,
-                    # The agent manages these fields itself.
-                    tagged_addresses=node.tagged_addresses if node else None,
-                    node_meta=node.meta if node else None,
-                    service=service,
-                    check=_check(member.name, "passing", ALIVE_OUTPUT),
-                    # The agent may have registered itself since the state was read, so
-                    # a new node is created only if none exists.
-                    skip_node_update=keep or node is None,
-                )
+        self._register(
+            RegisterRequest(
+                datacenter=self._server.options.datacenter,
+                id=node_id,
+                node=member.name,
+                address=member.host,
+                # The agent manages these fields itself.
+                tagged_addresses=node.tagged_addresses if node else None,
+                node_meta=node.meta if node else None,
+                service=service,
+                check=_check(member.name, "passing", ALIVE_OUTPUT),
+                # The agent may have registered itself since the state was read, so
+                # a new node is created only if none exists.
+                skip_node_update=keep or node is None,
             )
         )
 
@@ -212,16 +211,14 @@ class MemberReconciler:
         self._mark_critical(member.name, node_id, member.host)
 
     def _mark_critical(self, name: str, node_id: str, address: str) -> None:
-        self._propose(
-            commands.encode_register(
-                RegisterRequest(
-                    datacenter=self._server.options.datacenter,
-                    id=node_id,
-                    node=name,
-                    address=address,
-                    check=_check(name, "critical", FAILED_OUTPUT),
-                    skip_node_update=True,
-                )
+        self._register(
+            RegisterRequest(
+                datacenter=self._server.options.datacenter,
+                id=node_id,
+                node=name,
+                address=address,
+                check=_check(name, "critical", FAILED_OUTPUT),
+                skip_node_update=True,
             )
         )
 
@@ -239,11 +236,9 @@ class MemberReconciler:
         if node.id and node_id and node.id.lower() != node_id.lower():
             return  # Another node now has this name.
         _log.info("deregistering member: member=%s reason=%s", name, reason)
-        self._propose(
-            commands.encode_deregister(
-                DeregisterRequest(datacenter=options.datacenter, node=name)
-            )
-        )
+        request = DeregisterRequest(datacenter=options.datacenter, node=name)
+        proposal = propose_deregister(self._server, request, ALLOW_ALL)
+        proposal.add_done_callback(_log_failure)
 
     def _reap_orphans(self) -> None:
         """Deregister the nodes that have a Serf check but are no longer gossip
@@ -254,8 +249,9 @@ class MemberReconciler:
             if node.node.lower() not in known:
                 self._deregister(node.node, node.id, "reaped")
 
-    def _propose(self, command: bytes) -> None:
-        self._server.log.propose(command).add_done_callback(_log_failure)
+    def _register(self, request: RegisterRequest) -> None:
+        proposal = propose_register(self._server, request, ALLOW_ALL)
+        proposal.add_done_callback(_log_failure)
 
 
 def _same_node(node: Node, node_id: str, host: str) -> bool:

@@ -23,7 +23,8 @@ from pyconsul.http.reads import (
 )
 from pyconsul.http.routing import JSON, PLAIN, HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
-from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.state.tables.kv import HIDDEN_PREFIX
+from pyconsul.types.errors import BadRequestError, ConsulError, InternalKeyError
 from pyconsul.types.messages import KeyListRequest, KeyRequest, KVSRequest, Reply, Row
 from pyconsul.types.records import DirEntry
 
@@ -47,13 +48,20 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
     )
 
 
+def public_key(key: str) -> str:
+    """Return a key or prefix, or raise ``InternalKeyError`` if it is reserved."""
+    if key.startswith(HIDDEN_PREFIX):
+        raise InternalKeyError(HIDDEN_PREFIX)
+    return key
+
+
 def get(request: Request) -> HandlerResult:
     """Read a key, all entries under a prefix (``?recurse``) or key names
     (``?keys``).
     """
     options = read_options(request)
     query = request.query
-    key = request.argument
+    key = public_key(request.argument)
     if query:
         if "keys" in query:
             separator = query.get("separator") or query.get("seperator")
@@ -160,6 +168,7 @@ def delete(request: Request) -> HandlerResult:
 def _apply(
     request: Request, operation: str, entry: DirEntry, options: dict[str, Any]
 ) -> HandlerResult:
+    public_key(entry.key)
     args = KVSRequest(op=operation, dir_ent=entry, **options)
 
     # Plain writes and deletes succeed or raise. Only conditional ones return false.

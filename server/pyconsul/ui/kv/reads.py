@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from markupsafe import Markup
 
+from pyconsul.http.routes.kv import public_key
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.internal import Changes
 from pyconsul.types.messages import KeyListRequest, KeyRequest, Row
@@ -41,7 +42,7 @@ async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyI
         keys = await visit.read(
             "KVS.ListKeys",
             KeyListRequest,
-            prefix=folder,
+            prefix=public_key(folder),
             follow=follow,
             rule=rule(folder, "list"),
         )
@@ -51,7 +52,11 @@ async def names(visit: PageRequest, folder: str, *, follow: bool = True) -> KeyI
 async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry | None:
     """Return a key's entry, or ``None`` if the key does not exist."""
     row: Row | None = await visit.read(
-        "KVS.Get", KeyRequest, key=key, follow=follow, rule=rule(key, "read")
+        "KVS.Get",
+        KeyRequest,
+        key=public_key(key),
+        follow=follow,
+        rule=rule(key, "read"),
     )
     return row.record if row is not None else None
 
@@ -59,7 +64,11 @@ async def get(visit: PageRequest, key: str, *, follow: bool = True) -> DirEntry 
 async def entries_under(visit: PageRequest, folder: str) -> list[DirEntry]:
     """Return all entries under a prefix, recursively."""
     rows: Sequence[Row] = await visit.read(
-        "KVS.List", KeyRequest, key=folder, follow=False, rule=rule(folder, "list")
+        "KVS.List",
+        KeyRequest,
+        key=public_key(folder),
+        follow=False,
+        rule=rule(folder, "list"),
     )
     return [row.record for row in rows]
 

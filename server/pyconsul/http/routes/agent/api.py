@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 from pyconsul.acl import denial_log
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.acl.resolver import is_anonymous
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.http.reads import FILTERED_HEADER, token_of
@@ -26,6 +27,8 @@ from pyconsul.types.records import HealthCheck, NodeService, UserEvent
 
 Done = asyncio.Future[None]
 Unsubscribe = Callable[[], None]
+Authorize = Callable[[], None]
+"""A request's ACL check, which the agent repeats just before a change takes effect."""
 
 
 class AgentApi(Protocol):
@@ -90,8 +93,23 @@ class AgentApi(Protocol):
         """Subscribe to changes of the local services and checks."""
         ...
 
+    def record_writes(self, authz: Authorizer) -> RecordWrites:
+        """Return the authorizer for one request's writes to the local records."""
+        ...
+
+    def planned_records(
+        self, definition: ServiceDefinition
+    ) -> Iterable[NodeService | HealthCheck]:
+        """Return the services and checks that ``register_service`` would write."""
+        ...
+
     def register_service(
-        self, definition: ServiceDefinition, token: str, *, replace_checks: bool
+        self,
+        definition: ServiceDefinition,
+        token: str,
+        *,
+        replace_checks: bool,
+        authorize: Authorize,
     ) -> Done:
         """Add or replace a service, its checks and its sidecar."""
         ...
@@ -100,7 +118,9 @@ class AgentApi(Protocol):
         """Remove a service, its checks and its sidecar."""
         ...
 
-    def register_check(self, definition: CheckDefinition, token: str) -> Done:
+    def register_check(
+        self, definition: CheckDefinition, token: str, authorize: Authorize
+    ) -> Done:
         """Add or replace a check."""
         ...
 
@@ -117,7 +137,12 @@ class AgentApi(Protocol):
         ...
 
     def service_maintenance(
-        self, service_id: str, enable: bool, reason: str, token: str
+        self,
+        service_id: str,
+        enable: bool,
+        reason: str,
+        token: str,
+        authorize: Authorize,
     ) -> Done:
         """Enable or disable maintenance mode for a service."""
         ...
@@ -262,9 +287,16 @@ def require(allowed: bool, missing: str = "") -> None:
         raise PermissionDeniedError(*([text] if text else []))
 
 
-def require_service_write(authz: Authorizer, name: str) -> None:
-    """Raise ``PermissionDeniedError`` unless the token has ``service:write``."""
-    require(authz.service_write(name), f"service:write on {name}")
+def require_write(allowed: bool, authz: Authorizer, name: str = "") -> None:
+    """Raise ``PermissionDeniedError`` for a denied write, in Consul's words.
+
+    ``name`` replaces the name of the service or node that the token may not write.
+    """
+    if not allowed:
+        denied = authz.last_denied
+        require(
+            False, f"{denied.resource}:write on {name or denied.name}" if denied else ""
+        )
 
 
 def empty_response_after(done: Done | None) -> HandlerResult:

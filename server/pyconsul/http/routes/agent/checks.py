@@ -14,14 +14,14 @@ from pyconsul.http.routes.agent.api import (
     AgentApi,
     AuthorizedHandler,
     empty_response_after,
-    require,
-    require_service_write,
+    require_write,
     with_authorizer,
 )
 from pyconsul.http.routes.agent.filter import filtered
 from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
 from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.records import HealthCheck
 
 
 class _Checks:
@@ -32,12 +32,9 @@ class _Checks:
         """Require write permission on a check's service, or on the node for a node
         check.
         """
-        check = self._agent.check(check_id)
-        if check is not None and check.service_name:
-            require_service_write(authz, check.service_name)
-        elif check is not None:
-            node = self._agent.node_name
-            require(authz.node_write(node), f"node:write on {node}")
+        if self._agent.check(check_id) is not None:
+            writes = self._agent.record_writes(authz)
+            require_write(writes.check(self._agent.node_name, check_id), authz)
         elif self._agent.acl_enabled:
             raise ConsulError(f'Unknown check "{check_id}"')
 
@@ -64,23 +61,25 @@ class _Checks:
             raise BadRequestError("Missing check name")
         if definition.status and definition.status not in CHECK_STATES:
             raise BadRequestError("Bad check status")
-        self._authorize_registration(definition, authz)
+        authorize = partial(self._authorize_registration, definition, authz)
+        authorize()
         return empty_response_after(
-            self._agent.register_check(definition, token_of(request))
+            self._agent.register_check(definition, token_of(request), authorize)
         )
 
     def _authorize_registration(
         self, definition: CheckDefinition, authz: Authorizer
     ) -> None:
+        if authz.allows_all:
+            return
+        # Only a token that may write the node learns that a service ID is unknown.
         service = self._agent.service(definition.service_id)
-        if service is not None:
-            require_service_write(authz, service.service)
-        else:
-            node = self._agent.node_name
-            require(authz.node_write(node), f"node:write on {node}")
-        known = definition.key or definition.name
-        if self._agent.check(known) is not None:
-            self._require_write(authz, known)
+        check = HealthCheck(
+            check_id=definition.key or definition.name,
+            service_id=service.id if service else "",
+        )
+        writes = self._agent.record_writes(authz)
+        require_write(writes.set_check(self._agent.node_name, check), authz)
 
     def deregister(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Remove a check."""

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.identities import SIDECAR
 from pyconsul.config.definitions import ServiceDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import (
@@ -29,7 +28,7 @@ from pyconsul.http.routes.agent.api import (
     AgentApi,
     empty_response_after,
     require,
-    require_service_write,
+    require_write,
     wait_for,
     with_authorizer,
 )
@@ -196,41 +195,41 @@ class _Services:
         """Add or replace a service."""
         check_edition(request)
         definition = build(decode(request.body, SERVICE), ServiceDefinition)
-        self._authorize_registration(definition, authz)
+        authorize = partial(self._authorize_registration, definition, authz)
+        authorize()
         query = request.query
         name = "replace-existing-checks"
         replace = name in query and query.get(name) in ("", "true")
         return empty_response_after(
             self._agent.register_service(
-                definition, token_of(request), replace_checks=replace
+                definition,
+                token_of(request),
+                replace_checks=replace,
+                authorize=authorize,
             )
         )
 
     def _authorize_registration(
         self, given: ServiceDefinition, authz: Authorizer
     ) -> None:
-        """Require write permission on all services that a registration affects.
-
-        These are the service itself, any service that it replaces, its proxy
-        destination and its sidecar.
-        """
-        old = self._agent.service(given.id or given.name)
-        require_service_write(authz, given.name)
-        if old is not None:
-            require(authz.service_write(old.service), f"service:write on {given.name}")
-        names: list[str] = []
-        if given.kind == "connect-proxy":
-            names.append((given.proxy or {}).get("DestinationServiceName") or "")
-        sidecar = given.connect.sidecar_service if given.connect else None
-        if sidecar is not None:
-            names.append(sidecar.name or given.name + SIDECAR)
-        for name in names:
-            require_service_write(authz, name)
+        """Authorize the service, its sidecar and the checks of both."""
+        require_write(authz.service_write(given.name), authz)
+        if authz.allows_all:
+            return
+        writes, node = self._agent.record_writes(authz), self._agent.node_name
+        # Like Consul, do not reveal the name of the service that would be replaced.
+        may_replace = writes.service(node, given.id or given.name, must_exist=False)
+        require_write(may_replace, authz, given.name)
+        for record in self._agent.planned_records(given):
+            if isinstance(record, NodeService):
+                require_write(writes.set_service(node, record), authz)
+            else:
+                require_write(writes.set_check(node, record), authz)
 
     def _require_write(self, service_id: str, authz: Authorizer) -> None:
-        service = self._agent.service(service_id)
-        if service is not None:
-            require_service_write(authz, service.service)
+        if self._agent.service(service_id) is not None:
+            writes = self._agent.record_writes(authz)
+            require_write(writes.service(self._agent.node_name, service_id), authz)
         elif self._agent.acl_enabled:
             raise ConsulError(f'Unknown service "{service_id}"')
 
@@ -250,11 +249,12 @@ class _Services:
             raise BadRequestError("Missing service ID")
         enable = bool_parameter(request, "enable")
         check_edition(request)
-        self._require_write(request.argument, authz)
+        authorize = partial(self._require_write, request.argument, authz)
+        authorize()
         reason = request.query.get("reason")
         return empty_response_after(
             self._agent.service_maintenance(
-                request.argument, enable, reason, token_of(request)
+                request.argument, enable, reason, token_of(request), authorize
             )
         )
 
