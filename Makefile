@@ -106,6 +106,7 @@ bench: $(VENV)/.dev
 
 soak: $(VENV)/.dev
 	$(BIN)/python tests/simulation/soak_doors.py
+	$(BIN)/python tests/simulation/acl_writes.py
 	$(BIN)/python tests/simulation/soak.py $(ARGS)
 	$(BIN)/python tests/bench/churn.py
 

@@ -156,6 +156,8 @@ class ConnectOptions:
     agents.
     """
     verify_server_hostname: bool = False
+    dns_domain: str = "consul"
+    """The domain in the servers' certificate names."""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

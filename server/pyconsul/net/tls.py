@@ -8,12 +8,14 @@ prove identity. The tag byte 7 is for agents that have no certificate yet.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ssl
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
+from pyconsul.mesh.names import SpiffeError, parse_spiffe_uri
 from pyconsul_client.options import read_ca_directory
 from pyconsul_client.system.memory_certs import load_certificate
 
@@ -187,11 +189,26 @@ def _utf16_hint(path: str) -> str:
     return ": it is UTF-16; save it as UTF-8" if is_wide else ""
 
 
+def check_not_mesh_leaf(connection: ssl.SSLObject | None) -> str:
+    """Return an error if the peer is a client agent or a service, and otherwise "".
+
+    Such a certificate never identifies a server, whatever DNS names it has.
+    """
+    certificate: Any = (connection and connection.getpeercert()) or {}
+    for kind, value in certificate.get("subjectAltName", ()):
+        with contextlib.suppress(SpiffeError):
+            if kind == "URI" and parse_spiffe_uri(value):
+                return f"x509: certificate is for {value}, not for a server"
+    return ""
+
+
 def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
     """Return "" if the peer's certificate has one of ``names``, or else an error."""
     certificate: Any = connection and connection.getpeercert()
     if not certificate:
         return "tls: the peer presented no certificate"
+    if reason := check_not_mesh_leaf(connection):
+        return reason
     shown = [
         name.lower()
         for kind, name in cast(

@@ -8,6 +8,7 @@ import pytest
 
 from pyconsul.agent.secrets import redact_arguments
 from pyconsul.testing import run_agent, run_cluster
+from pyconsul_client.errors import ApiError
 from pyconsul_client.oneshot import request
 from pyconsul_client.options import resolve
 
@@ -116,3 +117,14 @@ def test_the_command_line_is_shown_without_secrets():
     assert len(shown) == len(given)
     assert {"-node=n1", "-encrypt=hidden", "-dev"} <= set(shown)
     assert "region=eu" in shown[-2]
+
+
+@pytest.mark.parametrize("path", ["/v1/operator/usage", "/v1/operator/usage?global"])
+def test_usage_requires_operator_read_and_reports_partial_counts(cluster, path):
+    reader = NODES + 'service_prefix "" { policy = "read" }'
+    agent, operator = cluster.clients[0], 'operator = "read"\n'
+    with pytest.raises(ApiError, match="operator:read"):
+        agent.request("GET", path, token=token_with(agent, reader))
+    for rules, filtered in ((operator + reader, False), (operator + NODES, True)):
+        usage = agent.request("GET", path, token=token_with(agent, rules))
+        assert usage["ResultsFilteredByACLs"] is filtered

@@ -342,7 +342,7 @@ def test_an_agent_without_a_certificate_gets_all_it_needs(tmp_path: Path) -> Non
         assert (answer.manual_ca_roots, answer.gossip_key) == (["CA"], "")
         [leaf] = load(answer.issued_cert.cert_pem)
         assert leaf.subject.rfc4514_string() == "CN=n7.agnt.11111111.consul"
-        for name in ("Server.dc1.consul", "*.dc1.consul"):
+        for name in ("Server.dc1.consul", "*.dc1.consul", "server.dc2.consul"):
             with pytest.raises(ConsulError, match="only servers may have the name"):
                 await sign(cluster, unknown, "AutoEncrypt.Sign", name)
         with pytest.raises(ConsulError, match="only agent certificates"):

@@ -109,6 +109,7 @@ def connect_options(config: AgentConfig) -> ConnectOptions:
         auto_encrypt_tls=issues_agent_certificates(config.raw),
         ca_file=files.ca_file,
         ca_path=files.ca_path,
+        dns_domain=config.domain,
         verify_server_hostname=bool(config.raw.get("verify_server_hostname")),
     )
 

@@ -12,7 +12,8 @@ from msgspec import structs
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.connect.ca_manager import CAManager, Signer
-from pyconsul.endpoints.context import Context
+from pyconsul.endpoints.federation.datacenters import known_datacenters
+from pyconsul.endpoints.leader.cluster_tasks import ClusterContext
 from pyconsul.lib.futures import then
 from pyconsul.mesh.names import (
     AgentName,
@@ -21,6 +22,7 @@ from pyconsul.mesh.names import (
     SpiffeError,
     parse_spiffe_uri,
 )
+from pyconsul.mesh.server_names import is_server_name
 from pyconsul.state import commands
 from pyconsul.types.errors import (
     ConsulError,
@@ -44,7 +46,7 @@ get status 429.
 class LeafSigner:
     """Signs certificate requests on the leader, within the CA's rate limit."""
 
-    def __init__(self, server: Context, authority: CAManager) -> None:
+    def __init__(self, server: ClusterContext, authority: CAManager) -> None:
         self._server = server
         self._ca = authority
         self._waiting = 0
@@ -108,12 +110,10 @@ class LeafSigner:
                 f"{name.trust_domain}, we are {domain}"
             )
         datacenter = self._server.options.datacenter
+        dns_domain = self._server.options.connect.dns_domain
+        datacenters = known_datacenters(self._server) if request.dns_names else ()
         for one in request.dns_names:
-            # A certificate with this name could impersonate a server.
-            if one.lower().split(".")[:2] in (
-                ["server", datacenter],
-                ["*", datacenter],
-            ):
+            if is_server_name(one, dns_domain, datacenters):
                 raise SpiffeError(f"only servers may have the name {one}")
         if name.datacenter != datacenter:
             raise SpiffeError(

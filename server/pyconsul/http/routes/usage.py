@@ -1,7 +1,7 @@
 """Handler for ``/v1/operator/usage``: counts of nodes, services and instances.
 
 The counts are computed from ``Internal.NodeDump``, so the endpoint also works with
-Consul servers that have no usage RPC.
+Consul servers that have no usage RPC. It therefore counts only what the token can read.
 """
 
 from __future__ import annotations
@@ -11,10 +11,13 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, token_of
 from pyconsul.http.routing import HandlerResult, Request, Response
+from pyconsul.lib.futures import then
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply
 
@@ -34,9 +37,22 @@ def usage(request: Request) -> HandlerResult:
     options = read_options(request)
     if "global" not in request.query:
         name = options.get("datacenter") or request.app.options.datacenter
-        args = DCSpecificRequest(**options)
-        return read(request, "Internal.NodeDump", args, partial(_view, name))
+        args, view = DCSpecificRequest(**options), partial(_view, name)
+        return then(
+            _require_operator(request, args),
+            lambda _: read(request, "Internal.NodeDump", args, view),
+        )
     return asyncio.get_running_loop().create_task(_global_usage(request, options))
+
+
+def _require_operator(
+    request: Request, args: DCSpecificRequest
+) -> Reply | asyncio.Future[Reply]:
+    """Have a datacenter's servers check ``operator:read``, by reading a setting."""
+    if not request.app.options.acl_enabled:
+        return Reply(None)
+    now = replace(args, min_query_index=0)
+    return request.app.caller.call("Operator.AutopilotGetConfiguration", now)
 
 
 def _view(name: str, request: Request, reply: Reply, headers: bytes) -> Response:
@@ -57,12 +73,16 @@ async def _global_usage(request: Request, options: dict[str, Any]) -> Response:
     for name in names:
         options["datacenter"] = name
         args = DCSpecificRequest(**options)
+        if isinstance(checked := _require_operator(request, args), asyncio.Future):
+            await checked
         replies.append(await await_call(caller, "Internal.NodeDump", args))
     found = {
         name: counts(reply.value) for name, reply in zip(names, replies, strict=True)
     }
     mode = "stale" if "stale" in request.query else "leader"
-    return json_response(request, _body(found, replies[0], mode))
+    body = _body(found, replies[0], mode)
+    body["ResultsFilteredByACLs"] = any(reply.filtered for reply in replies)
+    return json_response(request, body)
 
 
 def _body(found: dict[str, dict[str, Any]], reply: Reply, mode: str) -> dict[str, Any]:
@@ -74,7 +94,7 @@ def _body(found: dict[str, dict[str, Any]], reply: Reply, mode: str) -> dict[str
         "ConsistencyLevel": mode,
         "NotModified": False,
         "Backend": 0,
-        "ResultsFilteredByACLs": False,
+        "ResultsFilteredByACLs": reply.filtered,
     }
 
 

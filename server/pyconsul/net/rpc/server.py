@@ -34,7 +34,13 @@ from pyconsul.net.rpc.framing import (
     Methods,
     known_methods,
 )
-from pyconsul.net.tls import TAG_TLS, TAG_TLS_INSECURE, IncomingTls, check_names
+from pyconsul.net.tls import (
+    TAG_TLS,
+    TAG_TLS_INSECURE,
+    IncomingTls,
+    check_names,
+    check_not_mesh_leaf,
+)
 from pyconsul.types.errors import StartError
 from pyconsul.types.messages import Caller
 from pyconsul.yamux import YamuxSettings
@@ -270,9 +276,11 @@ class RpcServer:
             wanted = self._tls is not None and self._tls.verify_incoming
             if wanted and tag not in (TAG_TLS, TAG_TLS_INSECURE):
                 return "Non-TLS connection attempted with VerifyIncoming set"
-        elif tag == TAG_RAFT and self.raft_names:
+        elif tag == TAG_RAFT:
             ssl_object = transport.get_extra_info("ssl_object")
-            return check_names(ssl_object, self.raft_names)
+            if self.raft_names:
+                return check_names(ssl_object, self.raft_names)
+            return check_not_mesh_leaf(ssl_object)
         return ""
 
     async def _start_tls(

@@ -1,0 +1,46 @@
+"""Recognize the DNS names that identify servers, which the mesh CA must never sign.
+
+Servers trust the mesh CA when ``auto_encrypt`` is enabled, and any peer with the name
+``server.DATACENTER.DOMAIN`` can speak Raft or impersonate a server.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+_LOOKUP_LABELS = frozenset(
+    ("addr", "api-gateway", "connect", "ingress", "node", "query", "service", "virtual")
+)
+"""Labels of DNS lookups such as ``*.ingress.consul``, which are not datacenters."""
+_NAME_END = re.compile(r"[^!-~]|:")  # Some verifiers stop at a NUL, a space or a port.
+
+
+def is_server_name(name: str, domain: str, datacenters: Collection[str]) -> bool:
+    """Return whether a certificate name, or a wildcard, can match a server's name.
+
+    Under ``domain`` and ``consul``, every datacenter counts, because one can be added
+    while the certificate is valid. The known ``datacenters`` count under any domain.
+    """
+    labels = _NAME_END.split(name.strip().lower())[0].rstrip(".").split(".")
+    # Consul also uses NODE.server.DATACENTER.DOMAIN.
+    for start in (0, 1):
+        if len(labels) < start + 2 or not _matches(labels[start], "server"):
+            continue
+        datacenter, rest = labels[start + 1], labels[start + 2 :]
+        if any(_matches(datacenter, one) for one in datacenters):
+            return True
+        if datacenter not in _LOOKUP_LABELS and any(
+            len(rest) == len(suffix) and all(map(_matches, rest, suffix))
+            for suffix in (domain.lower().strip(".").split("."), ["consul"])
+        ):
+            return True
+    return False
+
+
+def _matches(pattern: str, label: str) -> bool:
+    """Match one label; everything from the first to the last ``*`` is a wildcard."""
+    head, star, _ = pattern.partition("*")
+    if not star:
+        return pattern == label
+    return label.startswith(head) and label.endswith(pattern.rpartition("*")[2])
