@@ -77,6 +77,7 @@ INNER = {
         "api": "errors http .",
         "blocking": "errors backoff http .",
         "tool": "errors limits backoff formats system .",
+        "vault": "errors limits backoff system tool",
         "mesh": "errors limits formats system .",
         "watches": "errors limits formats tool .",
         ".": ALL,  # the documented modules

@@ -1,0 +1,68 @@
+"""Encryption (AES-256-GCM) and ownership checks for the tools' state files.
+
+Every function raises ``ValueError`` with a message that contains no secret.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from binascii import a2b_base64, b2a_base64
+
+KEY_FILE_BYTES = 4096
+KEY_BYTES = 32
+NONCE_BYTES = 12
+
+
+def read_key(path: str) -> bytes:
+    """Return the key in a file that holds 32 bytes in base64."""
+    try:
+        with open(path, "rb") as file:
+            text = file.read(KEY_FILE_BYTES)
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        raise ValueError(f"{path}: {reason}") from error
+    try:
+        key = a2b_base64(text.strip(), strict_mode=True)
+    except ValueError:
+        key = b""
+    if len(key) != KEY_BYTES:
+        raise ValueError(f"{path}: expected {KEY_BYTES} bytes in base64")
+    return key
+
+
+def read_trusted(path: str, bytes_max: int) -> bytes | None:
+    """Return a file that no other user can write, or ``None`` if it does not exist."""
+    try:
+        with open(path, "rb") as file:
+            status = os.fstat(file.fileno())
+            if not stat.S_ISREG(status.st_mode):
+                raise ValueError("not a regular file")
+            if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
+                raise ValueError("writable by other users")
+            return file.read(bytes_max + 1)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ValueError((error.strerror or str(error)).lower()) from error
+
+
+def encrypt(key: bytes, data: bytes, purpose: bytes) -> str:
+    """Return the nonce and the ciphertext in base64; ``purpose`` is authenticated."""
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    nonce = os.urandom(NONCE_BYTES)
+    encrypted = nonce + AESGCM(key).encrypt(nonce, data, purpose)
+    return b2a_base64(encrypted, newline=False).decode()
+
+
+def decrypt(key: bytes, encrypted: str, purpose: bytes) -> bytes:
+    """Return the data that ``encrypt`` was given."""
+    from cryptography.exceptions import InvalidTag
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    data = a2b_base64(encrypted, strict_mode=True)
+    try:
+        return AESGCM(key).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], purpose)
+    except (InvalidTag, ValueError) as error:
+        raise ValueError("encrypted with another key, or modified") from error

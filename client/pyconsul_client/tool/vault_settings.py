@@ -1,0 +1,251 @@
+"""The ``vault`` block that the template tool and envconsul share.
+
+Only the types of the values are checked here. Addresses and files are checked at
+the first request, so a block that no template uses never stops a run.
+"""
+
+from __future__ import annotations
+
+from ..formats.govalues import parse_bool
+from . import common, schema
+from .schema import (
+    Block,
+    boolean,
+    duration,
+    field,
+    maybe,
+    maybe_one,
+    number,
+    one,
+    text,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from .schema import Values
+
+VAULT_GROUP = "Vault Options"
+DEFAULT_ADDRESS = "https://127.0.0.1:8200"
+DEFAULT_ATTEMPTS = 12
+
+_TLS_VARIABLES = {
+    "ca_cert": "CACERT",
+    "ca_cert_bytes": "CACERT_BYTES",
+    "ca_path": "CAPATH",
+    "cert": "CLIENT_CERT",
+    "key": "CLIENT_KEY",
+    "server_name": "TLS_SERVER_NAME",
+}
+_TEXT_VARIABLES = {
+    "address": "ADDR",
+    "token": "TOKEN",
+    "namespace": "NAMESPACE",
+    "k8s_auth_role_name": "K8S_AUTH_ROLE_NAME",
+    "k8s_service_account_token": "K8S_SERVICE_ACCOUNT_TOKEN",
+    "k8s_service_account_token_path": "K8S_SERVICE_ACCOUNT_TOKEN_PATH",
+    "k8s_service_mount_path": "K8S_SERVICE_MOUNT_PATH",
+    **{f"ssl.{key}": name for key, name in _TLS_VARIABLES.items()},
+}
+_BOOLEAN_VARIABLES = {
+    "renew_token": "RENEW_TOKEN",
+    "unwrap_token": "UNWRAP_TOKEN",
+    "ssl.verify": "SKIP_VERIFY",
+}
+
+
+def _fraction(value: object) -> float:
+    try:
+        fraction = float(text(value))
+    except ValueError:
+        fraction = 0.0
+    if not 0 < fraction <= 1:
+        raise ValueError("expected a number above 0 and at most 1, such as 0.9")
+    return fraction
+
+
+def interval(value: object) -> float:
+    """Parse a polling interval in seconds; it must be at least one second."""
+    seconds = duration(value)
+    if seconds < 1:
+        raise ValueError('expected a duration of at least "1s"')
+    return seconds
+
+
+class VaultRetry(common.Retry):
+    """``vault { retry }``."""
+
+    enabled = field(boolean, True, "Retry failed Vault requests.", flag="vault-retry")
+    attempts = maybe(
+        number,
+        "Attempts to get the first value of a secret; 0 is unlimited. The default is "
+        "12, but a running tool retries indefinitely.",
+    )
+
+
+class VaultTls(Block):
+    """``vault { ssl }``; the scheme of the address decides whether TLS is used."""
+
+    enabled = field(boolean, True, "Apply the TLS options.", flag="vault-ssl")
+    verify = field(boolean, True, "Verify Vault's certificate.")
+    ca_cert = field(text, "", "CA certificate file.", offers="files")
+    ca_cert_bytes = field(text, "", "CA certificates in PEM format.", flag="")
+    ca_path = field(text, "", "Directory of CA certificates.", offers="folders")
+    cert = field(
+        text, "", "Client certificate file; can include the key.", offers="files"
+    )
+    key = field(text, "", "Client key file.", offers="files")
+    server_name = field(text, "", "Name to expect in Vault's certificate.")
+
+
+class VaultTransport(Block):
+    """``vault { transport }``."""
+
+    dial_keep_alive = maybe(duration, "Accepted without effect.")
+    dial_timeout = field(duration, "10s", "Timeout for opening a connection.")
+    disable_keep_alives = field(boolean, False, "Use a new connection per request.")
+    idle_conn_timeout = field(
+        duration, "5s", "How long an idle connection stays open.", flag=""
+    )
+    max_idle_conns = maybe(number, "Accepted without effect.", flag="")
+    max_idle_conns_per_host = maybe(number, "Accepted without effect.")
+    max_conns_per_host = field(number, 0, "Maximum concurrent requests; 0 means 10.")
+    tls_handshake_timeout = maybe(duration, "Accepted without effect.")
+
+
+class AppRole(Block):
+    """``vault { approle }``: log in with the AppRole auth method."""
+
+    role_id = field(text, "", "AppRole role ID.")
+    role_id_file = field(text, "", "File with the AppRole role ID.", offers="files")
+    secret_id = field(text, "", "AppRole secret ID.", flag="")
+    secret_id_file = field(text, "", "File with the AppRole secret ID.", offers="files")
+    mount_path = field(text, "approle", "Mount path of the AppRole auth method.")
+
+
+class Jwt(Block):
+    """``vault { jwt }``: log in with the JWT auth method."""
+
+    role = field(text, "", "Role of the JWT auth method.")
+    token_file = field(text, "", "File with the JWT.", offers="files")
+    mount_path = field(text, "jwt", "Mount path of the JWT auth method.")
+
+
+class VaultSettings(Block):
+    """``vault``: how to reach Vault, authenticate and refresh secrets."""
+
+    address = field(text, "", "URL of Vault, with its scheme.", flag="vault-addr")
+    enabled = field(boolean, True, "If false, reading a secret is an error.", flag="")
+    token = field(
+        text, "", "Vault token; a token file keeps it out of the process list."
+    )
+    vault_agent_token_file = field(
+        text,
+        "",
+        "File with the Vault token; it is read again when it changes.",
+        flag="vault-agent-token-file",
+        offers="files",
+    )
+    renew_token = maybe(
+        boolean, "Renew the token. The default is true, except with a token file."
+    )
+    unwrap_token = field(boolean, False, "Unwrap the token before using it.")
+    namespace = field(text, "", "Vault namespace.")
+    default_lease_duration = field(duration, "5m", "Default of the refresh interval.")
+    refresh_interval = maybe(
+        interval, "How often to read secrets that have no lease, such as KV secrets."
+    )
+    lease_renewal_threshold = field(
+        _fraction, 0.9, "Part of its lifetime after which a secret is replaced."
+    )
+    client_user_agent = field(text, "", "User-Agent header of Vault requests.")
+    k8s_auth_role_name = field(text, "", "Role of the Kubernetes auth method.")
+    k8s_service_account_token = field(text, "", "Service account token.", flag="")
+    k8s_service_account_token_path = field(
+        text,
+        "/run/secrets/kubernetes.io/serviceaccount/token",
+        "File with the service account token.",
+        offers="files",
+    )
+    k8s_service_mount_path = field(
+        text, "kubernetes", "Mount path of the Kubernetes auth method."
+    )
+    approle = maybe_one(AppRole)
+    jwt = maybe_one(Jwt)
+    state_file = field(
+        text, "", "Encrypted file that keeps leases across restarts.", offers="files"
+    )
+    state_key_file = field(
+        text, "", "File with the state file's key: 32 bytes in base64.", offers="files"
+    )
+    revoke_on_exit = field(
+        boolean, False, "Revoke the leases on exit. Ignored with -once."
+    )
+    ssl = one(VaultTls)
+    retry = one(VaultRetry)
+    transport = one(VaultTransport)
+    grace = maybe(duration, "Accepted without effect.", flag="")
+
+    home = ""
+    """The directory that contains ``.vault-token``."""
+    exported: Mapping[str, str] = {}
+    """Environment variables that pass the configured address and TLS to commands."""
+
+    def attempts(self, *, is_running: bool) -> int:
+        """Return how often to try for the first value of a secret; 0 is unlimited."""
+        if not self.retry.enabled:
+            return 1
+        if self.retry.attempts is not None:
+            return self.retry.attempts
+        return 0 if is_running else DEFAULT_ATTEMPTS
+
+
+def vault_settings(values: Values, environ: Mapping[str, str]) -> VaultSettings:
+    """Return the ``vault`` block of ``values``, with defaults from the environment.
+
+    As in consul-template, files and flags override ``VAULT_*`` variables.
+    """
+    given = _without_empty(values.get("vault", {}))
+    merged = schema.merge(_from_environment(environ), given, VaultSettings.keys)
+    settings = VaultSettings(merged)
+    settings.home = environ.get("HOME", "")
+    settings.exported = _exported(given) if settings.enabled else {}
+    return settings
+
+
+def _without_empty(values: Values) -> Values:
+    """Drop empty strings, which existing files use to mean "not set"."""
+    return {
+        key: _without_empty(values[key]) if type(value) is dict else value
+        for key, value in values.items()
+        if value != ""
+    }
+
+
+def _from_environment(environ: Mapping[str, str]) -> Values:
+    values: Values = {}
+    for path, name in (_TEXT_VARIABLES | _BOOLEAN_VARIABLES).items():
+        word = environ.get(f"VAULT_{name}") or environ.get(f"BAO_{name}")
+        if not word:
+            continue
+        if path in _TEXT_VARIABLES:
+            schema.put(values, path, word)
+            continue
+        try:
+            schema.put(values, path, parse_bool(word) != (name == "SKIP_VERIFY"))
+        except ValueError:
+            continue  # An invalid variable must not stop a tool that reads no secret.
+    return values
+
+
+def _exported(given: Values) -> dict[str, str]:
+    variables = {"VAULT_ADDR": given.get("address", "")}
+    variables["VAULT_NAMESPACE"] = given.get("namespace", "")
+    tls = given.get("ssl", {})
+    if tls.get("enabled", True):
+        for key, name in _TLS_VARIABLES.items():
+            variables[f"VAULT_{name}"] = tls.get(key, "")
+        if "verify" in tls:
+            variables["VAULT_SKIP_VERIFY"] = str(not tls["verify"]).lower()
+    return {name: value for name, value in variables.items() if value}

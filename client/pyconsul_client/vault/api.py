@@ -1,0 +1,180 @@
+"""Authenticated operations on secrets and leases, including KV version 2 paths."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from .context import Context
+from .core import kv2_path
+from .errors import (
+    DeniedError,
+    InvalidTokenError,
+    MissingSecretError,
+    RejectedError,
+)
+from .records import NO_CONTENT, Request, Secret
+from .tokens import Token, TokenKeeper, invalid_token
+
+_EMPTY_LIST = Secret(data=msgspec.Raw(b'{"keys": []}'))
+_CAPABILITIES = {"read": "read", "list": "list", "write": "create or update"}
+
+
+class Api:
+    """Sends requests with the current token; every method raises ``VaultError``."""
+
+    def __init__(self, context: Context, tokens: TokenKeeper) -> None:
+        self._context = context
+        self._tokens = tokens
+        self._mounts: dict[str, bool] = {}
+        """Whether a mount, such as ``secret/``, is KV version 2."""
+        self._mount_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    def forget_mounts(self) -> None:
+        """Look each mount up again when it is next used."""
+        self._mounts.clear()
+
+    async def fetch(self, request: Request) -> tuple[Secret, Token]:
+        """Return the response to a request, and the token that owns its lease."""
+        mount = await self._mount_of(request.path)
+        is_kv2 = self._mounts.get(mount, False)
+        path = kv2_path(request, mount) if is_kv2 else request.path
+        arguments, query, key = dict(request.arguments), request.query, None
+        if request.local_key:
+            from .certificates import LocalKey
+
+            key = await asyncio.to_thread(LocalKey, arguments)
+            arguments = key.arguments
+        body: Mapping[str, Any] | None = None
+        if request.operation == "write":
+            is_data = is_kv2 and path.startswith(f"{mount}data/")
+            body = {"data": arguments} if is_data else arguments
+        elif request.operation == "list":
+            query = f"{query}&list=true".removeprefix("&")
+        try:
+            secret, token = await self._send(path, query, body, arguments)
+        except MissingSecretError as error:
+            if "versioned" in str(error) or "mounted" in str(error):
+                self._mounts.pop(mount, None)  # It was upgraded or removed.
+            if request.operation != "list":
+                raise
+            return _EMPTY_LIST, await self._tokens.current()
+        except DeniedError as error:
+            if isinstance(error, InvalidTokenError) or error.status != 403:
+                raise
+            token = await self._tokens.current()
+            needs = f"the policy needs {_CAPABILITIES[request.operation]} on {path}"
+            if not token.value:
+                needs = f"no token is set; check {token.credential.setting}"
+            raise DeniedError(f"permission denied (403): {needs}", 403) from None
+        if secret is NO_CONTENT and request.operation == "read":
+            raise MissingSecretError(f"no secret exists at {path}")
+        return (secret if key is None else key.added_to(secret)), token
+
+    async def renew(self, secret: Secret) -> int:
+        """Renew a lease and return its new duration in seconds."""
+        response = await self._on_lease(secret, "renew")
+        return (response.auth or response).lease_duration
+
+    async def time_left(self, secret: Secret) -> int | None:
+        """Return the seconds until a lease ends, or ``None`` if it has ended."""
+        try:
+            left = (await self._on_lease(secret, "lookup")).fields().get("ttl")
+        except (RejectedError, MissingSecretError) as error:
+            if not error.status:
+                raise
+            return None
+        return left if isinstance(left, int) and left > 0 else None
+
+    async def revoke(self, secret: Secret) -> None:
+        """Revoke a lease."""
+        await self._on_lease(secret, "revoke")
+
+    async def _on_lease(self, secret: Secret, action: str) -> Secret:
+        if secret.auth is None:
+            body = {"lease_id": secret.lease_id}
+            path = f"sys/leases/{action}"
+            return (await self._send(path, "", body, body, is_urgent=True))[0]
+        try:
+            return await self._context.connection.request(
+                "GET" if action == "lookup" else "PUT",
+                f"auth/token/{action}-self",
+                token=secret.auth.client_token,
+                is_urgent=True,
+            )
+        except InvalidTokenError:
+            raise RejectedError("the issued token has expired", 403) from None
+
+    async def _send(
+        self,
+        path: str,
+        query: str = "",
+        body: Mapping[str, Any] | None = None,
+        private: Mapping[str, str] | None = None,
+        *,
+        is_urgent: bool = False,
+    ) -> tuple[Secret, Token]:
+        """Send a request, and repeat it once if an invalid token can be replaced."""
+        token, may_repeat = await self._tokens.current(), True
+        while True:
+            try:
+                return await self._context.connection.request(
+                    "GET" if body is None else "PUT",
+                    path,
+                    token=token.value,
+                    query=query,
+                    body=body,
+                    private=private,
+                    is_urgent=is_urgent,
+                ), token
+            except InvalidTokenError:
+                token.is_invalid = may_repeat
+                fresh = await self._tokens.current()
+                if fresh is token or not may_repeat:
+                    raise invalid_token(token) from None
+                token, may_repeat = fresh, False
+
+    async def _mount_of(self, path: str) -> str:
+        """Return the mount of a path, or ``""`` if the token may not look it up."""
+        if mount := self._known_mount(path):
+            return mount
+        first = path.partition("/")[0]
+        async with self._mount_locks[first]:
+            if mount := self._known_mount(path):
+                return mount
+            try:
+                response, _ = await self._send(f"sys/internal/ui/mounts/{path}")
+            except (DeniedError, RejectedError, MissingSecretError) as error:
+                if isinstance(error, InvalidTokenError) or not error.status:
+                    raise
+                # The request itself reports the problem. This result is not
+                # cached, because the mount or the policy can be created later.
+                return ""
+            fields = response.fields()
+            options: dict[str, Any] = fields.get("options") or {}
+            mount = str(fields.get("path", ""))
+            if first == "auth":
+                mount = "auth/"  # Vault reports auth mounts without this prefix.
+            if not mount or not f"{path}/".startswith(mount):
+                mount = self._relative_mount(path, mount)
+            is_kv = fields.get("type") == "kv"
+            self._mounts[mount] = is_kv and options.get("version") == "2"
+            return mount
+
+    @staticmethod
+    def _relative_mount(path: str, mount: str) -> str:
+        """Return the mount of a path that begins with a namespace."""
+        namespace, found, _ = f"{path}/".partition(f"/{mount}")
+        return f"{namespace}/{mount}" if found and mount else f"{path}/"
+
+    def _known_mount(self, path: str) -> str:
+        prefix = ""
+        for segment in path.split("/"):
+            prefix += f"{segment}/"
+            if prefix in self._mounts:
+                return prefix
+        return ""

@@ -1,0 +1,357 @@
+"""HTTP requests to Vault: TLS, redirects, limits, and errors without secrets."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import ssl
+from collections.abc import Iterable, Mapping
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from ..errors import reason_of
+from ..limits import Limit
+from ..tool.vault_settings import DEFAULT_ADDRESS, VaultSettings, VaultTls
+from .errors import (
+    DeniedError,
+    InvalidTokenError,
+    MissingSecretError,
+    RejectedError,
+    UnavailableError,
+    VaultError,
+)
+from .records import NO_CONTENT, Secret
+
+if TYPE_CHECKING:
+    import httpx
+
+REQUESTS_MAX = Limit(10, "vault_requests")
+"""Concurrent requests of a tool to Vault, by default; more requests wait."""
+RESPONSE_BYTES_MAX = Limit(32 * 1024 * 1024, "vault_response_bytes")
+"""Size of a response from Vault; the request fails."""
+RESERVED = 2
+"""Requests that only renewals can use, so that a slow database cannot delay them."""
+TIMEOUT_S = 60.0
+"""The default of Vault's own client."""
+MESSAGE_CHARACTERS = 400
+
+_ADDRESS = "vault.address or VAULT_ADDR"
+
+
+class _Reply(NamedTuple):
+    status: int
+    location: str
+    body: bytes
+
+
+class _Failure(msgspec.Struct):
+    errors: list[str] | None = None
+    warnings: list[str] | None = None
+
+
+class Connection:
+    """A pool of connections to one Vault; it is opened by the first request."""
+
+    def __init__(self, settings: VaultSettings) -> None:
+        self._settings = settings
+        self._size = settings.transport.max_conns_per_host or int(REQUESTS_MAX)
+        self._slots = asyncio.Semaphore(self._size)
+        self._fetch_slots = asyncio.Semaphore(max(self._size - RESERVED, 1))
+        self._opening = asyncio.Lock()
+        self._client: httpx.AsyncClient | None = None
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        token: str,
+        query: str = "",
+        body: Mapping[str, Any] | None = None,
+        private: Mapping[str, str] | None = None,
+        is_urgent: bool = False,
+    ) -> Secret:
+        """Return the response to a request below ``/v1/``; raises ``VaultError``.
+
+        Vault's messages can repeat the request, so each value of ``private`` is
+        replaced by its name in errors and warnings.
+        """
+        target = f"v1/{quote(path, safe='/:@+=,', errors='surrogateescape')}"
+        if query:
+            target += f"?{quote(query, safe='&=%+,:/', errors='surrogateescape')}"
+        content = None if body is None else json.dumps(body).encode()
+        if is_urgent:
+            reply = await self._send(method, target, token, content)
+        else:
+            if self._fetch_slots.locked():
+                REQUESTS_MAX.reached()
+            async with self._fetch_slots:
+                reply = await self._send(method, target, token, content)
+        return _decode(reply, path, {**(private or {}), "token": token})
+
+    async def aclose(self) -> None:
+        """Close the connections after the requests in progress have finished."""
+        for _ in range(self._size):
+            await self._slots.acquire()
+        try:
+            if self._client is not None:
+                await self._client.aclose()
+                self._client = None
+        finally:
+            for _ in range(self._size):
+                self._slots.release()
+
+    async def _send(
+        self, method: str, target: str, token: str, content: bytes | None
+    ) -> _Reply:
+        async with self._slots:
+            async with self._opening:
+                if self._client is None:
+                    # Importing httpx and loading CAs would block the event loop.
+                    self._client = await asyncio.to_thread(
+                        _open, self._settings, self._size
+                    )
+            client = self._client
+            reply = await self._exchange(client, method, target, token, content)
+            if reply.status not in (301, 302, 307, 308):
+                return reply
+            schemes = ("https://", f"{client.base_url.scheme}://")
+            if reply.location.startswith("/v1/"):
+                location = str(client.base_url.join(reply.location))
+            elif not (location := reply.location).startswith(schemes):
+                raise DeniedError(
+                    "Vault redirected the request to an address without TLS; "
+                    "check api_addr in Vault's configuration"
+                )
+            return await self._exchange(client, method, location, token, content)
+
+    async def _exchange(
+        self,
+        client: httpx.AsyncClient,
+        method: str,
+        url: str,
+        token: str,
+        content: bytes | None,
+    ) -> _Reply:
+        import httpx
+
+        tls = self._settings.ssl
+        name = tls.server_name if tls.enabled else ""
+        try:
+            async with (
+                asyncio.timeout(TIMEOUT_S),
+                client.stream(
+                    method,
+                    url,
+                    content=content,
+                    headers={"X-Vault-Token": token} if token else None,
+                    extensions={"sni_hostname": name} if name else None,
+                ) as response,
+            ):
+                body = bytearray()
+                async for chunk in response.aiter_raw():
+                    body += chunk
+                    if RESPONSE_BYTES_MAX.is_below(len(body)):
+                        raise UnavailableError(
+                            f"Vault's response is over {RESPONSE_BYTES_MAX} bytes"
+                        )
+        except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
+            raise _unreachable(error, self._settings) from None
+        location = response.headers.get("location", "")
+        return _Reply(response.status_code, location, bytes(body))
+
+
+def check_settings(settings: VaultSettings) -> None:
+    """Raise ``RejectedError`` for an invalid address or TLS file."""
+    if _split_address(settings)[0].startswith("https:"):
+        _tls_context(settings.ssl)
+
+
+def _split_address(settings: VaultSettings) -> tuple[str, str]:
+    """Return the base URL, and the socket path of a ``unix://`` address."""
+    if not settings.enabled:
+        raise RejectedError("vault.enabled is false")
+    address = settings.address.strip() or DEFAULT_ADDRESS
+    if address.startswith("unix://"):
+        return "http://localhost/", address.removeprefix("unix://")
+    try:
+        parts = urlsplit(address)
+        is_valid = parts.scheme in ("http", "https") and parts.port != 0
+        is_valid &= bool(parts.hostname) and address.isprintable()
+    except ValueError:
+        is_valid = False
+    if not is_valid or " " in address:
+        raise RejectedError(
+            f'{_ADDRESS}: "{_shown_address(settings)}" is not a URL such as '
+            "https://vault.example.com:8200"
+        )
+    return address.rstrip("/") + "/", ""
+
+
+def _shown_address(settings: VaultSettings) -> str:
+    return re.sub(r"[^/]*@", "", settings.address or DEFAULT_ADDRESS)
+
+
+def _open(settings: VaultSettings, size: int) -> httpx.AsyncClient:
+    import httpx
+
+    url, socket_path = _split_address(settings)
+    headers = {
+        "X-Vault-Request": "true",
+        "Accept-Encoding": "identity",
+        "User-Agent": settings.client_user_agent or "pyconsul",
+    }
+    if settings.namespace:
+        headers["X-Vault-Namespace"] = settings.namespace
+    for key in ("client_user_agent", "namespace"):
+        if not re.fullmatch(r"([!-~]([ -~]*[!-~])?)?", getattr(settings, key)):
+            raise RejectedError(f"vault.{key} is not valid in an HTTP header")
+    transport = settings.transport
+    limits = httpx.Limits(
+        max_connections=size,
+        max_keepalive_connections=0 if transport.disable_keep_alives else size,
+        keepalive_expiry=transport.idle_conn_timeout,
+    )
+    # A standby without TLS can redirect to an active node with TLS.
+    context = _tls_context(settings.ssl)
+    unix = None
+    if socket_path:
+        unix = httpx.AsyncHTTPTransport(context, limits=limits, uds=socket_path)
+    try:
+        return httpx.AsyncClient(
+            base_url=url,
+            headers=headers,
+            verify=context,
+            limits=limits,
+            transport=unix,
+            timeout=httpx.Timeout(None, connect=transport.dial_timeout or None),
+            trust_env=not _is_loopback(urlsplit(url).hostname or ""),
+        )
+    except (httpx.InvalidURL, ValueError, ImportError):
+        raise RejectedError(f"{_ADDRESS}, or a proxy variable, is invalid") from None
+
+
+def _is_loopback(host: str) -> bool:
+    """Return whether Go's HTTP client would bypass the proxy for a host."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _tls_context(tls: VaultTls) -> ssl.SSLContext:
+    if not tls.enabled:
+        tls = VaultTls()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    setting = "the system's CA certificates"
+    try:
+        if not tls.verify:
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        elif tls.ca_cert:
+            setting = f"vault.ssl.ca_cert or VAULT_CACERT: {tls.ca_cert}"
+            context.load_verify_locations(tls.ca_cert)
+        elif tls.ca_cert_bytes:
+            setting = "vault.ssl.ca_cert_bytes or VAULT_CACERT_BYTES"
+            context.load_verify_locations(cadata=tls.ca_cert_bytes)
+        elif tls.ca_path:
+            setting = f"vault.ssl.ca_path or VAULT_CAPATH: {tls.ca_path}"
+            for path in filter(Path.is_file, sorted(Path(tls.ca_path).iterdir())):
+                context.load_verify_locations(path)
+        else:
+            context.load_default_certs()
+        if tls.cert:
+            files = ", ".join(filter(None, (tls.cert, tls.key)))
+            setting = f"vault.ssl.cert and vault.ssl.key: {files}"
+            # Without a password, OpenSSL would prompt for an encrypted key.
+            context.load_cert_chain(tls.cert, tls.key or None, password="")
+        elif tls.key:
+            raise RejectedError("vault.ssl.key is set without vault.ssl.cert")
+    except (ssl.SSLError, ValueError, TypeError) as error:
+        mismatch = getattr(error, "reason", "") == "KEY_VALUES_MISMATCH"
+        reason = "the key does not match" if mismatch else "not valid PEM data"
+        raise RejectedError(f"{setting}: {reason}") from None
+    except OSError as error:
+        raise RejectedError(f"{setting}: {reason_of(error)}") from None
+    return context
+
+
+def _unreachable(error: Exception, settings: VaultSettings) -> VaultError:
+    """Return the error for a failed exchange, naming the setting to check."""
+    where = f"Vault at {_shown_address(settings)}"
+    # httpx's own messages can quote headers, so only the system's are used.
+    reason = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", type(error).__name__).lower()
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return DeniedError(
+                f"cannot verify the certificate of {where}: {cause.verify_message}; "
+                "check vault.ssl.ca_cert and vault.ssl.server_name"
+            )
+        alert = str(getattr(cause, "reason", "")).partition("_ALERT_")[2]
+        if "CERTIFICATE" in alert or alert == "UNKNOWN_CA":
+            return DeniedError(
+                f"{where} did not accept the client certificate "
+                f"({alert.lower().replace('_', ' ')}); check vault.ssl.cert"
+            )
+        if isinstance(cause, OSError):
+            reason = reason_of(cause)
+        cause = cause.__cause__ or cause.__context__
+    return UnavailableError(f"cannot reach {where}: {reason}; check {_ADDRESS}")
+
+
+def _decode(reply: _Reply, path: str, private: Mapping[str, str]) -> Secret:
+    status = reply.status
+    if status == 204:
+        return NO_CONTENT
+    try:
+        if status == 200:
+            secret = msgspec.json.decode(reply.body, type=Secret)
+            warnings = [scrub(text, private.items()) for text in secret.warnings or ()]
+            return msgspec.structs.replace(secret, warnings=warnings or None)
+        failure = msgspec.json.decode(reply.body, type=_Failure)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        hint = ", which expects https://" if b"HTTPS server" in reply.body[:99] else ""
+        kind = RejectedError if hint else UnavailableError
+        raise kind(
+            f"{path}: the response (status {status}) is not from Vault's API{hint}; "
+            f"check {_ADDRESS}"
+        ) from None
+    text = scrub("; ".join(failure.errors or failure.warnings or ()), private.items())
+    if status == 404:
+        if "no handler for route" in text:
+            raise MissingSecretError(f"no secrets engine is mounted at {path}", status)
+        detail = f": {text}" if text else ""
+        raise MissingSecretError(f"no secret exists at {path}{detail}", status)
+    kind = RejectedError
+    if status in (401, 403):
+        kind = InvalidTokenError if "invalid token" in text else DeniedError
+    elif status >= 500 or status in (408, 412, 429) or status < 400:
+        kind = UnavailableError
+    raise kind(f"{path}: {text or 'request failed'} (status {status})", status)
+
+
+def scrub(message: str, private: Iterable[tuple[str, str]]) -> str:
+    """Return Vault's message on one line, with private values replaced by names."""
+    names: dict[str, str] = {}
+    for name, value in private:
+        # Vault quotes values, and reports the elements of a list separately.
+        for form in (value, json.dumps(value)[1:-1], *value.split(",")):
+            names.setdefault(form.strip().lower(), name)
+    names.pop("", None)
+    if names:
+        forms = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
+        message = re.sub(
+            rf"(?<![a-z0-9])(?:{forms})(?![a-z0-9])",
+            lambda match: f"<{names.get(match[0].lower(), 'value')}>",
+            message,
+            flags=re.IGNORECASE,
+        )
+    message = re.sub(r"\d+ errors? occurred:|\t\* ", "", message)
+    return " ".join(message.split())[:MESSAGE_CHARACTERS]

@@ -1,0 +1,51 @@
+"""What all parts of the Vault client share; a reload replaces its contents."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import Literal
+
+from ..backoff import Backoff
+from ..tool.vault_settings import VaultSettings
+from .connection import Connection
+
+Log = Callable[[Literal["debug", "info", "warn"], str], None]
+
+RETRY_MIN_S = 0.05
+"""Shortest backoff, whatever the settings say."""
+RETRY_MAX_S = 3600.0
+"""Longest backoff if ``max_backoff`` is 0."""
+
+
+@dataclass(slots=True)
+class Context:
+    """The current settings and connection, the log and the source of jitter."""
+
+    settings: VaultSettings
+    connection: Connection
+    log: Log
+    random: Random = field(default_factory=Random)
+
+    def backoff(self) -> Backoff:
+        """Return an unlimited backoff; the tools decide when to give up."""
+        retry = self.settings.retry
+        return Backoff(
+            max(retry.backoff, RETRY_MIN_S),
+            max(retry.max_backoff or RETRY_MAX_S, RETRY_MIN_S),
+            self.random.random,
+        )
+
+
+async def wait_until(deadline: float, wake: asyncio.Event) -> None:
+    """Wait until a monotonic time, or until ``wake`` is set."""
+    # uvloop's timers have a resolution of 1 ms and can fire that much too early.
+    delay = None if deadline == math.inf else deadline - time.monotonic() + 0.002
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(delay):
+            await wake.wait()

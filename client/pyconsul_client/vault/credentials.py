@@ -1,0 +1,120 @@
+"""Where the Vault token comes from: a setting, a file or a login."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from typing import NamedTuple
+
+from ..errors import reason_of
+from ..tool.vault_settings import VaultSettings
+from .errors import RejectedError, UnavailableError
+
+FILE_BYTES_MAX = 64 * 1024
+
+
+class Credential(NamedTuple):
+    """A token, or what is exchanged for a token."""
+
+    setting: str
+    """The setting that errors name."""
+    token: str = ""
+    is_wrapped: bool = False
+    login_path: str = ""
+    login_fields: tuple[tuple[str, str], ...] = ()
+
+    def __repr__(self) -> str:
+        return f"<Credential from {self.setting}>"
+
+    @property
+    def identity(self) -> str:
+        """A digest that changes when the current token must be replaced.
+
+        A rotated JWT or secret ID does not count: it is for the next login.
+        """
+        role = [value for name, value in self.login_fields if name.startswith("role")]
+        return digest(json.dumps([self.token, self.login_path, role]))
+
+
+def digest(text: str) -> str:
+    """Return a fingerprint that can be compared without keeping the secret."""
+    return hashlib.sha256(text.encode("utf-8", "surrogateescape")).hexdigest()
+
+
+def read_credential(settings: VaultSettings, *, for_login: bool) -> Credential:
+    """Return the first configured credential; raises ``VaultError``.
+
+    JWTs and secret IDs are read only ``for_login``, because their files can be
+    removed after use.
+    """
+
+    def secret(setting: str, value: str, path: str) -> str:
+        return value or (_read(setting, path) if for_login and path else "")
+
+    if path := settings.vault_agent_token_file:
+        setting = "vault.vault_agent_token_file"
+        return _token(settings, setting, _read(setting, path))
+    if approle := settings.approle:
+        if not (approle.role_id or approle.role_id_file):
+            raise RejectedError("vault.approle needs role_id or role_id_file")
+        role = approle.role_id or _read(
+            "vault.approle.role_id_file", approle.role_id_file
+        )
+        secret_id = secret(
+            "vault.approle.secret_id_file", approle.secret_id, approle.secret_id_file
+        )
+        return _login(
+            "vault.approle", approle.mount_path, role_id=role, secret_id=secret_id
+        )
+    if jwt := settings.jwt:
+        if not jwt.token_file:
+            raise RejectedError("vault.jwt needs token_file")
+        text = secret("vault.jwt.token_file", "", jwt.token_file)
+        return _login("vault.jwt", jwt.mount_path, role=jwt.role, jwt=text)
+    if settings.token.strip():
+        return _token(settings, "vault.token or VAULT_TOKEN", settings.token.strip())
+    if role := settings.k8s_auth_role_name:
+        text = secret(
+            "vault.k8s_service_account_token_path",
+            settings.k8s_service_account_token,
+            settings.k8s_service_account_token_path,
+        )
+        mount = settings.k8s_service_mount_path
+        return _login("vault.k8s_auth_role_name", mount, role=role, jwt=text)
+    path = os.path.join(settings.home, ".vault-token")
+    if settings.home and os.path.isfile(path) and os.path.getsize(path):
+        return _token(settings, path, _read("the default token file", path))
+    # A local Vault agent or proxy can add the token.
+    return Credential("vault.token or VAULT_TOKEN")
+
+
+def _login(setting: str, mount: str, **fields: str) -> Credential:
+    path = f"auth/{mount.strip('/').removeprefix('auth/')}/login"
+    given = tuple((name, value) for name, value in fields.items() if value)
+    return Credential(setting, login_path=path, login_fields=given)
+
+
+def _token(settings: VaultSettings, setting: str, text: str) -> Credential:
+    if text.startswith("{"):
+        # Vault's agent writes a wrapped token as JSON.
+        try:
+            text = str(json.loads(text)["token"])
+        except (ValueError, KeyError, RecursionError):
+            raise RejectedError(f'{setting}: expected JSON with "token"') from None
+    if not re.fullmatch(r"[!-~]+", text):
+        raise RejectedError(f"{setting}: the token contains invalid characters")
+    return Credential(setting, text, settings.unwrap_token)
+
+
+def _read(setting: str, path: str) -> str:
+    """Return a file's text; another program might not have written it yet."""
+    try:
+        with open(path, "rb") as file:
+            text = file.read(FILE_BYTES_MAX).decode("utf-8", "replace").strip()
+    except OSError as error:
+        raise UnavailableError(f"{setting}: {path}: {reason_of(error)}") from None
+    if not text:
+        raise UnavailableError(f"{setting}: {path} is empty")
+    return text

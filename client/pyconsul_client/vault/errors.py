@@ -1,0 +1,37 @@
+"""Errors of the Vault client. No message contains a token, lease ID or secret."""
+
+from __future__ import annotations
+
+from ..errors import ClientError
+
+
+class VaultError(ClientError):
+    """A request to Vault failed; ``status`` is 0 if there was no response."""
+
+    def __init__(self, text: str, status: int = 0) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class UnavailableError(VaultError):
+    """Vault is unreachable, sealed or overloaded, or the token is not there yet."""
+
+    retryable = True
+
+
+class MissingSecretError(VaultError):
+    """The secret or its mount does not exist, or its version is deleted."""
+
+    retryable = True
+
+
+class DeniedError(VaultError):
+    """The token, its policy, the login or a TLS certificate was not accepted."""
+
+
+class InvalidTokenError(DeniedError):
+    """The token is unknown, revoked or expired."""
+
+
+class RejectedError(VaultError):
+    """The request or a setting is invalid, so repeating it will not help."""

@@ -1,0 +1,335 @@
+"""All secrets of one tool process. They outlive reloads of the configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable, Collection, Coroutine
+from typing import Any
+
+from ..errors import reason_of
+from ..limits import Limit
+from ..tool.vault_settings import VaultSettings
+from .api import Api
+from .connection import Connection
+from .context import Context, Log
+from .errors import MissingSecretError, VaultError
+from .records import Auth, Request, Secret
+from .state import SavedSecret, State, StateFile
+from .status import LeaseStatus, VaultStatus
+from .subscription import Subscription
+from .tokens import Token, TokenKeeper
+
+UNUSED_MAX = Limit(10_000, "vault_unused_secrets")
+"""Unexpired Vault secrets that a tool no longer uses; the oldest is forgotten."""
+SAVE_DELAY_S = 0.1
+"""Changes within this time are written to the state file together."""
+REVOKE_TIMEOUT_S = 10.0
+
+Finder = Callable[[], SavedSecret | None]
+"""Looks for a reusable response, such as a certificate on disk. Runs in a thread."""
+
+
+class SecretManager:
+    """Keeps one subscription per distinct request. Needs a running asyncio loop."""
+
+    def __init__(
+        self,
+        settings: VaultSettings,
+        on_update: Callable[[Subscription], None],
+        log: Log,
+        *,
+        once: bool = False,
+        is_dry: bool = False,
+    ) -> None:
+        """Prepare the client; Vault is not contacted until a secret is needed.
+
+        ``on_update`` is called after each request for a secret. With ``once``
+        nothing is renewed or revoked. ``is_dry`` leaves the state file unchanged.
+        """
+        self._context = Context(settings, Connection(settings), log)
+        self._on_update = on_update
+        self._once = once
+        self._is_dry = is_dry
+        self._tokens = TokenKeeper(self._context, self._token_changed)
+        self._api = Api(self._context, self._tokens)
+        self._subscriptions: dict[Request, tuple[Subscription, asyncio.Task[None]]] = {}
+        self._unused: dict[Request, SavedSecret] = {}
+        """Responses from the state file or dropped subscriptions, for reuse."""
+        self._replaced: dict[int, SavedSecret] = {}
+        """Leases that were replaced but have not ended, for ``revoke_on_exit``."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._keeper: asyncio.Task[None] | None = None
+        self._loading = asyncio.Lock()
+        self._is_loaded = False
+        self._file: StateFile | None = None
+        self._is_unsaved = False
+        self._saver: asyncio.Task[None] | None = None
+        self._keep_token_if_requested()
+
+    def subscribe(self, request: Request, find: Finder | None = None) -> Subscription:
+        """Return the subscription of a request, and start it if it is new."""
+        if request not in self._subscriptions:
+            subscription = Subscription(
+                request, self._context, self._api, self._updated
+            )
+            task = self._spawn(self._run(subscription, find))
+            self._subscriptions[request] = subscription, task
+        return self._subscriptions[request][0]
+
+    def keep(self, requests: Collection[Request]) -> None:
+        """Stop all other subscriptions."""
+        for request in self._subscriptions.keys() - requests:
+            subscription, task = self._subscriptions.pop(request)
+            task.cancel()
+            saved = subscription.saved()
+            if saved is not None and saved.expires_at is not None:
+                _remember(self._unused, request, saved)
+
+    def reload(self, settings: VaultSettings) -> None:
+        """Apply new settings. Leases and the token stay; KV secrets are read again."""
+        context, old = self._context, self._context.settings
+        self._spawn(context.connection.aclose())
+        context.settings, context.connection = settings, Connection(settings)
+        self._api.forget_mounts()
+        self._tokens.reload()
+        files = settings.state_file, settings.state_key_file
+        if files != (old.state_file, old.state_key_file):
+            self._file, self._is_loaded = None, False
+            self._spawn(self._open_new_state_file())
+        replaces = settings.namespace != old.namespace
+        if replaces:
+            self._unused.clear()
+        for subscription, _ in self._subscriptions.values():
+            subscription.reload(
+                has_moved=settings.address != old.address, replaces=replaces
+            )
+        self._keep_token_if_requested()
+
+    def status(self) -> VaultStatus:
+        """Return the timers and errors. Can be called from another thread."""
+        offset, token = time.time() - time.monotonic(), self._tokens.token
+
+        def unix(at: float) -> float | None:
+            return None if at == math.inf else round(max(at + offset, 0), 3)
+
+        token_end = token.schedule.expires_at if token else math.inf
+        secrets: list[LeaseStatus] = []
+        for subscription, _ in list(self._subscriptions.values()):
+            secret, error = subscription.secret, subscription.error
+            end = subscription.schedule.expires_at
+            if secret and secret.is_leased:
+                end = min(end, token_end)
+            secrets.append(
+                LeaseStatus(
+                    path=str(subscription.request),
+                    expires_at=unix(end),
+                    next_refresh_at=unix(max(subscription.next_at, time.monotonic())),
+                    renewals=subscription.renewals,
+                    error="" if type(error) is MissingSecretError else str(error or ""),
+                )
+            )
+        return VaultStatus(
+            token=LeaseStatus(
+                expires_at=unix(token_end),
+                next_refresh_at=unix(token.schedule.next_at) if token else None,
+            ),
+            secrets=sorted(secrets, key=lambda secret: secret.path),
+        )
+
+    async def aclose(self) -> None:
+        """Stop, revoke the leases if that is configured, and write the state file."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        settings = self._context.settings
+        if settings.revoke_on_exit and not (self._once or self._is_dry):
+            await self._revoke_all()
+        if self._saver is not None:
+            await self._saver
+        await self._context.connection.aclose()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _keep_token_if_requested(self) -> None:
+        settings = self._context.settings
+        if settings.renew_token and settings.enabled:
+            self._keep_token()
+
+    def _keep_token(self) -> None:
+        async def run() -> None:
+            with contextlib.suppress(VaultError):  # The subscriptions report it.
+                await self._load()
+            await self._tokens.run()
+
+        if self._keeper is None:
+            self._keeper = self._spawn(run())
+
+    async def _run(self, subscription: Subscription, find: Finder | None) -> None:
+        while True:
+            try:
+                await self._load()
+                if subscription.secret is None:
+                    await self._restore(subscription, find)
+                await subscription.run(once=self._once)
+            except VaultError as error:
+                await subscription.pause(error)
+            except Exception as error:
+                # An unexpected response must not end the renewals silently. The
+                # exception's text could quote that response.
+                text = f"unexpected {type(error).__name__} while handling a response"
+                await subscription.pause(VaultError(text))
+
+    async def _restore(self, subscription: Subscription, find: Finder | None) -> None:
+        request = subscription.request
+        saved = self._unused.get(request)
+        if saved is None and find is not None:
+            saved = await asyncio.to_thread(find)
+            if saved is not None and self._is_issued(saved.secret):
+                return
+        if saved is None:
+            return
+        # If there is no token yet, this raises and the secret stays saved.
+        owner = saved.secret.is_leased and (await self._tokens.current()).fingerprint
+        if owner in (False, saved.owner):
+            await subscription.restore(saved)
+        self._unused.pop(request, None)
+
+    def _is_issued(self, certificate: Secret) -> bool:
+        """Return whether a certificate on disk belongs to another request."""
+        serial = str(certificate.fields()["serial_number"]).encode()
+        known = [s.secret for s, _ in self._subscriptions.values() if s.secret]
+        known += [saved.secret for saved in self._unused.values()]
+        return any(serial in bytes(secret.data) for secret in known)
+
+    def _updated(
+        self, subscription: Subscription, replaced: SavedSecret | None
+    ) -> None:
+        secret, token = subscription.secret, self._tokens.token
+        if not self._once and token is not None:
+            self._keep_token()
+        if secret is not None and secret.is_leased:
+            self._tokens.track_expiry()
+            if token is not None and subscription.error is None:
+                # The token can change while a request is in progress.
+                subscription.token_changed(token.fingerprint)
+        if replaced is not None and replaced.secret.is_leased:
+            _remember(self._replaced, id(replaced), replaced)
+        if subscription.error is None and not subscription.is_polled:
+            self._save_soon()
+        self._on_update(subscription)
+
+    def _token_changed(self, token: Token) -> None:
+        for subscription, _ in self._subscriptions.values():
+            subscription.token_changed(token.fingerprint)
+        self._save_soon()
+
+    # The state file
+
+    async def _load(self) -> None:
+        """Read the state file once; raises ``RejectedError`` for an unusable key."""
+        settings = self._context.settings
+        if self._is_loaded or not settings.state_file:
+            return
+        async with self._loading:
+            if self._is_loaded:
+                return
+            file = await asyncio.to_thread(StateFile, settings)
+            try:
+                state = await asyncio.to_thread(file.read)
+            except ValueError as error:
+                self._context.log(
+                    "warn", f"vault.state_file: {file.path} is ignored: {error}"
+                )
+                state = None
+            self._file, self._is_loaded = file, True
+            place = settings.address, settings.namespace
+            if state is not None and (state.address, state.namespace) == place:
+                self._tokens.saved = self._tokens.saved or state.token
+                for saved in state.secrets:
+                    self._unused.setdefault(saved.request, saved)
+
+    async def _open_new_state_file(self) -> None:
+        try:
+            await self._load()
+        except VaultError as error:
+            self._context.log("warn", str(error))
+        self._save_soon()
+
+    def _save_soon(self) -> None:
+        if self._file is not None and not self._is_dry:
+            self._is_unsaved = True
+            if self._saver is None or self._saver.done():
+                self._saver = asyncio.create_task(self._save())
+
+    async def _save(self) -> None:
+        while self._is_unsaved and (file := self._file) is not None:
+            await asyncio.sleep(SAVE_DELAY_S)
+            self._is_unsaved = False
+            settings = self._context.settings
+            state = State(
+                address=settings.address,
+                namespace=settings.namespace,
+                token=self._tokens.saved,
+                secrets=self._reusable(),
+            )
+            try:
+                await asyncio.to_thread(file.write, state)
+            except (OSError, UnicodeError) as error:
+                reason = reason_of(error) if isinstance(error, OSError) else "not UTF-8"
+                self._context.log("warn", f"vault.state_file: {file.path}: {reason}")
+
+    def _reusable(self) -> list[SavedSecret]:
+        now = time.time()
+        secrets = {
+            request: saved
+            for request, saved in self._unused.items()
+            if (saved.expires_at or 0) > now
+        }
+        for request, (subscription, _) in self._subscriptions.items():
+            if (saved := subscription.saved()) is not None:
+                secrets[request] = saved
+        return list(secrets.values())
+
+    async def _revoke_all(self) -> None:
+        async def revoke(name: str, secret: Secret) -> None:
+            try:
+                await self._api.revoke(secret)
+            except VaultError as error:
+                self._context.log("warn", f"cannot revoke {name}: {error}")
+
+        known = [*self._reusable(), *self._replaced.values()]
+        leases = [saved for saved in known if saved.secret.is_leased]
+        for saved in leases:
+            self._subscriptions.pop(saved.request, None)
+            self._unused.pop(saved.request, None)
+        try:
+            async with asyncio.timeout(REVOKE_TIMEOUT_S):
+                token = self._tokens.token
+                await asyncio.gather(
+                    *(revoke(f"secret {s.request}", s.secret) for s in leases)
+                )
+                if token is not None and token.credential.login_path:
+                    await revoke("the login token", Secret(auth=Auth(token.value)))
+                    self._tokens.saved = None
+        except TimeoutError:
+            self._context.log("warn", "timed out while revoking the Vault leases")
+        self._save_soon()
+
+
+def _remember(secrets: dict[Any, SavedSecret], key: object, saved: SavedSecret) -> None:
+    """Add a secret, and forget old ones that have expired or exceed the limit."""
+    now = time.time()
+    while secrets:
+        oldest = next(iter(secrets))
+        has_expired = (secrets[oldest].expires_at or math.inf) <= now
+        if not (has_expired or UNUSED_MAX.is_full(len(secrets))):
+            break
+        del secrets[oldest]
+    secrets[key] = saved

@@ -1,0 +1,140 @@
+"""Requests for secrets and Vault's responses.
+
+The state file stores these structs, so their field names must not change.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable
+from typing import Any, Literal
+
+from msgspec import Raw, Struct
+
+from ..tool.vault_settings import interval
+
+REFRESH = "refresh"
+"""Our query parameter that sets the refresh interval of one call."""
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """One distinct request; all users of an equal request share its response."""
+
+    operation: Literal["read", "write", "list"]
+    path: str
+    query: str = ""
+    arguments: tuple[tuple[str, str], ...] = ()
+    """The body of a write, sorted by name. It can contain secrets."""
+    local_key: bool = False
+    """Whether to generate a private key and send its CSR with the arguments."""
+
+    def __repr__(self) -> str:
+        return f"<Request {self.operation} {self}>"
+
+    def __str__(self) -> str:
+        return f"{self.path}?{self.query}" if self.query else self.path
+
+
+class Auth(Struct, frozen=True):
+    """A token that Vault has issued."""
+
+    client_token: str = ""
+    accessor: str = ""
+    policies: list[str] | None = None
+    metadata: dict[str, str] | None = None
+    lease_duration: int = 0
+    renewable: bool = False
+
+    def __repr__(self) -> str:
+        return "<Auth>"
+
+
+class WrapInfo(Struct, frozen=True):
+    """A response-wrapping token."""
+
+    token: str = ""
+    ttl: int = 0
+    creation_time: str = ""
+    wrapped_accessor: str = ""
+
+    def __repr__(self) -> str:
+        return "<WrapInfo>"
+
+
+class Secret(Struct, frozen=True):
+    """A response from Vault; durations are in seconds."""
+
+    request_id: str = ""
+    lease_id: str = ""
+    lease_duration: int = 0
+    renewable: bool = False
+    data: Raw = Raw(b"null")
+    """Undecoded JSON, because Go templates and envconsul keep numbers as written."""
+    warnings: list[str] | None = None
+    auth: Auth | None = None
+    wrap_info: WrapInfo | None = None
+
+    def __repr__(self) -> str:
+        return "<Secret>"
+
+    @property
+    def is_leased(self) -> bool:
+        """Whether Vault revokes the secret when the token that fetched it expires."""
+        return bool(self.lease_id) or self.auth is not None
+
+    def fields(self, number: Callable[[str], Any] | None = None) -> dict[str, Any]:
+        """Return the decoded data; ``number`` converts the text of each number."""
+        fields: dict[str, Any] = json.loads(
+            bytes(self.data), parse_int=number, parse_float=number
+        )
+        return fields if type(fields) is dict else {}
+
+    def same_value(self, other: Secret) -> bool:
+        """Return whether two responses differ only in details of the request."""
+        mine = self.lease_id, self.data, self.auth, self.wrap_info
+        return mine == (other.lease_id, other.data, other.auth, other.wrap_info)
+
+
+NO_CONTENT = Secret()
+"""The response to a write that returns status 204."""
+
+
+def parse_request(
+    target: str, words: Iterable[str] | None = None, *, is_list: bool = False
+) -> tuple[Request, float | None]:
+    """Parse ``PATH[?query]``, and the ``name=value`` words if the call is a write.
+
+    Also return the interval of a ``refresh`` parameter. Raises ``ValueError`` with a
+    message that does not repeat the words.
+    """
+    path, _, query = target.strip().partition("?")
+    path = path.strip("/")
+    if not path:
+        raise ValueError("the path is empty")
+    if not path.isprintable() or {".", ".."} & set(path.split("/")):
+        raise ValueError('the path contains ".", ".." or a control character')
+    refresh_s: float | None = None
+    parameters: list[str] = []
+    for parameter in filter(None, query.split("&")):
+        name, _, value = parameter.partition("=")
+        if name != REFRESH:
+            parameters.append(parameter)
+            continue
+        try:
+            refresh_s = interval(value)
+        except ValueError as error:
+            raise ValueError(f"{path}: {REFRESH}: {error}") from None
+    arguments: dict[str, str] = {}
+    for position, word in enumerate(words or (), 1):
+        name, equals, value = word.partition("=")
+        if equals:
+            arguments[name.strip()] = value.strip()
+        elif word:
+            raise ValueError(f"{path}: argument {position} is not NAME=VALUE")
+    request = Request(
+        operation="list" if is_list else "read" if words is None else "write",
+        path=path,
+        query="&".join(parameters),
+        arguments=tuple(sorted(arguments.items())),
+    )
+    return request, refresh_s

@@ -1,0 +1,268 @@
+"""One secret that is kept up to date: fetched, renewed and replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+
+from . import core
+from .api import Api
+from .context import Context, wait_until
+from .core import Policy, Schedule
+from .errors import DeniedError, InvalidTokenError, MissingSecretError, VaultError
+from .records import Request, Secret
+from .state import SavedSecret
+
+
+class Subscription:
+    """The latest response to a request. An outage leaves ``secret`` in place."""
+
+    def __init__(
+        self,
+        request: Request,
+        context: Context,
+        api: Api,
+        notify: Callable[[Subscription, SavedSecret | None], None],
+    ) -> None:
+        """``notify`` is called after each request, with the secret that it replaced."""
+        self.request = request
+        self.secret: Secret | None = None
+        """``None`` before the first response, and while the secret does not exist."""
+        self.error: VaultError | None = None
+        """Why the last request failed."""
+        self.version = 0
+        """How often ``secret`` has changed."""
+        self.renewals = 0
+        self.is_loading = True
+        """Whether the first request since the start or a reload is unfinished."""
+        self.interval_s: float | None = None
+        """Overrides the refresh interval of the settings."""
+        self.schedule = Schedule(replace_at=0.0)
+        self.owner = ""
+        """The fingerprint of the token that fetched the secret."""
+        self._context = context
+        self._api = api
+        self._notify = notify
+        self._received_at = 0.0
+        self._orphaned_at = math.inf
+        self._retry_at = 0.0
+        self._backoff = context.backoff()
+        self._wake = asyncio.Event()
+        self._warnings: list[str] | None = None
+
+    @property
+    def failures(self) -> int:
+        """How many consecutive requests have failed."""
+        return self._backoff.failures
+
+    @property
+    def is_polled(self) -> bool:
+        """Whether the request is simply repeated at the refresh interval."""
+        secret = self.secret
+        return secret is None or core.is_polled(self.request, secret, self._policy())
+
+    @property
+    def next_at(self) -> float:
+        """The monotonic time of the next request."""
+        return min(self.schedule.renew_at, self._fetch_at())
+
+    def _fetch_at(self) -> float:
+        return max(min(self.schedule.replace_at, self._orphaned_at), self._retry_at)
+
+    def _policy(self) -> Policy:
+        settings = self._context.settings
+        default = settings.refresh_interval or settings.default_lease_duration or 300.0
+        return Policy(
+            settings.lease_renewal_threshold,
+            self.interval_s or default,
+            repeats_writes=self.interval_s is not None,
+        )
+
+    def saved(self) -> SavedSecret | None:
+        """Return the secret for reuse, unless it is cheap to read again."""
+        if self.secret is None or self.is_polled:
+            return None
+        left = self.schedule.expires_at - time.monotonic()
+        return SavedSecret(
+            request=self.request,
+            secret=self.secret,
+            received_at=self._received_at,
+            expires_at=None if left == math.inf else time.time() + left,
+            owner=self.owner,
+        )
+
+    def set_interval(self, interval_s: float | None) -> None:
+        """Set the refresh interval of this request."""
+        if interval_s != self.interval_s:
+            self.interval_s = interval_s
+            if interval_s and self.is_polled:
+                at = time.monotonic() + interval_s
+                self.schedule.replace_at = min(self.schedule.replace_at, at)
+                self._wake.set()
+
+    def reload(self, *, has_moved: bool, replaces: bool) -> None:
+        """Retry now, and read the secret again if that creates no new credential.
+
+        ``has_moved`` checks the lease at a new address; ``replaces`` discards it.
+        """
+        self._retry_at, self._backoff = 0.0, self._context.backoff()
+        is_read = self.is_polled and self.request.operation != "write"
+        if is_read or replaces:
+            self.schedule.replace_at, self.is_loading = 0.0, True
+        elif self.schedule.renew_at < math.inf and (has_moved or self.error):
+            self.schedule.renew_at = 0.0
+        self._wake.set()
+
+    def token_changed(self, fingerprint: str) -> None:
+        """Replace a leased secret soon, because it ends with the previous token."""
+        self._orphaned_at = math.inf
+        if self.secret and self.secret.is_leased and self.owner != fingerprint:
+            spread = self._context.random.uniform(0, core.TOKEN_CHANGE_SPREAD_S)
+            left = max(self.schedule.expires_at - time.monotonic(), 0)
+            spread = min(spread, left / 4, self.schedule.ttl / 10)
+            self._orphaned_at = time.monotonic() + spread
+        if isinstance(self.error, DeniedError):
+            self._retry_at = min(self._retry_at, time.monotonic() + 1)
+        self._wake.set()
+
+    async def restore(self, saved: SavedSecret) -> None:
+        """Adopt an earlier response if it is valid and not due for replacement."""
+        now, unix_time, secret = time.monotonic(), time.time(), saved.secret
+        random = self._context.random
+        schedule = core.plan(
+            self.request,
+            secret,
+            self._policy(),
+            received_at=now - max(unix_time - saved.received_at, 0),
+            unix_time=saved.received_at,
+            random=random,
+        )
+        if secret.is_leased and saved.expires_at is not None:
+            try:
+                left = await self._api.time_left(secret)
+            except InvalidTokenError:
+                return
+            except VaultError:
+                left = saved.expires_at - unix_time  # Vault cannot confirm it now.
+            if left is None:
+                return
+            if schedule.renew_at < math.inf:
+                schedule = Schedule.renewable(schedule.ttl, left, now, random)
+        if now < schedule.replace_at:
+            self._accept(secret, schedule, saved.received_at, saved.owner)
+            self.is_loading = False
+            self._notify(self, None)
+
+    async def run(self, *, once: bool) -> None:
+        """Keep the secret up to date; with ``once``, only a reload updates it."""
+        while True:
+            self._wake.clear()
+            now, replaced = time.monotonic(), None
+            if once and self.secret is not None and not self.is_loading:
+                await self._wake.wait()
+                continue
+            if now >= self._fetch_at():
+                replaced = await self._fetch()
+                self.is_loading = False
+            elif now >= self.schedule.renew_at:
+                await self._renew()
+            else:
+                await wait_until(self.next_at, self._wake)
+                continue
+            self._notify(self, replaced)
+
+    async def pause(self, error: VaultError) -> None:
+        """Report an error that prevents requests, and wait until the retry is due."""
+        delay, self.is_loading = self._failed(error), False
+        self._wake.clear()
+        self._notify(self, None)
+        await wait_until(time.monotonic() + delay, self._wake)
+
+    async def _fetch(self) -> SavedSecret | None:
+        context = self._context
+        try:
+            secret, token = await self._api.fetch(self.request)
+        except VaultError as error:
+            delay = self._failed(error)
+            left = self.schedule.expires_at - time.monotonic()
+            if isinstance(error, MissingSecretError):
+                delay = min(delay, self._policy().interval_s)
+                if self.secret is not None and (self.is_polled or left <= 0):
+                    self.secret, self.schedule = None, Schedule(replace_at=0.0)
+                    self.version += 1
+            elif left > 0:
+                delay = min(delay, max(left / 4, core.DELAY_MIN_S))
+            self._retry_at = time.monotonic() + delay
+            return None
+        if secret.warnings != self._warnings:
+            self._warnings = secret.warnings
+            for warning in secret.warnings or ():
+                context.log("warn", f"secret {self.request}: {warning}")
+        replaced, unix_time = self.saved(), time.time()
+        schedule = core.plan(
+            self.request,
+            secret,
+            self._policy(),
+            received_at=time.monotonic(),
+            unix_time=unix_time,
+            random=context.random,
+        )
+        self._accept(secret, schedule, unix_time, token.fingerprint)
+        return replaced
+
+    def _accept(
+        self, secret: Secret, schedule: Schedule, received_at: float, owner: str
+    ) -> None:
+        if self.secret is None or not secret.same_value(self.secret):
+            self.secret = secret
+            self.version += 1
+        self.schedule, self._received_at, self.owner = schedule, received_at, owner
+        self._orphaned_at = math.inf
+        self._succeeded()
+
+    async def _renew(self) -> None:
+        secret, schedule, random = self.secret, self.schedule, self._context.random
+        assert secret is not None
+        try:
+            duration = await self._api.renew(secret)
+        except VaultError as error:
+            delay = self._failed(error)
+            is_rejected = bool(error.status) and error.status not in (429, 502, 503)
+            if type(error) is DeniedError and error.status:
+                schedule.stop_renewing(random)  # The policy does not allow renewal.
+            elif is_rejected and await self._has_ended(secret):
+                schedule.renew_at, schedule.replace_at = math.inf, 0.0
+            else:
+                now = time.monotonic()
+                schedule.renewal_failed(delay, now, is_rejected=is_rejected)
+            if time.monotonic() >= schedule.expires_at:
+                schedule.renew_at = math.inf
+            return
+        schedule.renewed(duration, time.monotonic(), random)
+        self.renewals += 1
+        self._context.log("debug", f"secret {self.request}: renewed for {duration}s")
+        if not self._retry_at:
+            self._succeeded()
+
+    async def _has_ended(self, secret: Secret) -> bool:
+        try:
+            return await self._api.time_left(secret) is None
+        except VaultError:
+            return False
+
+    def _succeeded(self) -> None:
+        if self.error is not None and not isinstance(self.error, MissingSecretError):
+            self._context.log("info", f"secret {self.request}: available again")
+        self.error, self._retry_at = None, 0.0
+        self._backoff.reset()
+
+    def _failed(self, error: VaultError) -> float:
+        """Record an error, log it if it is new, and return the backoff delay."""
+        is_new = self.error is None or str(self.error) != str(error)
+        # Only the tool knows whether a missing secret is optional.
+        if is_new and not isinstance(error, MissingSecretError):
+            self._context.log("warn", f"secret {self.request}: {error}")
+        self.error = error
+        return self._backoff.next_delay()

@@ -1,0 +1,282 @@
+"""The tool's own Vault token: login, unwrapping, renewal and replacement."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal
+
+from .context import Context, wait_until
+from .core import Schedule
+from .credentials import Credential, digest, read_credential
+from .errors import (
+    DeniedError,
+    InvalidTokenError,
+    MissingSecretError,
+    UnavailableError,
+    VaultError,
+)
+from .records import Auth
+from .state import SavedToken
+
+FILE_POLL_S = 2.0
+"""How often a token file is checked for new content."""
+
+
+@dataclass(slots=True, repr=False)
+class Token:
+    """A token in use; ``value`` is empty if a proxy adds the token."""
+
+    value: str
+    credential: Credential
+    schedule: Schedule = field(default_factory=Schedule)
+    is_inspected: bool = False
+    """Whether ``schedule`` is based on a response from Vault."""
+    is_invalid: bool = False
+    """Whether Vault has reported that the token is unknown or expired."""
+
+    @property
+    def fingerprint(self) -> str:
+        """Identifies the token that owns a lease."""
+        return digest(self.value)
+
+
+class TokenKeeper:
+    """Provides the current token and keeps it valid."""
+
+    def __init__(self, context: Context, on_change: Callable[[Token], None]) -> None:
+        """``on_change`` is called with each new token."""
+        self._context = context
+        self._on_change = on_change
+        self.token: Token | None = None
+        self.saved: SavedToken | None = None
+        """The token from a login or an unwrapping, for the state file."""
+        self._lock = asyncio.Lock()
+        self._wake = asyncio.Event()
+        self._is_stale = True
+        self._owns_leases = False
+        self._backoff = context.backoff()
+        self._failure: VaultError | None = None
+        self._retry_at = 0.0
+
+    def reload(self) -> None:
+        """Read the credential again before the next request."""
+        self._is_stale, self._retry_at = True, 0.0
+        self._backoff = self._context.backoff()
+        self._wake.set()
+
+    def track_expiry(self) -> None:
+        """Look the token up even if it is not renewed, because leases end with it."""
+        if not self._owns_leases:
+            self._owns_leases = True
+            self._wake.set()
+
+    async def current(self) -> Token:
+        """Return the token for a request; raises ``VaultError``."""
+        token = self.token
+        if token is None or self._is_stale or self._is_dead(token):
+            return await self._refresh()
+        return token
+
+    def _is_dead(self, token: Token) -> bool:
+        has_expired = token.schedule.expires_at <= time.monotonic()
+        return token.is_invalid or (has_expired and bool(token.credential.login_path))
+
+    async def _refresh(self, outdated: Token | None = None) -> Token:
+        """Read the credential and obtain a new token if needed.
+
+        All waiting requests share one login, and its failure until the retry.
+        """
+        async with self._lock:
+            if self._failure is not None and time.monotonic() < self._retry_at:
+                raise self._failure.with_traceback(None)
+            try:
+                token = await self._obtain(outdated)
+            except VaultError as error:
+                self._failure = error
+                self._retry_at = time.monotonic() + self._backoff.next_delay()
+                raise
+            self._failure, self._is_stale = None, False
+            self._backoff.reset()
+            if token is not self.token:
+                self.token = token
+                self._wake.set()
+                self._on_change(token)
+            return token
+
+    async def _obtain(self, outdated: Token | None) -> Token:
+        settings, old = self._context.settings, self.token
+        try:
+            credential = read_credential(settings, for_login=False)
+        except UnavailableError:
+            if old is None or old is outdated or self._is_dead(old):
+                raise
+            return old  # The file is being replaced, or was removed after use.
+        if old is not None and old.credential.identity == credential.identity:
+            if credential.login_path:
+                if old is not outdated and not self._is_dead(old):
+                    return old
+            elif old.credential.is_wrapped or not credential.is_wrapped:
+                old.is_invalid = False  # There is no other token to try.
+                return old
+        if not (credential.login_path or credential.is_wrapped):
+            return Token(credential.token, credential)
+        if old is None and self.saved and self.saved.identity == credential.identity:
+            return Token(self.saved.token, credential)
+        auth = await self._exchange(read_credential(settings, for_login=True))
+        self.saved = SavedToken(credential.identity, auth.client_token)
+        token = Token(auth.client_token, credential)
+        self._plan(token, auth.lease_duration, auth.lease_duration, auth.renewable)
+        return token
+
+    async def _exchange(self, credential: Credential) -> Auth:
+        """Log in, or unwrap a token."""
+        fields = dict(credential.login_fields)
+        action = "log in to Vault" if credential.login_path else "unwrap the token"
+        prefix = f"cannot {action} ({credential.setting})"
+        try:
+            response = await self._context.connection.request(
+                "PUT",
+                credential.login_path or "sys/wrapping/unwrap",
+                token=credential.token,
+                body=fields,
+                private={name: fields[name] for name in fields.keys() - {"role"}},
+                is_urgent=True,
+            )
+        except MissingSecretError:
+            raise DeniedError(f"{prefix}: the auth method is not mounted") from None
+        except VaultError as error:
+            if not error.status:
+                raise
+            kind = UnavailableError if error.retryable else DeniedError
+            raise kind(f"{prefix}: {error}") from None
+        if response.auth is None or not response.auth.client_token:
+            raise DeniedError(f"{prefix}: the response contains no token")
+        self._context.log("info", f"obtained a Vault token ({credential.setting})")
+        return response.auth
+
+    def _renews(self) -> bool:
+        settings = self._context.settings
+        if settings.renew_token is None:
+            return not settings.vault_agent_token_file
+        return settings.renew_token
+
+    def _plan(self, token: Token, ttl: float, left: float, renewable: bool) -> None:
+        token.is_inspected = True
+        if left <= 0:
+            token.schedule = Schedule()
+            return
+        random = self._context.random
+        token.schedule = Schedule.renewable(ttl, left, time.monotonic(), random)
+        if not (renewable and self._renews()):
+            token.schedule.stop_renewing(random)
+
+    async def run(self) -> None:
+        """Keep the token valid until cancelled."""
+        backoff, reported = self._context.backoff(), ""
+        while True:
+            self._wake.clear()
+            try:
+                next_at = await self._maintain()
+                backoff.reset()
+                reported = ""
+            except VaultError as error:
+                now, token = time.monotonic(), self.token
+                delay = backoff.next_delay()
+                if token is not None and now < token.schedule.expires_at:
+                    # Retry several times before the token expires.
+                    delay = min(delay, max((token.schedule.expires_at - now) / 4, 0.25))
+                    self._retry_at = min(self._retry_at, now + delay)
+                if str(error) != reported:
+                    self._context.log("warn", reported := str(error))
+                next_at = now + delay
+            if self._context.settings.vault_agent_token_file:
+                await self._poll_file(next_at)
+            else:
+                await wait_until(next_at, self._wake)
+
+    async def _poll_file(self, until: float) -> None:
+        """Wait until ``until``, or until the token file has new content."""
+        while (now := time.monotonic()) < until and not self._wake.is_set():
+            await wait_until(min(until, now + FILE_POLL_S), self._wake)
+            try:
+                credential = read_credential(self._context.settings, for_login=False)
+            except VaultError:
+                continue
+            if not self.token or self.token.credential.identity != credential.identity:
+                self._is_stale = True
+                return
+
+    async def _maintain(self) -> float:
+        """Send the request that is due, if any; return the time of the next one."""
+        token = await self.current()
+        logs_in = bool(token.credential.login_path)
+        if not token.value or not (self._renews() or self._owns_leases or logs_in):
+            return math.inf
+        now = time.monotonic()
+        if not token.is_inspected:
+            await self._call(token, "lookup")
+        elif now >= token.schedule.replace_at and logs_in:
+            token = await self._refresh(outdated=token)
+        elif now >= token.schedule.renew_at:
+            await self._call(token, "renew")
+        elif now >= token.schedule.replace_at:
+            # Another program might be renewing the token.
+            await self._call(token, "lookup")
+            schedule = token.schedule
+            schedule.renew_at = math.inf
+            schedule.replace_at = max(schedule.replace_at, now + 1)
+        return token.schedule.next_at
+
+    async def _call(self, token: Token, action: Literal["lookup", "renew"]) -> None:
+        context = self._context
+        try:
+            response = await context.connection.request(
+                "PUT" if action == "renew" else "GET",
+                f"auth/token/{action}-self",
+                token=token.value,
+                body={"increment": 0} if action == "renew" else None,
+                is_urgent=True,
+            )
+        except InvalidTokenError:
+            token.is_invalid = True
+            raise invalid_token(token) from None
+        except VaultError as error:
+            if error.retryable or not error.status:
+                raise
+            # The policy or the token type does not allow it; reads can still work.
+            context.log("warn", f"cannot {action} the Vault token: {error}")
+            token.is_inspected = True
+            if action == "renew":
+                token.schedule.stop_renewing(context.random)
+            else:
+                token.schedule = Schedule()
+            return
+        if action == "lookup":
+            fields = response.fields()
+            left = fields.get("ttl")
+            left = left if isinstance(left, int) else 0
+            if fields.get("expire_time"):
+                left = max(left, 1)  # A TTL of 0 otherwise means no expiry.
+            self._plan(token, left, left, bool(fields.get("renewable")))
+            return
+        duration = (response.auth or response).lease_duration
+        token.schedule.renewed(duration, time.monotonic(), context.random)
+        context.log("debug", f"renewed the Vault token for {duration}s")
+        if token.schedule.renew_at == math.inf and not token.credential.login_path:
+            context.log(
+                "warn",
+                f"the Vault token reaches its maximum TTL in {duration}s, and its "
+                f"leases end with it; replace it ({token.credential.setting})",
+            )
+
+
+def invalid_token(token: Token) -> InvalidTokenError:
+    """Return the error for a token that Vault does not know."""
+    return InvalidTokenError(
+        f"the Vault token is invalid or has expired; check {token.credential.setting}",
+        403,
+    )
