@@ -32,7 +32,6 @@ STATUS_FORMAT = Flag(
     group=GENERAL,
 )
 """The ``-format`` flag, for tools whose only formatted output is their status."""
-_UNSUPPORTED = ("vault", "nomad")
 _PLACEHOLDERS: dict[object, str] = {
     duration: "duration",
     integer: "int",
@@ -168,9 +167,13 @@ class Tool(Command):
         return operands
 
     def unknown(self, name: str) -> tuple[str, str]:
-        """Return the message and hint for an unknown flag, or a Vault or Nomad flag."""
+        """Return the message and hint for an unknown flag.
+
+        A Vault or Nomad flag in a tool that has none gets a message of its own.
+        """
         owner = name.partition("-")[0]
-        if owner in _UNSUPPORTED:
+        has_flags = any(flag.opts[0].startswith(f"-{owner}-") for flag in self.params)
+        if owner in ("vault", "nomad") and not has_flags:
             return f"-{name}: {owner.capitalize()} is not supported", ""
         return super().unknown(name)
 

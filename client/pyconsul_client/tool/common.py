@@ -1,8 +1,8 @@
 """The configuration that all companion tools share: agent, retries, logs, child.
 
 Later layers override earlier ones: defaults, files, environment, flags. Names and
-defaults match consul-template and envconsul. Their Vault and Nomad settings are
-rejected with an explicit error.
+defaults match consul-template and envconsul. The ``vault`` block is in
+``vault_settings``.
 """
 
 from __future__ import annotations

@@ -389,11 +389,9 @@ def test_help_version_and_vault(start: Start) -> None:
     tool = start("-version")
     assert tool.wait() == 0
     assert "envconsul" in tool.text()
-    tool = start("-vault-addr=x", "true")
-    assert tool.wait() == 13
-    tool = start("-secret=x", "true")
+    tool = start("-vault-addr=x", "-secret=x", "true")
     assert tool.wait() == 15
-    assert "Vault is not supported" in tool.err.read_text()
+    assert 'vault.address or VAULT_ADDR: "x" is not a URL' in tool.err.read_text()
 
 
 def test_flags_of_the_childs_environment(agent: Any, start: Start) -> None:

@@ -73,7 +73,7 @@ def test_a_wrong_template_ends_the_command_with_14(
     for text, problem in (
         ("ok\n{{nope}}", 'a.ctmpl:2: function "nope" not defined'),
         ("ok\n\n{{len 5}}", 'a.ctmpl:3: executing "" at <len 5>: error calling len'),
-        ('{{secret "a"}}', "secret needs Vault, which is not supported"),
+        ('{{secret ""}}', "secret: the path is empty"),
     ):
         source.write_text(text)
         status, errors = run_template(

@@ -155,8 +155,6 @@ def test_a_plugin_in_python(tmp_path: Path, agent: RunningAgent) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [
-        ("t.ctmpl", '{{ secret "a/b" }}', "secret needs Vault"),
-        ("t.j2", "{{ secret('a/b') }}", "secret needs Vault"),
         ("t.ctmpl", '{{ nomadService "a" }}', "nomadService needs Nomad"),
         ("t.j2", "{{ nomad_service('a') }}", "nomad_service needs Nomad"),
         ("t.j2", "{{ partitions() }}", "partitions needs Consul Enterprise"),

@@ -204,10 +204,9 @@ def test_what_is_not_here_is_named(folder: Path) -> None:
     done = run(folder, *TEMPLATE, settings(folder, namespace="n"))
     assert done.returncode == 15
     assert "namespaces are not supported" in done.stderr
-    for flag, owner in (("-vault-addr=x", "Vault"), ("-nomad-addr=x", "Nomad")):
-        done = run(folder, *TEMPLATE, flag)
-        assert done.returncode == 13
-        assert f"{owner} is not supported" in done.stderr
+    done = run(folder, *TEMPLATE, "-nomad-addr=x")
+    assert done.returncode == 13
+    assert "Nomad is not supported" in done.stderr
     done = run(folder, "-no-such-flag")
     assert done.returncode == 13
     assert "no-such-flag" in done.stderr

@@ -221,7 +221,7 @@ def test_formats_belong_to_the_service_before_them() -> None:
     [
         (["-prefix=a"], "no command"),
         (["true"], "no source of variables"),
-        (["-secret=a", "true"], "Vault is not supported"),
+        (["-secret=/", "true"], "secret: the path is empty"),
         (["-prefix=a", "-on-change=jump", "true"], "invalid on_change"),
         (["-prefix=a", "-on-change=signal:NO", "true"], "invalid signal"),
         (["-service-query=!", "true"], "invalid service"),

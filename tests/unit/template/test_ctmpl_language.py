@@ -211,7 +211,7 @@ def test_renders(template: str, text: str | None) -> None:
         ("{{range 10000000000}}{{end}}", 1, "loop iterations"),
         ('{{scratch.Set "a"}}', 1, "want 2 got 1"),
         ('{{scratch.Nope "a"}}', 1, "can't evaluate field Nope"),
-        ('{{secret "a"}}', 1, "needs Vault"),
+        ('{{secret "a" "b"}}', 1, "argument 1 is not NAME=VALUE"),
         ('{{nomadVar "a"}}', 1, "needs Nomad"),
         ("{{partitions}}", 1, "needs Consul Enterprise"),
         ("{{sprig_nope}}", 1, "not defined"),

@@ -89,7 +89,7 @@ def test_a_folder_holds_all_languages_and_skips_others(tmp_path: Path) -> None:
     [
         ("c.hcl", "consul {\n  adress = 1\n}", r":2: .*adress.*did you mean address"),
         ("c.hcl", "consul {\n  address = \n}", r"c.hcl:[23]: "),
-        ("c.hcl", "\nvault {}", r":2: vault: Vault is not supported"),
+        ("c.hcl", "\nvault { adress = 1 }", r":2: .*did you mean address"),
         ("c.json", '{\n"log_levle": "x"}', r":2: .*did you mean log_level"),
         ("c.hcl", 'max_stale = "5s"\nonce = "yes"', r":2: .*bool"),
         ("c.toml", "a = ", r"c.toml: "),

@@ -189,8 +189,8 @@ def test_check_names_every_problem_with_line_and_hint(
     assert "a Go template?" in error
 
 
-@pytest.mark.parametrize("flag", ["-vault-addr=x", "-nomad-token=y"])
-def test_flags_of_vault_and_nomad_are_refused_by_name(
+@pytest.mark.parametrize("flag", ["-nomad-token=y"])
+def test_flags_of_nomad_are_refused_by_name(
     flag: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.run([flag]) == 13

@@ -22,10 +22,10 @@ from pyconsul_template.settings import flags, schema
 E2E = Path(__file__).parents[2] / "e2e"
 TEMPLATE = ("test_template_*.py", "test_ctmpl_process.py", "test_haproxy_template.py")
 ENVCONSUL = ("test_envconsul*.py",)
-REFUSED = {"vault", "nomad", "secret.path", "secret.format", "secret.no_prefix"} | {
-    f"secret.key.{name}" for name in ("name", "format")
-}
-"""Vault's, an error whatever is in them; ``-secret`` stands for all."""
+REFUSED = {"nomad"}
+"""Keys that are an error whatever their value."""
+SHARED = ("test_tools_vault*.py",)
+"""Tests that run both tools."""
 
 
 def texts_of(patterns: tuple[str, ...]) -> list[str]:
@@ -95,7 +95,7 @@ def keys_of_schema(fields: dict[str, Any], before: str = "") -> Iterator[str]:
 
 
 def test_every_option_of_pyconsul_template_is_run() -> None:
-    texts = texts_of(TEMPLATE)
+    texts = texts_of(TEMPLATE + SHARED)
     names = [flag.label for flag in flags.FLAGS]
     keys = [key for key in keys_of_schema(schema.FileConfig.keys) if key not in REFUSED]
     assert "exec-kill-signal" in names
@@ -104,7 +104,7 @@ def test_every_option_of_pyconsul_template_is_run() -> None:
 
 
 def test_every_option_of_envconsul_is_run() -> None:
-    texts = texts_of(ENVCONSUL)
+    texts = texts_of(ENVCONSUL + SHARED)
     names = [flag.label for flag in envconsul.FLAGS]
     keys = [key for key in keys_of_schema(envconsul.SCHEMA) if key not in REFUSED]
     assert "service-format-port" in names

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import json
 import os
-import stat
-from binascii import Error as CodingError
-from binascii import a2b_base64, b2a_base64
 
 from pyconsul_client.limits import Limit
+from pyconsul_client.system.encrypted_files import (
+    decrypt,
+    encrypt,
+    read_key,
+    read_trusted,
+)
 
 from .output import write_private
 
@@ -27,10 +30,8 @@ if TYPE_CHECKING:
 
 MAX_CACHE = Limit(64 * 1024 * 1024, "envconsul_cache_bytes")
 """Bytes in the cache file of `-start-without-consul`; a larger file is ignored."""
-MAX_KEY_FILE = 4096
-KEY_SIZE = 32
-NONCE_SIZE = 12
 _PURPOSE = b"pyconsul envconsul cache 1"
+_SECRETS_PURPOSE = b"pyconsul envconsul secrets 1"
 
 
 class Cache:
@@ -41,17 +42,22 @@ class Cache:
 
     def __init__(self, path: str, key_file: str = "") -> None:
         self.path = path
-        self._key = _read_key(key_file) if key_file else b""
+        self._key = read_key(key_file) if key_file else b""
 
-    def write(self, variables: Mapping[bytes, bytes]) -> None:
-        """Replace the cache with ``variables``; raises OSError."""
+    def write(
+        self, variables: Mapping[bytes, bytes], secrets: Mapping[str, str] | None = None
+    ) -> None:
+        """Replace the cache; raises OSError. ``secrets`` are stored only with a key."""
         pairs = {
             os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()
         }
         content: dict[str, object] = {"version": 1, "variables": pairs}
         if self._key:
-            sealed = _encrypt(self._key, json.dumps(pairs).encode())
+            sealed = encrypt(self._key, json.dumps(pairs).encode(), _PURPOSE)
             content = {"version": 1, "sealed": sealed}
+            if secrets:
+                data = json.dumps(secrets).encode()
+                content["secrets"] = encrypt(self._key, data, _SECRETS_PURPOSE)
         directory = os.path.dirname(self.path)
         if directory and not os.path.isdir(directory):
             os.makedirs(directory, 0o700, exist_ok=True)
@@ -63,14 +69,9 @@ class Cache:
         Raises ValueError if the file cannot be used. That includes a file that other
         users can write, because they could control the child's environment.
         """
-        try:
-            with open(self.path, "rb") as file:
-                _check_owner(os.fstat(file.fileno()))
-                data = file.read(MAX_CACHE + 1)
-        except FileNotFoundError:
+        data = read_trusted(self.path, MAX_CACHE)
+        if data is None:
             return None
-        except OSError as error:
-            raise ValueError((error.strerror or str(error)).lower()) from error
         try:
             found = json.loads(data)
             if found["version"] != 1:
@@ -79,12 +80,20 @@ class Cache:
                 raise ValueError("sealed" if "sealed" in found else "not sealed")
             pairs: dict[str, str] = found.get("variables", {})
             if self._key:
-                pairs = json.loads(_decrypt(self._key, found["sealed"]))
+                pairs = json.loads(decrypt(self._key, found["sealed"], _PURPOSE))
             return {
                 os.fsencode(name): os.fsencode(value) for name, value in pairs.items()
             }
         except (KeyError, TypeError, AttributeError, RecursionError) as error:
             raise ValueError("not a cache of variables") from error
+
+    def read_secrets(self) -> dict[str, str]:
+        """Return the JSON of the cached secrets; ``read`` reports an unusable file."""
+        try:
+            sealed = json.loads(read_trusted(self.path, MAX_CACHE) or "")["secrets"]
+            return json.loads(decrypt(self._key, sealed, _SECRETS_PURPOSE))
+        except (ValueError, KeyError, TypeError, RecursionError):
+            return {}
 
 
 def default_path(
@@ -107,45 +116,3 @@ def default_path(
         directory = os.path.join(directory, "envconsul")
     what = json.dumps([url, [source.query for source in sources]])
     return os.path.join(directory, sha256(what.encode()).hexdigest()[:32] + ".json")
-
-
-def _check_owner(found: os.stat_result) -> None:
-    if not stat.S_ISREG(found.st_mode):
-        raise ValueError("not a regular file")
-    if found.st_uid not in (0, os.geteuid()) or found.st_mode & 0o022:
-        raise ValueError("writable by other users")
-
-
-def _read_key(path: str) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            text = file.read(MAX_KEY_FILE)
-    except OSError as error:
-        reason = (error.strerror or str(error)).lower()
-        raise ValueError(f"{path}: {reason}") from error
-    try:
-        key = a2b_base64(text.strip(), strict_mode=True)
-    except CodingError:
-        key = b""
-    if len(key) != KEY_SIZE:
-        raise ValueError(f"{path}: expected {KEY_SIZE} bytes in base64")
-    return key
-
-
-def _encrypt(key: bytes, data: bytes) -> str:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-    nonce = os.urandom(NONCE_SIZE)
-    sealed = nonce + AESGCM(key).encrypt(nonce, data, _PURPOSE)
-    return b2a_base64(sealed, newline=False).decode()
-
-
-def _decrypt(key: bytes, sealed: str) -> bytes:
-    from cryptography.exceptions import InvalidTag
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-    data = a2b_base64(sealed, strict_mode=True)
-    try:
-        return AESGCM(key).decrypt(data[:NONCE_SIZE], data[NONCE_SIZE:], _PURPOSE)
-    except (InvalidTag, ValueError) as error:
-        raise ValueError("encrypted with another key, or modified") from error

@@ -19,13 +19,19 @@ from pyconsul_client.tool.schema import (
     maybe,
     maybe_one,
     number,
+    one,
     one_of,
-    refused,
     strings,
     text,
 )
 from pyconsul_client.tool.signals import parse_signal
 from pyconsul_client.tool.supervisor import Program
+from pyconsul_client.tool.vault_settings import (
+    VAULT_GROUP,
+    VaultSettings,
+    interval,
+    vault_settings,
+)
 
 from .environment import Filters
 from .naming import FormatError, read_path
@@ -40,6 +46,7 @@ if TYPE_CHECKING:
     from pyconsul_client.tool.schema import Values
 
     from .cache import Cache
+    from .secret_source import SecretSource
     from .sources import Source
 
 OPTIONS = "Variable Options"
@@ -47,10 +54,6 @@ FORMATS = ("docker", "dotenv", "export", "json", "systemd")
 
 
 TREE, ON_RELOAD = one_of("json", "none"), one_of("restart", "changed")
-VAULT = (
-    "Vault is not supported; put the values in Consul's KV store, or let Vault's own "
-    "agent start the command"
-)
 
 
 class PrefixBlock(Block):
@@ -84,20 +87,20 @@ class ServiceBlock(Block):
 
 
 class SecretKeyBlock(Block):
-    """A ``key`` block inside a Vault ``secret`` block, which is not supported."""
+    """A ``key`` block inside ``secret``, which selects and renames one field."""
 
     name = field(text, "")
     format = field(text, "")
 
 
 class SecretBlock(Block):
-    """A Vault ``secret`` block, which is parsed only to report that it is
-    unsupported.
-    """
+    """A ``secret`` block, which turns the fields of a Vault secret into variables."""
 
-    path = field(text, "")
+    path = maybe(text)
     format = field(text, "")
     no_prefix = field(boolean, False)
+    optional = field(boolean, False)
+    refresh_interval = maybe(interval)
     key = many(SecretKeyBlock)
 
 
@@ -193,7 +196,7 @@ class Settings(common.Common, group="Command Options"):
     upcase = field(
         boolean, False, "Convert variable names to upper case.", group=OPTIONS
     )
-    vault = maybe(refused(VAULT), flag="")
+    vault = one(VaultSettings, group=VAULT_GROUP)
     wait = field(
         common.read_wait, "250ms:2s", "MIN or MIN:MAX: wait for changes to settle."
     )
@@ -221,6 +224,8 @@ class Config:
         self.rules = common.child_rules(values)
         self.program = _program(given.exec, direct=direct)
         self.sources = _sources(given, environ)
+        self.vault = vault_settings(values, environ)
+        self.secrets = self._secrets(given, environ)
         self.sanitize = given.sanitize
         self.upcase = given.upcase
         self.pristine = given.pristine
@@ -249,12 +254,33 @@ class Config:
         if self.on_change == "signal":
             self.rules.reload_signal = int(self.on_change_value)
 
+    def _secrets(
+        self, given: Settings, environ: Mapping[str, str]
+    ) -> list[SecretSource]:
+        if not given.secret:
+            return []
+        from .secret_source import SecretSource
+
+        return [
+            SecretSource(
+                read_path(_required(item.path, "secret: path"), environ),
+                format=item.format,
+                with_path=not item.no_prefix,
+                keys=[(key.name, key.format) for key in item.key],
+                optional=item.optional,
+                refresh_s=item.refresh_interval,
+                warn=self.logger.warn,
+            )
+            for item in given.secret
+        ]
+
     def _cache(self, given: Settings, environ: Mapping[str, str]) -> Cache | None:
         if not given.cache and not self.start_without_consul:
             return None
         from .cache import Cache, default_path
 
-        path = given.cache or default_path(environ, self.options.url, self.sources)
+        sources = [*self.sources, *self.secrets]
+        path = given.cache or default_path(environ, self.options.url, sources)
         return Cache(path, given.cache_key_file)
 
 
@@ -327,7 +353,10 @@ class CommandLine:
             {"path": path, "raw": True} if raw else {"path": path}
             for path in call.many("prefix")
         ]
-        values["secret"] = [{"path": path} for path in call.many("secret")]
+        no_prefix = not values.get("with_prefix", True)
+        values["secret"] = [
+            {"path": path, "no_prefix": no_prefix} for path in call.many("secret")
+        ]
         values["service"] = self.services
         values["key"] = [
             {"name": name, "path": path} for name, path in call.mapping("key").items()
@@ -352,7 +381,12 @@ FLAGS = [
         multiple=True,
         group=OPTIONS,
     ),
-    Flag("secret", "Vault: not supported.", multiple=True, group=OPTIONS),
+    Flag(
+        "secret",
+        "Vault secret to read variables from; secrets override prefixes and services.",
+        multiple=True,
+        group=OPTIONS,
+    ),
     Flag(
         "key",
         "Read a single key into a variable, as NAME=path.",
@@ -411,8 +445,6 @@ def _program(given: common.Child | None, *, direct: bool) -> Program:
 
 
 def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
-    if given.secret:
-        raise ToolError(exits.BAD_CONFIG, f"secret: {VAULT}")
     default = _with_path(given, default=False)
     found: list[Source] = [
         Prefix(
@@ -430,10 +462,10 @@ def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:
     for item in given.service:
         formats = {name: getattr(item, f"format_{name}") for name in FIELDS}
         found.append(Service(_required(item.query, "service: query"), formats))
-    if not found:
+    if not (found or given.secret):
         raise ToolError(
             exits.BAD_CONFIG,
-            "no source of variables: set -prefix, -key or -service-query",
+            "no source of variables: set -prefix, -key, -secret or -service-query",
         )
     return found
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from contextlib import ExitStack
 
 from pyconsul_client.tool import common, exits, schema
 from pyconsul_client.tool.environ import inherited_environment
@@ -17,16 +18,17 @@ from .fetch import fetch_all
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from types import FrameType
 
     from pyconsul_client.tool.notify import Notifier
-    from pyconsul_client.tool.status import StatusServer
+    from pyconsul_client.tool.status import Metric, StatusServer
 
     from .config import CommandLine, Config
     from .environment import Variables
     from .rolling_restart import RestartSlot
-    from .sources import QueryResult, SourceQuery
+    from .secret_store import SecretStore
+    from .sources import QueryResult, Source, SourceQuery
     from .watch import Watch
 
 WARN_INTERVAL = 10.0
@@ -49,7 +51,7 @@ class EarlySignal(BaseException):
 
 
 class Runner:
-    """Runs the child and keeps its environment in sync with Consul."""
+    """Runs the child and keeps its environment in sync with Consul and Vault."""
 
     def __init__(self, line: CommandLine, config: Config) -> None:
         self.config = config
@@ -57,6 +59,9 @@ class Runner:
         self._parent: Variables = inherited_environment()
         self._environ: dict[str, str] = dict(os.environ)
         self._variables: Variables = {}
+        self._from_consul: Variables | None = {}
+        """The variables from Consul; ``None`` from a reload until its results."""
+        self._secrets: SecretStore | None = None
         self._applied: Variables = {}
         """The variables that the child was started with or last notified of."""
         self._watch: Watch | None = None
@@ -92,12 +97,14 @@ class Runner:
         return self.config.program.argv, drop_oversized(whole, self._warn_once)
 
     def _full_environment(self, variables: Variables) -> Variables:
-        base = {} if self.config.pristine else self._parent
+        exported = self.config.vault.exported.items()
+        vault = {encoded(name): encoded(value) for name, value in exported}
+        base = {} if self.config.pristine else self._parent | vault
         return self.config.filters(base | variables)
 
     def fetch_variables(self) -> Variables:
-        """Fetch once and return the filtered variables from Consul, for ``-format``."""
-        self._fetch_required()
+        """Fetch once and return the filtered variables, for ``-format``."""
+        self._fetch_once()
         return self.config.filters(self._variables)
 
     def before_and_after(self) -> tuple[Variables, Variables]:
@@ -108,7 +115,7 @@ class Runner:
         """
         kept = self._cached()
         before = self._parent if kept is None else self._full_environment(kept)
-        self._fetch_required()
+        self._fetch_once()
         return before, self._full_environment(self._variables)
 
     def exec_command(self) -> None:
@@ -116,7 +123,7 @@ class Runner:
 
         Never returns. Raises ToolError.
         """
-        self._fetch_required()
+        self._fetch_once()
         from .exec_replace import exec_command
 
         argv = self.config.program.argv
@@ -127,7 +134,8 @@ class Runner:
         """Run until the child exits or a signal stops the run; return the exit
         status.
         """
-        with PidFile(self.config.pid_file):
+        with PidFile(self.config.pid_file), ExitStack() as cleanup:
+            cleanup.callback(self._stop_secrets)
             while True:
                 try:
                     self._install_early_handlers()
@@ -152,7 +160,8 @@ class Runner:
         """
         supervisor = self._supervisor
         core = supervisor.core if supervisor else None
-        return {
+        sources = [*self.config.sources, *self.config.secrets]
+        status: dict[str, object] = {
             "child": {
                 "pid": supervisor.pid if supervisor else 0,
                 "restarts": core.restarts if core else 0,
@@ -160,14 +169,24 @@ class Runner:
             },
             "counts": dict(self._counts),
             "missing": self._missing(),
-            "sources": [source.query[0] for source in self.config.sources],
+            "sources": [source.query[0] for source in sources],
             "variables": sorted(os.fsdecode(name) for name in self._variables),
         }
+        if self._secrets is not None:
+            import msgspec
 
-    def metrics(self) -> list[tuple[str, str, str, float]]:
+            status["vault"] = msgspec.to_builtins(self._secrets.manager.status())
+        return status
+
+    def metrics(self) -> list[Metric | tuple[str, str, str, float]]:
         """Return the metrics for ``/metrics``."""
         counts = self._counts
         core = self._supervisor.core if self._supervisor else None
+        vault: list[Metric] = []
+        if self._secrets is not None:
+            from pyconsul_client.vault.status import vault_metrics
+
+            vault = vault_metrics(self._secrets.manager.status(), "envconsul_")
         return [
             ("envconsul_changes_total", "counter", "Changes of the variables.",
              counts["changes"]),
@@ -179,8 +198,9 @@ class Runner:
              core.restarts if core else 0),
             ("envconsul_child_up", "gauge", "Whether the child runs.",
              float(core is not None and core.running)),
-            ("envconsul_variables", "gauge", "Variables taken from Consul.",
+            ("envconsul_variables", "gauge", "Variables from Consul and Vault.",
              len(self._variables)),
+            *vault,
         ]  # fmt: skip
 
     def _install_early_handlers(self) -> None:
@@ -200,6 +220,12 @@ class Runner:
             signal.signal(number, stop)
         if self.config.reload_signal:
             signal.signal(self.config.reload_signal, reload)
+
+    def _fetch_once(self) -> None:
+        try:
+            self._fetch_required()
+        finally:
+            self._stop_secrets()
 
     def _fetch_required(self) -> None:
         config = self.config
@@ -225,6 +251,39 @@ class Runner:
             time.sleep(POLL)
 
     def _fetch(self) -> None:
+        # Consul comes first, so that no credential is created for a run that fails.
+        variables, is_fresh = self._fetch_consul()
+        self._variables = self._from_consul = variables
+        if (store := self._start_secrets()) is not None:
+            secrets = self._collect(self.config.secrets, store.wait(self._begin_status))
+            self._variables = variables | secrets
+        if is_fresh:
+            self._write_cache()
+
+    def _start_secrets(self) -> SecretStore | None:
+        """Return the Vault client, and start it if the settings need it."""
+        config, line = self.config, self._line
+        is_brief = line.replace or line.prints
+        renews = config.vault.renew_token and not is_brief
+        if self._secrets is None and (config.secrets or renews):
+            from .secret_store import SecretStore
+
+            self._secrets = SecretStore(
+                config,
+                config.cache.read_secrets() if config.cache else {},
+                once=config.once or is_brief,
+                is_dry=line.diff,
+            )
+        return self._secrets
+
+    def _stop_secrets(self) -> None:
+        store, self._secrets = self._secrets, None
+        if store is not None:
+            store.on_change = lambda: None
+            store.stop()
+
+    def _fetch_consul(self) -> tuple[Variables, bool]:
+        """Return Consul's variables, and ``False`` if they are only a fallback."""
         config = self.config
         cached = self._cached()
         if cached is None and config.start_without_consul:
@@ -248,15 +307,15 @@ class Runner:
                 raise
             what = f"{len(cached)} cached variables" if cached else "no variables"
             self._warn_once(f"{error}; continuing with {what}")
-            self._variables = cached
-            return
-        self._variables = self._collect(results)
-        self._write_cache()
+            return cached, False
+        return self._collect(config.sources, results), True
 
-    def _collect(self, results: Mapping[SourceQuery, QueryResult]) -> Variables:
+    def _collect(
+        self, sources: Sequence[Source], results: Mapping[SourceQuery, QueryResult]
+    ) -> Variables:
         config = self.config
         return collect(
-            config.sources,
+            sources,
             results,
             sanitize=config.sanitize,
             upcase=config.upcase,
@@ -279,8 +338,9 @@ class Runner:
         cache = self.config.cache
         if cache is None or self._line.diff:
             return
+        secrets = self._secrets.cacheable() if self._secrets else {}
         try:
-            cache.write(self._variables)
+            cache.write(self._from_consul or {}, secrets)
         except OSError as error:
             reason = (error.strerror or str(error)).lower()
             self.config.logger.warn(f"{cache.path}: {reason}")
@@ -356,10 +416,17 @@ class Runner:
             self.config.logger.error(str(error))
 
     def _begin_watch(self) -> None:
-        from .watch import Watch
-
         supervisor = self._supervisor
         assert supervisor is not None
+        if (store := self._start_secrets()) is not None:
+            store.on_change = lambda: supervisor.call(self._update)
+        if not self.config.sources:
+            self._watch, self._from_consul = None, {}
+        if store is not None:
+            self._update()
+        if not self.config.sources:
+            return
+        from .watch import Watch
 
         def on_results(results: dict[SourceQuery, QueryResult]) -> None:
             supervisor.call(lambda: self._on_results(watch, results))
@@ -386,8 +453,20 @@ class Runner:
     ) -> None:
         if watch is not self._watch:
             return
+        self._from_consul = self._collect(self.config.sources, results)
+        self._update()
+
+    def _update(self) -> None:
+        """Act on the latest variables, once both Consul and Vault have delivered."""
+        secrets = self._secrets.results() if self._secrets else {}
+        if self._from_consul is None or secrets is None:
+            return
+        if self.config.once and not self._forced:
+            return
         before = self._variables
-        self._variables = self._collect(results)
+        self._variables = self._from_consul | self._collect(
+            self.config.secrets, secrets
+        )
         if missing := self._missing():
             # Keep the child running rather than restart it without required variables.
             names = ", ".join(missing)
@@ -402,8 +481,8 @@ class Runner:
             self._reloaded()
             if self._notifier is not None:
                 self._notifier.ready()
-            if self.config.once:
-                watch.stop()
+            if self.config.once and self._watch is not None:
+                self._watch.stop()
         elif self._variables != self._applied:
             self._settle()
 
@@ -501,6 +580,8 @@ class Runner:
         except ToolError as error:
             self.config.logger.error(f"keeping the previous settings: {error}")
             return False
+        if self._secrets is not None:
+            self._secrets.reload(self.config)
         return True
 
     def _reload(self) -> None:
@@ -520,5 +601,5 @@ class Runner:
         if self._watch is not None:
             self._watch.stop()
         self._counts["reloads"] += 1
-        self._forced = True
+        self._forced, self._from_consul = True, None
         self._begin_watch()

@@ -11,10 +11,11 @@ import sys
 from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.commandline import ToolArguments
 from pyconsul_template.data.source import NoData, Source
+from pyconsul_template.data.vault_lookups import SECRET_CALL
 from pyconsul_template.errors import ConfigError, TemplateError
 from pyconsul_template.languages import open_template
 from pyconsul_template.settings.flags import settings_of
-from pyconsul_template.settings.plans import TemplatePlan
+from pyconsul_template.settings.plans import Settings, TemplatePlan
 
 EXIT_OK = 0
 EXIT_RUN = 14
@@ -29,6 +30,13 @@ def check(call: ToolArguments) -> int:
         print(printable(str(error)), file=sys.stderr)
         return EXIT_CONFIG
     problems = [line for plan in settings.templates for line in problems_of(plan)]
+    readers = [plan for plan in settings.templates if _reads_secrets(plan)]
+    if readers:
+        problems += _vault_problems(settings)
+    for plan in readers:
+        if plan.target is not None and plan.target.mode is None:
+            advice = 'a new file is readable by all users; set perms = "0600"'
+            print(printable(f"{plan.name} reads secrets: {advice}"), file=sys.stderr)
     for line in problems:
         print(printable(line), file=sys.stderr)
     if problems:
@@ -38,6 +46,26 @@ def check(call: ToolArguments) -> int:
         f"{count} template{'' if count == 1 else 's'} and the configuration are valid"
     )
     return EXIT_OK
+
+
+def _reads_secrets(plan: TemplatePlan) -> bool:
+    source = plan.source
+    try:
+        text = source.path.read_text("utf-8", "replace") if source.path else ""
+    except OSError:
+        return False
+    return SECRET_CALL.search(text or source.contents) is not None
+
+
+def _vault_problems(settings: Settings) -> list[str]:
+    from pyconsul_client.vault.connection import check_settings
+    from pyconsul_client.vault.errors import RejectedError
+
+    try:
+        check_settings(settings.vault)
+    except RejectedError as error:
+        return [str(error)]
+    return []
 
 
 def problems_of(plan: TemplatePlan) -> list[str]:

@@ -42,6 +42,10 @@ class CallError(GoExecError):
         super().__init__(text)
 
 
+class SourceError(GoExecError):
+    """A data source rejected a lookup. The message never contains a secret."""
+
+
 class OutputError(Exception):
     """A file cannot be written; the message includes the path and the reason."""
 

@@ -75,4 +75,5 @@ def set_up(settings: Settings) -> None:
         handlers.append(handler)
     logging.basicConfig(level=settings.log_level, handlers=handlers, force=True)
     # At INFO level, httpx logs every request, including its query string.
-    logging.getLogger("httpx").setLevel(logging.WARNING)
+    for name in ("httpx", "httpcore"):
+        logging.getLogger(name).setLevel(logging.WARNING)

@@ -25,11 +25,12 @@ from pyconsul_client.tool.signals import forwarded
 from pyconsul_client.tool.status_http import StatusResponse, serving
 from pyconsul_client.view import Views
 from pyconsul_template.actions.child import Child
-from pyconsul_template.actions.commands import consul_environment
+from pyconsul_template.actions.commands import server_environment
 from pyconsul_template.actions.rolling import RollingReloader
 from pyconsul_template.data.connection import Connection, connection_key
 from pyconsul_template.data.dedup import DedupViews
 from pyconsul_template.data.http_json import UrlViews
+from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import ViewsLike
 from pyconsul_template.engine.runner import Runner
 from pyconsul_template.errors import ConfigError, RunError, TemplateError
@@ -79,6 +80,7 @@ class Service:
         self._rolling = RollingReloader(lambda: self._settings.consul)
         self._runner: Runner | None = None
         self._connection: Connection | None = None
+        self._providers = Providers(settings, self)
         self._shared_views: DedupViews | None = None
         self._is_leader: bool | None = None
         self._terminated: int | None = None
@@ -120,6 +122,8 @@ class Service:
             if self._connection is not None:
                 await self._connection.aclose()
             await asyncio.gather(*(child.aclose() for child in self._children))
+            # The children use their credentials until they exit.
+            await self._providers.aclose()
 
     def status(self) -> Status | None:
         """Return the current status, or ``None`` before the runner exists."""
@@ -133,6 +137,7 @@ class Service:
             self._is_leader,
             [name for name in waits if name],
             self._watches(self._runner),
+            self._providers,
         )
 
     def _watches(self, runner: Runner) -> WatchStatus | None:
@@ -202,7 +207,7 @@ class Service:
             child.send(number)
 
     async def _run(self) -> int:
-        environment = consul_environment(self._settings.consul)
+        environment = server_environment(self._settings)
         self._children = [Child(plan, environment) for plan in self._settings.children]
         while True:
             work = asyncio.create_task(self._work(self._settings))
@@ -281,7 +286,7 @@ class Service:
         kept = {c.plan: c for c in self._children if c.plan in settings.children}
         self._children = [c for c in self._children if c.plan not in kept]
         await self._stop_children(EXIT_OK)
-        environment = consul_environment(settings.consul)
+        environment = server_environment(settings)
         self._children = [
             kept[plan] if plan in kept else Child(plan, environment)
             for plan in settings.children
@@ -326,7 +331,7 @@ class Service:
         self._systemd.ready()
 
     async def _work(self, settings: Settings) -> int:
-        before = self._connection
+        is_reload = self._connection is not None
         conn = await self._connection_for(settings)
 
         def fetched() -> None:
@@ -339,7 +344,7 @@ class Service:
                 # These objects are long-lived, so exclude them from garbage collection.
                 gc.freeze()
                 conn.views.begin()
-            if conn is before:
+            if is_reload:
                 runner.forget_unused()
 
         is_first = True
@@ -369,19 +374,27 @@ class Service:
             await conn.aclose()
             conn = None
         if conn is None:
-            conn = self._connection = Connection(settings, self._changed, self._failed)
+            conn = self._connection = Connection(settings, self._changed, self.failed)
             await conn.wait_open()
         return conn
 
-    def _failed(self, query: Query, error: Exception) -> None:
+    def failed(
+        self, query: Query, error: Exception, attempts: int | None = None
+    ) -> None:
+        """Pass a failed request on to the current runner."""
         if self._runner is not None:
-            self._runner.failed(query, error)
+            self._runner.failed(query, error, attempts)
+
+    def changed(self, query: Query) -> None:
+        """Pass a view's change on to the current runner."""
+        if self._runner is not None:
+            self._runner.changed(query)
 
     def _changed(self, query: Query) -> None:
         if self._shared_views is not None:
             self._shared_views.changed(query)
-        elif self._runner is not None:
-            self._runner.changed(query)
+        else:
+            self.changed(query)
 
     async def _supervised(self, runner: Runner, client: Client, views: Views) -> int:
         settings = self._settings
@@ -389,7 +402,8 @@ class Service:
             self._shared(runner, client, views) as consul,
             UrlViews(consul, runner.changed, runner.failed) as source,
         ):
-            runner.prepare(source)
+            self._providers.start_run(settings, source)
+            runner.prepare(self._providers)
             if settings.explain:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(EXPLAIN_S):

@@ -23,7 +23,13 @@ from pyconsul_template.actions.haproxy_socket import Haproxy
 from pyconsul_template.actions.health import HealthGate
 from pyconsul_template.actions.processes import run_command
 from pyconsul_template.errors import CommandError, OutputError, RunError
-from pyconsul_template.settings.plans import Command, HealthPlan, Target, TemplatePlan
+from pyconsul_template.settings.plans import (
+    Command,
+    HealthPlan,
+    Settings,
+    Target,
+    TemplatePlan,
+)
 
 log = logging.getLogger("pyconsul_template")
 
@@ -69,12 +75,12 @@ class _Retry(Struct):
 class Commands:
     """Runs the templates' commands."""
 
-    def __init__(self, consul: Options, *, once: bool) -> None:
-        self._consul = consul_environment(consul)
-        self._once = once
+    def __init__(self, settings: Settings) -> None:
+        self._environment = server_environment(settings)
+        self._once = settings.once
         self._due: dict[Command, _ScheduledCommand] = {}
         self._retries: dict[Command, _Retry] = {}
-        self.gate = HealthGate(consul)
+        self.gate = HealthGate(settings.consul)
         """Blocks commands until the service that was last reloaded is healthy."""
         self._haproxies: dict[str, Haproxy] = {}
         self.errors: dict[Command, str] = {}
@@ -201,11 +207,16 @@ class Commands:
 
     def environment(self, plan: TemplatePlan, changed: list[Path]) -> dict[str, str]:
         """Return the extra environment variables for a command or an output check."""
-        return self._consul | {
+        return self._environment | {
             "CT_TEMPLATE": plan.name,
             "CT_DESTINATION": str(plan.target.path) if plan.target else "",
             "CT_CHANGED": "\n".join(str(path) for path in changed),
         }
+
+
+def server_environment(settings: Settings) -> dict[str, str]:
+    """Return the variables that point a program to the same agent and Vault."""
+    return {**consul_environment(settings.consul), **settings.vault.exported}
 
 
 def consul_environment(consul: Options) -> dict[str, str]:

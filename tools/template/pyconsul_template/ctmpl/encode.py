@@ -17,6 +17,7 @@ from pyconsul_template.ctmpl.values import (
     type_name,
 )
 from pyconsul_template.data.records import NO_MAP
+from pyconsul_template.data.vault_records import Number
 from pyconsul_template.errors import GoExecError
 
 DEPTH_MAX = 100
@@ -128,6 +129,8 @@ def _json(value: Any, indent: str, line: str, *, escape: bool) -> Iterable[str]:
         yield "{}"
     elif isinstance(value, list):
         yield "[]"
+    elif isinstance(value, Number):
+        yield value
     elif isinstance(value, str):
         yield json_string(value, escape=escape)
     elif isinstance(value, bool):
@@ -166,6 +169,8 @@ def _yaml_value(value: Any, depth: int) -> Any:
             (name.lower(), _yaml_value(item, depth + 1))
             for name, item in struct_values(value)
         )
+    if isinstance(value, Number):
+        return int(value) if value.lstrip("-").isdecimal() else _YamlFloat(value)
     if isinstance(value, float):
         return _YamlFloat(value)
     if value is None or isinstance(value, str | bool):
@@ -254,6 +259,8 @@ def _toml_float(value: float) -> str:
 
 def _toml(value: Any) -> str:
     match value:
+        case Number():
+            return str(value)
         case str():
             return _toml_string(value)
         case bool():

@@ -30,7 +30,6 @@ PLUGIN_ERROR_BYTES = 1000
 PLUGIN_BYTES_MAX = Limit(16 * 1024 * 1024, "template_plugin_bytes")
 """Bytes of output from a plugin; more output fails the render."""
 
-_VAULT = ("secret", "secrets", "vault", "pkiCert")
 _NOMAD = (
     *("nomadServices", "nomadService", "nomadVarList", "nomadVarListSafe"),
     *("nomadVar", "nomadVarExists"),
@@ -267,7 +266,6 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
     **{
         name: (unsupported(name, needs), "a*")
         for names, needs in (
-            (_VAULT, "Vault"),
             (_NOMAD, "Nomad"),
             (_ENTERPRISE, "Consul Enterprise"),
         )
@@ -298,7 +296,12 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "caRoots": (lookups.ca_roots, ""),
         "caLeaf": (lookups.ca_leaf, "s"),
         "peerings": (lookups.peerings, "s*"),
+        "secret": (lookups.secret, "ss*"),
+        "secrets": (lookups.go_secrets, "s"),
+        "pkiCert": (lookups.pki_cert, "ss*"),
         # pyconsul extensions, also available in Jinja2
+        "secretExists": (lookups.secret_exists, "s"),
+        "secretOrDefault": (lookups.secret_or_default, "saa?"),
         "kv": (lookups.kv, "s"),
         "query": (lookups.query, "s"),
         "checks": (lookups.checks, "s?"),

@@ -7,11 +7,19 @@ from typing import Any
 from pyconsul_template.ctmpl.values import NodeNotFound, Strings
 from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.pending import PENDING
+from pyconsul_template.data.vault_records import go_secret
 from pyconsul_template.errors import GoExecError
 
 
 class GoLookups(AllLookups):
     """The lookup functions of a Go template."""
+
+    _convert_secret = staticmethod(go_secret)
+
+    def go_secrets(self, path: str) -> Any:
+        """Return the names of the secrets below a path."""
+        found = self.secrets(path)
+        return found if found is PENDING else Strings(found)
 
     def go_ls(self, prefix: str) -> Any:
         """Return the KV pairs with no slash after the prefix, as consul-template

@@ -46,7 +46,7 @@ class GoTemplate:
         """
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
-        self._lookups = GoLookups(data, source.file_root)
+        self._lookups = GoLookups(data, source.file_root, source.destination)
         self._iterations = 0
         self._calls = 0
         self._environment = Environment(

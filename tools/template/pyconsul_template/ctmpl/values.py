@@ -32,6 +32,7 @@ from pyconsul_template.data.records import (
     did_you_mean,
     spellings,
 )
+from pyconsul_template.data.vault_records import Number, SecretRecord, VersionedData
 from pyconsul_template.errors import GoExecError
 
 TEXT_MAX = 256 * 1024 * 1024
@@ -119,6 +120,9 @@ _TYPES: dict[type, str] = {
     NodeNotFound: "*dependency.CatalogNode",
     NodeService: "*dependency.CatalogNodeService",
     HealthCheck: "*api.HealthCheck",
+    SecretRecord: "*dependency.Secret",
+    VersionedData: "map[string]interface {}",
+    Number: "json.Number",
 }
 
 
@@ -266,6 +270,7 @@ _KINDS: dict[type, str] = {
     Byte: "int",
     float: "float",
     complex: "complex",
+    Number: "string",
     str: "string",
 }
 

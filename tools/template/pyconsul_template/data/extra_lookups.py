@@ -15,13 +15,13 @@ from pyconsul_client.queries import Query
 from pyconsul_client.records import ServiceEntry
 from pyconsul_template.data.lookups import (
     BadLookupError,
-    Lookups,
     empty_result,
     is_nameless,
 )
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Instance
 from pyconsul_template.data.source import instances
+from pyconsul_template.data.vault_lookups import VaultLookups
 
 _CA_ROOTS = Query("/v1/agent/connect/ca/roots")
 _PEERINGS = Query("/v1/peerings", blocking=False)
@@ -55,7 +55,7 @@ def _query_instances(found: Any) -> list[Instance]:
     return instances(msgspec.convert(nodes or [], list[ServiceEntry]))
 
 
-class AllLookups(Lookups):
+class AllLookups(VaultLookups):
     """All lookup functions of a template."""
 
     def table(self) -> Mapping[str, Callable[..., Any]]:

@@ -24,6 +24,7 @@ from pyconsul_client.queries import Kind, Queries, Query
 from pyconsul_client.system.text_file import decoded
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Instance, NodeRecord, ServiceName
+from pyconsul_template.data.redaction import redacted
 from pyconsul_template.data.result import Outcome
 from pyconsul_template.data.source import (
     Entry,
@@ -116,7 +117,14 @@ class Lookups:
     queries.
     """
 
-    def __init__(self, source: Source, file_root: Path | None) -> None:
+    def __init__(
+        self, source: Source, file_root: Path | None, destination: str = ""
+    ) -> None:
+        self.destination = destination
+        """The template's output file, or ``""`` if it has no single file."""
+        self.reads_secrets = False
+        """Set by a lookup of secret data; errors, diffs and ``/render`` then hide
+        values."""
         self._source = source
         self._file_root = file_root
         self._queries = Queries()
@@ -144,6 +152,7 @@ class Lookups:
             waiting=frozenset(self._waiting),
             missing=frozenset(self._missing),
             failed=failed,
+            has_secrets=self.reads_secrets,
         )
 
     def table(self) -> Mapping[str, Callable[..., Any]]:
@@ -175,6 +184,8 @@ class Lookups:
         """Convert a render exception to a template error that lists the offending
         keys.
         """
+        if self.reads_secrets:
+            text = redacted(error, text)
         while isinstance(error, CallError) and isinstance(error.__cause__, CallError):
             error = error.__cause__
         is_bad_lookup = isinstance(error.__cause__, BadLookupError)

@@ -51,6 +51,8 @@ class Outcome(Struct, Generic[Q], frozen=True):
     """Queries with an empty result that the template requires, such as missing keys."""
     failed: bool = False
     """Whether the render raised an error; it is retried only when its data changes."""
+    has_secrets: bool = False
+    """Whether the template reads secrets, so that its output must not be shown."""
 
     @property
     def complete(self) -> bool:

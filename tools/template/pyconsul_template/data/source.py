@@ -309,8 +309,12 @@ def redact_url(url: str) -> str:
 def describe(query: Query) -> str:
     """Describe a query for users, for example ``service web (passing)``."""
     label = _LABELS.get(query.kind)
+    if query.path.startswith(SCHEMES):
+        return redact_url(query.path)
+    if not query.path.startswith("/"):
+        return query.path.partition(":")[2]  # A provider's query describes itself.
     if label is None:
-        return redact_url(query.path) if query.path.startswith(SCHEMES) else query.path
+        return query.path
     detail = [value or name for name, value in query.params if name != "recurse"]
     detail = ["passing" if value == "1" else value for value in detail]
     name = _PATH.sub("", query.path, count=1)

@@ -19,6 +19,7 @@ from pyconsul_client.queries import Query
 from pyconsul_client.system.file_watcher import WatchedFiles
 from pyconsul_template.data.result import Rendered, TemplateLike
 from pyconsul_template.data.source import Entry, Source, ViewsLike, describe
+from pyconsul_template.data.vault_lookups import VaultQuery
 from pyconsul_template.engine.core import Engine
 from pyconsul_template.engine.key_timeouts import KeyTimeouts, describe_entries
 from pyconsul_template.errors import (
@@ -73,6 +74,9 @@ class Runner:
         self.delivery.commands.gate.on_open = self._wake_up
         self._files = WatchedFiles()
         self._changed_files: set[Path] = set()
+        self._coupled: set[int] = set()
+        """Templates with a newly issued secret. They are rendered in one pass whatever
+        their ``wait``, so that no command sees a new certificate with the old key."""
         self._outage = False
         self._checks_at = 0.0
         self._failures: dict[Query, int] = {}
@@ -95,13 +99,24 @@ class Runner:
         if entry is None:
             return
         entry.changed_at = anyio.current_time()
+        if isinstance(query, VaultQuery) and query.request.operation == "write":
+            self._coupled.update(self.engine.users(entry))
         if self.engine.changed(entry, entry.changed_at):
             self._wake.set()
 
-    def failed(self, query: Query, error: Exception) -> None:
-        """Record a failed request; too many consecutive failures abort the run."""
+    def failed(
+        self, query: Query, error: Exception, attempts: int | None = None
+    ) -> None:
+        """Record a failed request; too many consecutive failures abort the run.
+
+        ``attempts`` is a provider's own limit. It applies only until the files exist.
+        """
         self._failures[query] = failures = self._failures.get(query, 0) + 1
-        if self._settings.attempts and failures >= self._settings.attempts:
+        if attempts is None:
+            attempts = self._settings.attempts
+        elif self.has_previous_output or self.engine.all_rendered():
+            return
+        if attempts and failures >= attempts:
             self._fatal_error = (
                 f"{describe(query)}: gave up after {failures} attempts: {error}"
             )
@@ -211,7 +226,11 @@ class Runner:
     # One pass
 
     async def _pass(self) -> None:
-        for index in self.engine.due(anyio.current_time()):
+        due = self.engine.due(anyio.current_time())
+        if not self._coupled.isdisjoint(due):
+            ready = (i for i in self._coupled if self.engine.due_at(i) is not None)
+            due, self._coupled = sorted({*due, *ready}), set()
+        for index in due:
             await self._render(index)
         if self.engine.has_dropped:
             self.forget_unused()
@@ -242,6 +261,7 @@ class Runner:
         self._key_timeouts.update(
             index, made.outcome.missing, template.key_timeouts(), now
         )
+        state.has_secrets |= made.outcome.has_secrets
         is_first = not state.rendered_at
         if made.outcome.complete:
             state.rendered_at = time.time()

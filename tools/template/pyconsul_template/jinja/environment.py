@@ -31,12 +31,14 @@ from pyconsul_template.data.records import (
     ServiceName,
     spellings,
 )
+from pyconsul_template.data.vault_records import VAULT_RECORDS
 from pyconsul_template.jinja.functions import Functions, OnlyCalled, not_called_error
 from pyconsul_template.jinja.loop_cache import LoopCache, cacheable_lookup
 
 RECORDS: tuple[type[Struct], ...] = (
     *(Instance, ServiceName, Pair, NodeRecord, NodeService, NodeDetail),
     HealthCheck,
+    *VAULT_RECORDS,
 )
 COMPILED_MAX = 64
 """Maximum number of compiled templates in the cache, which is keyed by their text."""

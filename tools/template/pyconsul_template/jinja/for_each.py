@@ -189,4 +189,5 @@ def _merge_outcomes(outcomes: list[Outcome[Entry]]) -> Outcome[Entry]:
         waiting=frozenset(entry for one in outcomes for entry in one.waiting),
         missing=frozenset(entry for one in outcomes for entry in one.missing),
         failed=any(one.failed for one in outcomes),
+        has_secrets=any(one.has_secrets for one in outcomes),
     )

@@ -29,7 +29,6 @@ _FILTERS = {
 }
 """Filters that are not available as functions; the value is their first argument."""
 _NEEDS = {
-    **dict.fromkeys(("secret", "secrets", "vault", "pkiCert", "pki_cert"), "Vault"),
     **dict.fromkeys(
         (
             *("nomadServices", "nomadService", "nomadVarList", "nomadVarListSafe"),

@@ -98,7 +98,7 @@ class Template:
         """
         self.source = source
         self._label = str(source.path) if source.path else source.name or "contents"
-        self._lookups = AllLookups(data, source.file_root)
+        self._lookups = AllLookups(data, source.file_root, source.destination)
         self._scratch = Scratch()
         self._writes = Writes(source.file_root)
         self._environment = self._make_environment()

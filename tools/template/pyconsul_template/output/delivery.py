@@ -70,7 +70,7 @@ class Delivery:
         self._settings = settings
         self._states = states
         self._print_dry = print_dry
-        self.commands = Commands(settings.consul, once=settings.once)
+        self.commands = Commands(settings)
         self.writer = Writer(settings, self.commands, print_dry)
         self.variables = Variables(settings, states)
         self._groups = Groups(settings.groups, once=settings.once)

@@ -19,6 +19,7 @@ from pyconsul_template.errors import (
     DataError,
     OutputError,
     RejectedOutputError,
+    SourceError,
     TemplateError,
 )
 from pyconsul_template.output.writer import TemplateState
@@ -122,6 +123,8 @@ def without_values(error: TemplateError) -> TemplateError:
         return error
     while isinstance(cause, CallError) and cause.__cause__ is not None:
         cause = cause.__cause__
+    if isinstance(cause, SourceError):
+        return error
     kind = type(cause).__name__
     text = f"{kind}; the message is hidden because it might contain part of the value"
     if isinstance(error, DataError):

@@ -30,6 +30,8 @@ from pyconsul_template.settings.plans import Command, Settings, Target, Template
 
 log = logging.getLogger("pyconsul_template")
 
+HIDDEN_OUTPUT = b"(the output is hidden because the template reads secrets)\n"
+
 
 class TemplateState(Struct):
     """One template's counters and errors for the status report. Times are
@@ -51,6 +53,8 @@ class TemplateState(Struct):
     """The latest complete output of each file, stored only if ``/render`` is
     enabled.
     """
+    has_secrets: bool = False
+    """Whether the template reads secrets."""
 
     def wrote(self) -> None:
         """Record that the template's output changed."""
@@ -98,7 +102,7 @@ class Writer:
         target = plan.target
         content = plan.output_rules.encoded(content)
         if self._settings.render_visibility != NO and target is not None:
-            state.texts[target.path] = content
+            state.texts[target.path] = HIDDEN_OUTPUT if state.has_secrets else content
         current = None if target is None else read_current(target)
         if current == content and target is not None:
             if not self._settings.dry:
@@ -109,7 +113,11 @@ class Writer:
             return None
         if self._settings.dry or target is None:
             path = None if target is None else target.path
-            if self.shows_diff:
+            if self.shows_diff and state.has_secrets:
+                came, went = line_changes(current, content)
+                summary = f"+{came} -{went} lines ".encode() + HIDDEN_OUTPUT
+                self._print_dry(dry.full_text(path, summary))
+            elif self.shows_diff:
                 self._print_dry(dry.diff(path, current, content))
             else:
                 self._print_dry(dry.full_text(path, content))

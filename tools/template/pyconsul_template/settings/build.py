@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from pyconsul_client.errors import OptionsError
 from pyconsul_client.options import Options
 from pyconsul_client.tool import common, schema
+from pyconsul_client.tool.vault_settings import vault_settings
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.addresses import (
     PREFIX,
@@ -88,6 +89,7 @@ def build(
     explain: bool = False,
     error_fatal: bool | None = None,
     needs_template: bool = True,
+    environ: Mapping[str, str] = os.environ,
 ) -> Settings:
     """Build settings from schema-checked values; raises ``ConfigError``.
 
@@ -113,6 +115,7 @@ def build(
     return Settings(
         templates=plans,
         consul=_options(values),
+        vault=vault_settings(values, environ),
         max_stale_s=file.max_stale,
         query_wait_s=file.block_query_wait,
         backoff_s=retry.backoff,
@@ -279,6 +282,7 @@ def _plan(
         is_dry=dry,
         file_root=Path(block.sandbox_path) if block.sandbox_path else None,
         include_path=tuple(Path(folder).absolute() for folder in file.template_path),
+        destination="" if block.for_each else block.destination,
         for_each=block.for_each,
         pattern=block.destination if block.for_each else "",
     )

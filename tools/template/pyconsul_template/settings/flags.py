@@ -105,6 +105,7 @@ def settings_of(
     settings = build(
         values,
         needs_template=needs_template,
+        environ=environ,
         dry=call.switch("dry"),
         explain=call.switch("explain"),
         error_fatal=call.switch("template-error-fatal") if fatal else None,

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 
 from pyconsul_client.options import Options
 from pyconsul_client.tool.common import Syslog
+from pyconsul_client.tool.vault_settings import VaultSettings
 from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import LogFileBlock, TelemetryBlock
 
@@ -76,6 +77,8 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     """The directory to which ``file`` is confined, or ``None`` for no limit."""
     include_path: tuple[Path, ...] = ()
     """Directories that ``include`` searches after the template's own directory."""
+    destination: str = ""
+    """The output file, in which ``pkiCert`` looks for a certificate to reuse."""
     for_each: str = ""
     """An expression with one item per output file; empty for a single file."""
     pattern: str = ""
@@ -300,6 +303,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     templates: tuple[TemplatePlan, ...]
     consul: Options
+    vault: VaultSettings = field(default_factory=VaultSettings)
     max_stale_s: float
     query_wait_s: float
     backoff_s: float

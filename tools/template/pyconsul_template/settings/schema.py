@@ -31,6 +31,7 @@ from pyconsul_client.tool.schema import (
     words,
 )
 from pyconsul_client.tool.signals import SIGNALS
+from pyconsul_client.tool.vault_settings import VAULT_GROUP, VaultSettings
 
 _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")
 
@@ -422,7 +423,5 @@ class FileConfig(common.Common, group="Command Options"):
         True,
         "Extension: reload a template automatically when its file changes.",
     )
-    vault = maybe(
-        refused("Vault is not supported; read the secret with env or file"), flag=""
-    )
+    vault = one(VaultSettings, group=VAULT_GROUP)
     nomad = maybe(refused("Nomad is not supported"), flag="")

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, cast
 
 import anyio
 import msgspec
 
 from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.prometheus import Metric
+from pyconsul_client.vault.status import VaultStatus, vault_metrics
 from pyconsul_template.actions.child import Child
+from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import describe
 from pyconsul_template.engine.runner import Runner
+
+if TYPE_CHECKING:
+    from pyconsul_template.data.vault_provider import VaultProvider
 
 
 class TemplateStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +112,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     reloads_wait_for: list[str] = []
     """The services and checks that must become healthy before the next reload."""
     watches: WatchStatus | None = None
+    vault: VaultStatus | None = None
 
 
 def status_of(
@@ -115,6 +122,7 @@ def status_of(
     leader: bool | None = None,
     reloads_wait_for: Sequence[str] = (),
     watches: WatchStatus | None = None,
+    providers: Providers | None = None,
 ) -> Status:
     """Return the state of a run; ``started_at`` is monotonic time."""
     now = anyio.current_time()
@@ -171,7 +179,13 @@ def status_of(
         leader=leader,
         reloads_wait_for=list(reloads_wait_for),
         watches=watches,
+        vault=_vault_status(providers),
     )
+
+
+def _vault_status(providers: Providers | None) -> VaultStatus | None:
+    vault = providers and providers.started.get("vault")
+    return cast("VaultProvider", vault).manager.status() if vault else None
 
 
 def summary(status: Status | None) -> str:
@@ -213,6 +227,8 @@ def metrics(status: Status) -> list[Metric]:
             failing,
         ),
     ]
+    if status.vault is not None:
+        found += vault_metrics(status.vault)
     for child in status.children:
         text = "Restarts of the child process."
         labels = (("child", child.name),) if child.name else ()

@@ -26,8 +26,8 @@ def lines_of(status: Status, prefix: str, last: dict[str, float]) -> list[str]:
             parts.append(
                 _INVALID_CHARS.sub("_", labels["destination"] or labels["template"])
             )
-        if "child" in labels:
-            parts.append(_INVALID_CHARS.sub("_", labels["child"]))
+        if subject := labels.get("child") or labels.get("path"):
+            parts.append(_INVALID_CHARS.sub("_", subject))
         full = ".".join(part.strip("_") for part in parts)
         if kind == "counter":
             lines.append(f"{full}:{value - last.get(full, 0.0):g}|c")

@@ -1,0 +1,346 @@
+"""pyconsul-template against a real Vault."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import signal
+import socket
+import time
+import urllib.error
+import urllib.request
+
+import jwt
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from real_vault import needs_vault
+from template_process import run, until
+
+pytestmark = needs_vault
+
+PASSWORD = '{{ (secret "kv2/app/db").Data.data.password }}'
+LONG = '{{ (secret "consul/creds/long").Data.token }}'
+SHORT = '{{ (secret "consul/creds/short").Data.token }}'
+STATUS = "-status-addr=unix:s.sock"
+
+
+def once(folder, *argv, **env):
+    done = run(folder, "-once", *argv, **env)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def text_of(path, other_than=None):
+    until(f"a new {path}", lambda: path.read_text() != other_than)
+    return path.read_text()
+
+
+def page(folder, path):
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.connect(str(folder / "s.sock"))
+        sock.sendall(f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+        reply = b"".join(iter(lambda: sock.recv(65536), b"")).decode()
+    return reply.partition("\r\n\r\n")[2]
+
+
+def lease_status(folder):
+    status = json.loads(page(folder, "/status"))["vault"]
+    return next(s for s in status["secrets"] if s["path"].startswith("consul/"))
+
+
+def works(consul, token):
+    url = f"{consul.url}/v1/acl/token/self"
+    request = urllib.request.Request(url, headers={"X-Consul-Token": token})
+    try:
+        urllib.request.urlopen(request, timeout=30).close()
+    except urllib.error.HTTPError as error:
+        error.close()
+        return False
+    return True
+
+
+def issued(vault):
+    return len(vault.ask("LIST", "pki/certs")["data"]["keys"])
+
+
+def belong_together(certificate, key):
+    public = x509.load_pem_x509_certificate(certificate.encode()).public_key()
+    return public == serialization.load_pem_private_key(key.encode(), None).public_key()
+
+
+def test_kv_secrets_in_both_languages(tmp_path, vault, configure):
+    vault.ask("PUT", "kv1/shop", user="ann", limit=12345678)
+    for name in ("deleted", "destroyed"):
+        vault.ask("PUT", f"kv2/data/old/{name}", data={"a": "b"})
+    vault.ask("DELETE", "kv2/data/old/deleted")
+    vault.ask("PUT", "kv2/destroy/old/destroyed", versions=[1])
+    go = """{{ with secret " /kv1/shop/ " }}{{ .Data.limit }} {{ .Data | toJSON }}
+{{ eq .Data.limit "12345678" }} {{ .Data.nope }} {{ .Auth }}{{ end }}
+{{ (secret "kv2/app/db?version=1").Data.password }}
+{{ secrets "kv2/old" }} {{ secrets "kv2/nothing" }}
+{{ secretExists "kv2/old/deleted" }} {{ secretExists "kv2/old/destroyed" }}
+{{ secretOrDefault "kv2/app/db" "password" "x" }} {{ secretOrDefault "kv1/no" "y" }}
+{{ (secret "kv2/written" "a = b=c").Data.version }} {{ secret "kv1/written" "a=1" }}"""
+    (tmp_path / "t.j2").write_text(
+        "{{ secret('kv1/shop').data.limit + 1 }} "
+        "{{ secret('kv2/app/db').Data.data.password }} "
+        "{{ secret('kv1/no', optional=true) is none }} {{ secrets('kv2/app') }} "
+        "{{ pki_cert('pki/issue/web', common_name='a.test', ttl='1h').cert[:10] }}"
+    )
+    done = once(tmp_path, configure(go=go), "-template=t.j2:jinja")
+    assert (tmp_path / "go").read_text().splitlines() == [
+        '12345678 {"limit":12345678,"user":"ann"}',
+        "true <no value> <no value>",
+        "<no value>",
+        "[deleted destroyed] []",
+        "false false",
+        "hunter2 y",
+        "1 <no value>",
+    ]
+    assert "use .Data.data.password" in done.stderr
+    assert (tmp_path / "jinja").read_text() == "12345679 hunter2 True ['db'] -----BEGIN"
+    assert vault.ask("GET", "kv2/data/written")["data"]["data"] == {"a": "b=c"}
+
+
+def test_reads_are_refreshed_but_writes_are_not_repeated(
+    tmp_path, vault, configure, start
+):
+    vault.ask("PUT", "transit/keys/k", type="aes256-gcm96")
+    vault.ask("PUT", "kv1/slow", v="1")
+    config = configure(
+        fast='{{ (secret "kv1/fast?refresh=1s").Data.v }}',
+        slow='{{ (secret "kv1/slow").Data.v }}',
+        cipher='{{ (secret "transit/encrypt/k" "plaintext=YQ==").Data.ciphertext }}',
+    )
+    tool = start(config)
+    cipher = text_of(tmp_path / "cipher")
+    tool.wrote("slow", "1")
+    vault.ask("PUT", "kv1/slow", v="2")
+    for value in "12":
+        vault.ask("PUT", "kv1/fast", v=value)
+        tool.wrote("fast", value)
+    assert (tmp_path / "slow").read_text() == "1"
+    tool.send(signal.SIGHUP)
+    tool.wrote("slow", "2")
+    assert (tmp_path / "cipher").read_text() == cipher
+
+
+def test_a_lease_is_renewed_and_replaced_before_its_maximum_ttl(
+    tmp_path, consul, configure, start
+):
+    tool = start(configure(out=SHORT), "-log-level=debug")
+    first = text_of(tmp_path / "out")
+    second = text_of(tmp_path / "out", first)
+    assert works(consul, second)
+    before = tool.text().rpartition("wrote ")[0]
+    assert "renewed for 4s" in before
+    assert "[WARN]" not in tool.text()
+    assert first not in tool.text()
+
+
+def test_credentials_survive_reloads_a_seal_and_a_restart_of_vault(
+    tmp_path, vault, consul, configure, start
+):
+    tool = start(configure(out=LONG + PASSWORD), STATUS)
+    first = text_of(tmp_path / "out")
+    vault.ask("PUT", "sys/seal")
+    try:
+        # A changed address makes the tool renew the lease immediately.
+        configure({"address": vault.url + "/"}, out=LONG + PASSWORD)
+        tool.send(signal.SIGHUP)
+        tool.said("consul/creds/long: sys/leases/renew: Vault is sealed")
+        vault.stop()
+        tool.said("consul/creds/long: cannot reach Vault")
+        vault.start()
+    finally:
+        vault.unseal()
+    until("a renewal", lambda: lease_status(tmp_path)["renewals"])
+    assert 3000 < lease_status(tmp_path)["expires_at"] - time.time() <= 3601
+    assert 'secret_expiry_timestamp_seconds{path="consul/' in page(tmp_path, "/metrics")
+    for wrong, words in (
+        ({"address": "vault:8200"}, 'VAULT_ADDR: "vault:8200" is not a URL'),
+        ({"token": "wrong"}, "invalid or has expired; check vault.token"),
+    ):
+        configure(wrong, out=LONG + PASSWORD)
+        tool.send(signal.SIGHUP)
+        tool.said(words)
+    configure(out=LONG + PASSWORD + "!")
+    tool.send(signal.SIGHUP)
+    tool.wrote("out", first + "!")
+    assert works(consul, first.removesuffix("hunter2"))
+
+
+def test_the_state_file_keeps_the_login_and_its_leases_until_they_are_revoked(
+    tmp_path, vault, consul, configure, start
+):
+    role = "auth/approle/role/state"
+    vault.ask("PUT", role, token_policies=["app"], secret_id_num_uses=1)
+    (tmp_path / "key").write_bytes(base64.b64encode(os.urandom(32)))
+    settings = {
+        "approle": {
+            "role_id": vault.ask("GET", f"{role}/role-id")["data"]["role_id"],
+            "secret_id": vault.ask("PUT", f"{role}/secret-id")["data"]["secret_id"],
+        },
+        "state_file": "state/vault",
+        "state_key_file": "key",
+    }
+    once(tmp_path, configure(settings, first=LONG), "-vault-revoke-on-exit")
+    token = (tmp_path / "first").read_text()
+    assert (tmp_path / "state/vault").stat().st_mode & 0o777 == 0o600
+    assert token not in (tmp_path / "state/vault").read_text()
+    tool = start(configure(settings, second=LONG), "-vault-revoke-on-exit")
+    tool.wrote("second", token)
+    assert works(consul, token)
+    assert tool.end() == 0
+    until("the revocation", lambda: not works(consul, token))
+
+
+def test_an_expiring_token_is_replaced_by_a_login_and_so_are_its_leases(
+    tmp_path, vault, consul, configure, start
+):
+    key = ec.generate_private_key(ec.SECP256R1())
+    public = key.public_key().public_bytes(
+        serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    vault.ask("PUT", "sys/auth/jwt", type="jwt")
+    vault.ask("PUT", "auth/jwt/config", jwt_validation_pubkeys=[public.decode()])
+    role = {"role_type": "jwt", "user_claim": "sub", "bound_subject": "app"}
+    limits = {"token_ttl": 4, "token_max_ttl": 7}
+    vault.ask("PUT", "auth/jwt/role/app", token_policies=["app"], **role, **limits)
+    claims = {"sub": "app", "iat": int(time.time()), "exp": int(time.time()) + 3600}
+    (tmp_path / "jwt").write_text(jwt.encode(claims, key, "ES256"))
+    settings = {"jwt": {"role": "app", "token_file": "jwt"}}
+    tool = start(configure(settings, out=LONG), "-log-level=debug", STATUS)
+    first = text_of(tmp_path / "out")
+    assert lease_status(tmp_path)["expires_at"] < time.time() + 8
+    assert works(consul, text_of(tmp_path / "out", first))
+    assert "renewed the Vault token" in tool.text()
+    assert "[WARN]" not in tool.text()
+    # The Kubernetes login sends the same request as the JWT login.
+    settings = {"token": "", "k8s_auth_role_name": "app"}
+    once(
+        tmp_path,
+        configure(settings, k8s=PASSWORD),
+        VAULT_K8S_SERVICE_MOUNT_PATH="jwt",
+        BAO_K8S_SERVICE_ACCOUNT_TOKEN_PATH="jwt",
+    )
+    assert (tmp_path / "k8s").read_text() == "hunter2"
+
+
+def test_a_token_file_can_appear_late_and_each_wrapped_token_is_unwrapped_once(
+    tmp_path, vault, configure, start
+):
+    def write_token():
+        request = urllib.request.Request(
+            f"{vault.url}/v1/auth/token/create",
+            b'{"policies": ["app"]}',
+            {"X-Vault-Token": vault.token, "X-Vault-Wrap-TTL": "5m"},
+        )
+        with urllib.request.urlopen(request, timeout=30) as response:
+            (tmp_path / "new").write_text(json.dumps(json.load(response)["wrap_info"]))
+        (tmp_path / "new").rename(tmp_path / "token")
+
+    settings = {"vault_agent_token_file": "token", "unwrap_token": True}
+    tool = start(configure(settings, out=LONG))
+    tool.said("vault.vault_agent_token_file: token: no such file")
+    write_token()
+    first = text_of(tmp_path / "out")
+    configure(settings, out=LONG + PASSWORD)
+    tool.send(signal.SIGHUP)
+    tool.wrote("out", first + "hunter2")
+    write_token()
+    assert text_of(tmp_path / "out", first + "hunter2").endswith("hunter2")
+    assert "unwrap" not in tool.text()
+
+
+@pytest.mark.parametrize("call", ['"pki/issue/web"', '"pki/sign/web" "key_type=ec"'])
+def test_a_certificate_is_reused_only_with_its_key_and_names(
+    tmp_path, vault, configure, call
+):
+    def render(names):
+        before = issued(vault)
+        cert = f'(pkiCert {call} "common_name=a.test" "ttl=1h" {names})'
+        templates = {"key": f"{{{{ {cert}.Key }}}}"}
+        templates["crt"] = f"{{{{ {cert}.Data.Cert }}}}{{{{ {cert}.CA }}}}"
+        once(tmp_path, configure(**templates))
+        pems = [(tmp_path / name).read_text() for name in ("crt", "key")]
+        assert belong_together(*pems)
+        assert pems[0].count("BEGIN CERTIFICATE") == 2
+        return issued(vault) - before
+
+    more = '"alt_names=b.test" "ip_sans=127.0.0.1"'
+    assert [render('""'), render(more), render(more)] == [1, 1, 0]
+    (tmp_path / "key").unlink()
+    assert render(more) == 1
+
+
+def test_no_command_sees_a_new_certificate_with_the_old_key(tmp_path, configure, start):
+    call = '(secret "pki/issue/web" "common_name=a.test" "ttl=3s").Data'
+    blocks = [
+        {"contents": f"{{{{ {call}.{field} }}}}\n", "destination": name, **more}
+        for name, field, more in (
+            ("crt", "certificate", {"command": "cat crt key >>seen; echo @ >>seen"}),
+            ("key", "private_key", {"wait": "1m"}),
+        )
+    ]
+    start(configure(top={"template": blocks, "syntax": "gotemplate"}))
+    until("two commands", lambda: (tmp_path / "seen").read_text().count("@") >= 2)
+    first, second, *_ = (tmp_path / "seen").read_text().split("@")
+    assert first.strip() != second.strip()
+    assert belong_together(first, first)
+    assert belong_together(second, second)
+
+
+def test_no_value_appears_in_errors_or_on_the_status_pages(tmp_path, configure, start):
+    config = configure(
+        top={"template_error_fatal": False},
+        good=PASSWORD,
+        bad='{{ (secret "kv2/app/db").Data.data.password | toUpper | parseInt }}',
+        rejected='{{ secret "pki/issue/web" "common_name=a.test" "ip_sans=hunter2" }}',
+    )
+    (tmp_path / "t.j2").write_text(
+        "{{ parse_int(secret('kv2/app/db').data.data.password) }}"
+    )
+    tool = start(config, "-template=t.j2:jinja", STATUS, "-log-level=trace")
+    tool.wrote("good", "hunter2")
+    tool.said("keeping the previous output", 3)
+    assert "error calling parseInt: the message is hidden" in tool.text()
+    assert "<ip_sans>" in tool.text()
+    assert "hidden" in page(tmp_path, "/render/0")
+    shown = [page(tmp_path, path) for path in ("/status", "/metrics", "/render/0")]
+    explained = run(tmp_path, "-explain", config)
+    assert "secret kv2/app/db" in explained.stdout
+    for text in (*shown, tool.text(), explained.stdout, explained.stderr):
+        assert "hunter2" not in text.lower()
+
+
+@pytest.mark.parametrize(
+    ("call", "is_root", "words"),
+    [
+        ('secret "kv2/app/none"', False, "no secret exists at kv2/data/app/none"),
+        ('secret "none/a"', True, "no secrets engine is mounted at none/a"),
+        ('secretExists "kv2/other"', False, "needs read on kv2/data/other"),
+        ('secret "pki/issue/web"', True, "(status 405)"),
+    ],
+)
+def test_an_error_names_the_path_and_keeps_the_file(
+    tmp_path, vault, configure, call, is_root, words
+):
+    narrow = vault.ask("PUT", "auth/token/create", policies=["app"])["auth"]
+    settings = {} if is_root else {"token": narrow["client_token"]}
+    (tmp_path / "out").write_text("old")
+    config = configure(settings, out=f"{{{{ {call} }}}}")
+    done = run(tmp_path, "-once", config, "-vault-retry-attempts=2")
+    assert (done.returncode, (tmp_path / "out").read_text()) == (14, "old")
+    assert words in done.stderr.splitlines()[-1]
+
+
+def test_check_advises_permissions_and_finds_a_wrong_address(tmp_path, configure):
+    done = run(tmp_path, "check", configure({"address": "x:1"}, out=PASSWORD))
+    assert done.returncode == 14
+    assert 'set perms = "0600"' in done.stderr
+    assert "vault.address" in done.stderr
+    once(tmp_path, configure({"address": "x:1", "renew_token": False}, out="unused"))

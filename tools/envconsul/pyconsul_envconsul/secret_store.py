@@ -1,0 +1,153 @@
+"""Runs the Vault client in a thread that outlives reloads, so that leases do too."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from pyconsul_client.tool import exits
+from pyconsul_client.tool.exits import ToolError
+from pyconsul_client.vault.errors import MissingSecretError, RejectedError
+from pyconsul_client.vault.manager import SecretManager
+from pyconsul_client.vault.records import Secret
+from pyconsul_client.vault.subscription import Subscription
+
+if TYPE_CHECKING:
+    from .config import Config
+    from .sources import SourceQuery
+
+    Results = dict[SourceQuery, Secret | None]
+
+
+class SecretStore:
+    """The secrets of a run. Call the public methods from the main thread."""
+
+    def __init__(
+        self, config: Config, cached: Mapping[str, str], *, once: bool, is_dry: bool
+    ) -> None:
+        """``cached`` holds the JSON of secrets to start with during an outage."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called in the client's thread when ``results`` might have changed."""
+        self._config = self._applied = config
+        self._cached = cached
+        self._known: Results = {}
+        """The last value of each secret; a running child keeps a deleted one."""
+        self._reported: set[SourceQuery] = set()
+        self._state: tuple[Config, Results | ToolError] | None = None
+        self._changed = threading.Event()
+        self._loop = asyncio.new_event_loop()
+        threading.Thread(
+            target=self._loop.run_forever, name="vault", daemon=True
+        ).start()
+
+        async def start() -> SecretManager:
+            return SecretManager(
+                config.vault,
+                self._updated,
+                lambda level, text: getattr(self._applied.logger, level)(text),
+                once=once,
+                is_dry=is_dry,
+            )
+
+        self.manager = asyncio.run_coroutine_threadsafe(start(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._subscribe, config)
+
+    def reload(self, config: Config) -> None:
+        """Apply reloaded settings; ``results`` is ``None`` until they are in effect."""
+        self._config = config
+        self._loop.call_soon_threadsafe(self._subscribe, config)
+
+    def results(self) -> Results | None:
+        """Return every secret, or ``None`` while one of them has no value."""
+        state = self._state
+        if state is None or state[0] is not self._config:
+            return None
+        return None if isinstance(state[1], ToolError) else state[1]
+
+    def wait(self, on_delay: Callable[[], None]) -> Results:
+        """Wait for every secret; raises ToolError when the retries are used up."""
+        while True:
+            self._changed.clear()
+            state = self._state
+            if state is not None and state[0] is self._config:
+                if isinstance(state[1], ToolError):
+                    raise state[1]
+                return state[1]
+            if not self._changed.wait(1):
+                on_delay()
+
+    def cacheable(self) -> dict[str, str]:
+        """Return the JSON of the secrets that have no lease."""
+        return {
+            query[0]: bytes(secret.data).decode()
+            for query, secret in (self.results() or {}).items()
+            if secret is not None and not secret.is_leased
+        }
+
+    def stop(self) -> None:
+        """Write the state file, revoke leases if configured, and end the thread."""
+        asyncio.run_coroutine_threadsafe(self.manager.aclose(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
+    # The client's thread
+
+    def _subscribe(self, config: Config) -> None:
+        if config is not self._applied:
+            self._applied = config
+            self.manager.reload(config.vault)
+        self.manager.keep({source.request for source in config.secrets})
+        for source in config.secrets:
+            same = (s for s in config.secrets if s.request == source.request)
+            interval = min((s.refresh_s for s in same if s.refresh_s), default=None)
+            self.manager.subscribe(source.request).set_interval(interval)
+        self._publish()
+
+    def _updated(self, _subscription: Subscription) -> None:
+        self._publish()
+
+    def _publish(self) -> None:
+        config, results = self._applied, dict["SourceQuery", "Secret | None"]()
+        is_complete, failure = True, None
+        for source in config.secrets:
+            subscription = self.manager.subscribe(source.request)
+            query, secret, error = source.query, subscription.secret, subscription.error
+            is_missing = isinstance(error, MissingSecretError)
+            if secret is not None or (is_missing and source.optional):
+                self._known[query] = secret
+                self._reported.discard(query)
+            elif is_missing:
+                self._warn_once(query, f"secret {source.request}: {error}")
+            elif error and error.retryable and query[0] in self._cached:
+                self._warn_once(query, f"secret {source.request}: using the cache")
+                cached = Secret(data=msgspec.Raw(self._cached[query[0]].encode()))
+                self._known.setdefault(query, cached)
+            if query in self._known and not subscription.is_loading:
+                results[query] = self._known[query]
+            else:
+                is_complete = False
+                failure = failure or self._failure(subscription)
+        outcome = results if is_complete else failure
+        self._state = None if outcome is None else (config, outcome)
+        self._changed.set()
+        self.on_change()
+
+    def _failure(self, subscription: Subscription) -> ToolError | None:
+        """Return the error that ends a run without a child, if it is time for that."""
+        error = subscription.error
+        if error is None or subscription.is_loading:
+            return None
+        attempts = self._applied.vault.attempts(is_running=False)
+        if error.retryable and not 0 < attempts <= subscription.failures:
+            return None
+        is_setting = isinstance(error, RejectedError) and not error.status
+        status = exits.BAD_CONFIG if is_setting else exits.FAILED
+        return ToolError(status, f"secret {subscription.request}: {error}")
+
+    def _warn_once(self, query: SourceQuery, text: str) -> None:
+        if query not in self._reported:
+            self._reported.add(query)
+            self._applied.logger.warn(text)

@@ -1,0 +1,47 @@
+"""Removes values from the errors of a template that reads secrets."""
+
+from __future__ import annotations
+
+import re
+
+from pyconsul_template.errors import SourceError
+
+HIDDEN = "the message is hidden because it might contain a secret"
+
+_WITHOUT_VALUES = re.compile(
+    r"(error calling \w+: )?("
+    r"nil pointer evaluating interface \{\}\.\w+"
+    r"|can't evaluate field \w+ in type [\w*.\[\]{} ]+( \(did you mean \w+\?\))?"
+    r'|(map has no entry|nil data; no entry) for key "\w+"'
+    r"|(wrong type for value|invalid value); expected [\w*.\[\]{}; ]+"
+    r"|incompatible types for comparison: [\w*.\[\]{} ]+"
+    r"|wrong number of args for \w+: [\w ]+"
+    r"|'\w+' is undefined"
+    r"|\w+ is denied by function_denylist"
+    r")"
+)
+"""Messages that quote only the template's own text and the names of types."""
+_ARGUMENT = re.compile(r"""(["`][\w.\-]+\s*=)(?:\\.|[^"`\\])*""")
+"""A ``"name=value"`` literal in the action that a Go error quotes."""
+_CALL = re.compile(r"error calling \w+: ")
+
+
+def redacted(error: BaseException, text: str) -> str:
+    """Return ``text`` with the message of ``error`` hidden, unless it is known safe.
+
+    Masking the secrets themselves is not enough, because a template can transform
+    them before a function fails on the result.
+    """
+    message = str(error)
+    if not message or not text.endswith(message):
+        return HIDDEN
+    location = _ARGUMENT.sub(r"\1...", text.removesuffix(message))
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, SourceError) or getattr(cause, "is_safe", False):
+            return location + message
+        cause = cause.__cause__
+    if _WITHOUT_VALUES.fullmatch(message):
+        return location + message
+    call = _CALL.match(message)
+    return f"{location}{call[0] if call else ''}{HIDDEN}"

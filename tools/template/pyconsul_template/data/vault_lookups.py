@@ -1,0 +1,189 @@
+"""The template functions that read Vault."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, cast
+
+from msgspec.structs import replace
+
+from pyconsul_client.queries import Query
+from pyconsul_client.vault.records import NO_CONTENT, REFRESH, Request, parse_request
+from pyconsul_template.data.lookups import BadLookupError, Lookups
+from pyconsul_template.data.pending import PENDING
+from pyconsul_template.data.source import Entry
+from pyconsul_template.data.vault_records import (
+    VersionedData,
+    certificate,
+    python_secret,
+    secret_names,
+)
+from pyconsul_template.errors import SourceError
+
+SECRET_CALL = re.compile(
+    r"""\b(secret(OrDefault|_or_default)?|pkiCert|pki_cert)(\(|\s+["`$.(])"""
+)
+"""Matches a call that puts a secret into a template's output."""
+
+Function = Literal["secret", "secrets", "pkiCert"]
+
+
+class VaultQuery(Query, frozen=True, kw_only=True):
+    """One way of calling a Vault function; several can share a request."""
+
+    request: Request
+    refresh_s: float | None = None
+    is_optional: bool = False
+    certificate_file: str | None = None
+    """For ``pkiCert``, the destination that can hold a certificate to reuse."""
+
+
+class VaultCallError(BadLookupError):
+    """A Vault function got invalid arguments; the message contains no secret."""
+
+    is_safe = True
+
+
+class VaultLookups(Lookups):
+    """``secret`` and the related functions."""
+
+    _convert_secret = staticmethod(python_secret)
+
+    def begin(self) -> None:
+        """Reset the tracked queries for a new render."""
+        super().begin()
+        self._blocking_secrets: set[Entry] = set()
+
+    def table(self) -> Mapping[str, Callable[..., Any]]:
+        """Return the lookup functions by their template names."""
+        return {
+            **super().table(),
+            "secret": self.secret,
+            "secrets": self.secrets,
+            "secret_exists": self.secret_exists,
+            "secret_or_default": self.secret_or_default,
+            "pki_cert": self.pki_cert,
+        }
+
+    def secret(
+        self, path: str, /, *words: str, optional: bool = False, **arguments: Any
+    ) -> Any:
+        """Read a secret, or write ``name=value`` arguments and return the response.
+
+        A missing secret blocks rendering, or with ``optional`` gives ``None``.
+        """
+        entry = self._vault_entry("secret", path, words, arguments, optional=optional)
+        if entry is None:
+            return PENDING
+        if entry.view.data is None or entry.view.data is NO_CONTENT:
+            return None
+        return entry.converted(self._convert_secret)
+
+    def secret_exists(self, path: str) -> Any:
+        """Return whether a secret exists; only status 404 counts as missing."""
+        secret = self.secret(path, optional=True)
+        return secret if secret is PENDING else secret is not None
+
+    def secret_or_default(self, path: str, *rest: Any) -> Any:
+        """Return a secret or a default, or with ``FIELD DEFAULT`` one of its fields."""
+        if len(rest) not in (1, 2):
+            raise VaultCallError("secretOrDefault: expected PATH [FIELD] DEFAULT")
+        secret = self.secret(path, optional=True)
+        if secret is None:
+            return rest[-1]
+        if secret is PENDING or len(rest) == 1:
+            return secret
+        fields = (
+            secret.data["data"] if type(secret.data) is VersionedData else secret.data
+        )
+        return fields.get(*rest)
+
+    def secrets(self, path: str) -> Any:
+        """Return the sorted names below a path; names of directories end in ``/``."""
+        if path is not PENDING and not str(path).strip(" /"):
+            return []
+        entry = self._vault_entry("secrets", path, (), {})
+        return PENDING if entry is None else entry.converted(secret_names)
+
+    def pki_cert(self, path: str, /, *words: str, **arguments: Any) -> Any:
+        """Return a certificate, reusing a matching one from the destination."""
+        entry = self._vault_entry("pkiCert", path, words or ("",), arguments)
+        if entry is None:
+            return PENDING
+        issued = entry.converted(certificate)
+        if not issued.cert:
+            raise SourceError("pkiCert: Vault's response contains no certificate")
+        return issued
+
+    def _vault_entry(
+        self,
+        function: Function,
+        path: str,
+        words: Sequence[str],
+        arguments: Mapping[str, Any],
+        *,
+        optional: bool = False,
+    ) -> Entry | None:
+        """Return the entry of a call, or ``None`` if the render must wait for it."""
+        self.reads_secrets = True
+        if any(value is PENDING for value in (path, *words, *arguments.values())):
+            return None
+        # While other data is pending, the arguments can be incomplete or the branch
+        # can be the wrong one, and a request could create an unwanted credential.
+        blocking = len(self._waiting) + len(self._missing)
+        try:
+            query = self._query(function, path, words, arguments, optional)
+        except ValueError as error:
+            raise VaultCallError(f"{function}: {error}") from None
+        tolerated = (
+            0 if query.request.operation == "write" else len(self._blocking_secrets)
+        )
+        if blocking > tolerated and self._source.find(query) is None:
+            return None
+        entry = self._source.entry(query)
+        if self._is_ready(entry):
+            if isinstance(entry.view.data, Exception):
+                raise SourceError(str(entry.view.data))
+            if optional or entry.view.data is not None:
+                return entry
+            self._absent(entry)
+        self._blocking_secrets.add(entry)
+        return None
+
+    def _query(
+        self,
+        function: Function,
+        path: str,
+        words: Sequence[str],
+        arguments: Mapping[str, Any],
+        optional: bool,
+    ) -> VaultQuery:
+        named = {name: _text(value) for name, value in arguments.items()}
+        target = str(path)
+        if refresh := named.pop(REFRESH, ""):
+            target += f"{'&' if '?' in target else '?'}{REFRESH}={refresh}"
+        body = [*map(str, words), *map("=".join, named.items())]
+        request, refresh_s = parse_request(
+            target, body or None, is_list=function == "secrets"
+        )
+        is_certificate = function == "pkiCert"
+        if is_certificate and "/sign/" in request.path:
+            request = replace(request, local_key="csr" not in dict(request.arguments))
+        return VaultQuery(
+            f"vault:{function} {request}",
+            blocking=False,
+            request=request,
+            refresh_s=refresh_s,
+            is_optional=optional,
+            certificate_file=self.destination if is_certificate else None,
+        )
+
+
+def _text(value: object) -> str:
+    """Return a keyword argument as Vault expects it in a string."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, cast("Sequence[object]", value)))
+    return str(value)

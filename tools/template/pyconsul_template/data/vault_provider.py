@@ -1,0 +1,159 @@
+"""Presents the Vault client's subscriptions as views, and finds cached certificates."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pyconsul_client.queries import Query
+from pyconsul_client.vault.errors import MissingSecretError, RejectedError
+from pyconsul_client.vault.manager import SecretManager
+from pyconsul_client.vault.records import Request
+from pyconsul_client.vault.state import SavedSecret
+from pyconsul_client.vault.subscription import Subscription
+from pyconsul_template.data.providers import Listener
+from pyconsul_template.data.vault_lookups import VaultQuery
+from pyconsul_template.settings.plans import Settings, TemplatePlan
+
+log = logging.getLogger("pyconsul_template")
+
+PEM_FILE_BYTES = 4 * 1024 * 1024
+"""How much of a file is searched for certificates."""
+_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING}
+_WRITTEN = re.compile(r"""(?:writeToFile|write_to_file)[\s(]+["'`]([^"'`]+)["'`]""")
+_USES_CA = re.compile(r"\.(CA|CAChain|ca|ca_chain|issuing_ca)\b")
+
+
+class VaultView:
+    """What one query sees of a subscription."""
+
+    def __init__(self) -> None:
+        self.ready = False
+        self.data: Any = None
+        """The ``Secret``, ``None`` if it is missing, or an error that fails renders."""
+        self.error: Exception | None = None
+        self.index = 0
+
+
+class VaultProvider:
+    """The ``Provider`` of ``vault:`` queries."""
+
+    def __init__(self, settings: Settings, listener: Listener) -> None:
+        self._settings = settings
+        self._listener = listener
+        self._once = settings.once or settings.explain
+        self._views: dict[Request, dict[VaultQuery, VaultView]] = {}
+        self.manager = SecretManager(
+            settings.vault,
+            self._updated,
+            lambda level, text: log.log(_LEVELS[level], "%s", text),
+            once=self._once,
+            is_dry=settings.dry or settings.explain,
+        )
+
+    def get(self, query: Query) -> VaultView:
+        """Return the view of a query, starting it on first use."""
+        assert isinstance(query, VaultQuery)
+        views = self._views.setdefault(query.request, {})
+        if query not in views:
+            find = None
+            if query.certificate_file:
+                find = partial(_cached_certificate, query, self._settings.templates)
+            subscription = self.manager.subscribe(query.request, find)
+            views[query] = VaultView()
+            subscription.set_interval(_shortest_interval(views))
+            self._update(views[query], query, subscription)
+        return views[query]
+
+    def keep(self, queries: set[Query]) -> None:
+        """Stop the views of all queries except ``queries``."""
+        for request, views in list(self._views.items()):
+            for query in views.keys() - queries:
+                del views[query]
+            if views:
+                self.manager.subscribe(request).set_interval(_shortest_interval(views))
+            else:
+                del self._views[request]
+        self.manager.keep(self._views)
+
+    def reload(self, settings: Settings) -> None:
+        """Apply reloaded settings; leases and certificates stay."""
+        self._settings = settings
+        self.manager.reload(settings.vault)
+
+    async def aclose(self) -> None:
+        """Close the Vault client."""
+        await self.manager.aclose()
+
+    def _updated(self, subscription: Subscription) -> None:
+        for query, view in list(self._views.get(subscription.request, {}).items()):
+            if self._update(view, query, subscription):
+                self._listener.changed(query)
+            if view.error is not None:
+                attempts = self._settings.vault.attempts(is_running=not self._once)
+                is_missing = isinstance(view.error, MissingSecretError)
+                if view.ready and not (is_missing and self._once):
+                    attempts = 0
+                self._listener.failed(query, view.error, attempts)
+
+    def _update(
+        self, view: VaultView, query: VaultQuery, subscription: Subscription
+    ) -> bool:
+        """Copy a subscription's state to a view; return whether its data changed."""
+        data, error = subscription.secret, subscription.error
+        is_missing = isinstance(error, MissingSecretError)
+        view.error = None if is_missing and query.is_optional else error
+        if data is None and not is_missing:
+            if error is None or error.retryable:
+                return False
+            if not (self._once or isinstance(error, RejectedError)):
+                return False  # A policy or a token can still be corrected.
+            if str(view.data) == str(error):
+                return False
+            data = error
+        if view.ready and view.data is data:
+            return False
+        view.ready, view.data = True, data
+        view.index += 1
+        return True
+
+
+def _shortest_interval(queries: Iterable[VaultQuery]) -> float | None:
+    return min((query.refresh_s for query in queries if query.refresh_s), default=None)
+
+
+def _cached_certificate(
+    query: VaultQuery, plans: Iterable[TemplatePlan]
+) -> SavedSecret | None:
+    """Search the files that the templates have written. This blocks."""
+    from pyconsul_client.vault.certificates import PemFiles, find_certificate
+
+    own: list[str] = []
+    others: list[str] = []
+    needs_ca = False
+    for plan in plans:
+        source = plan.source
+        text = _read(source.path) if source.path else source.contents
+        is_own = source.destination == query.certificate_file
+        if source.destination and (is_own or query.request.path in text):
+            files = [source.destination, *_WRITTEN.findall(text)]
+            (own if is_own else others).extend(map(_read, files))
+            needs_ca |= _USES_CA.search(text) is not None
+    return find_certificate(
+        query.request, PemFiles(own), PemFiles(others), needs_ca=needs_ca
+    )
+
+
+def _read(path: str | Path) -> str:
+    if not os.path.isfile(path):
+        return ""  # Opening a pipe or a device could block.
+    try:
+        with open(path, "rb") as file:
+            return file.read(PEM_FILE_BYTES).decode("utf-8", "replace")
+    except OSError:
+        return ""

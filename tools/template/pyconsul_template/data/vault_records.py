@@ -1,0 +1,133 @@
+"""The values of ``secret``, ``secrets`` and ``pkiCert``, with Go's field names."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from pyconsul_client.vault.records import Secret
+from pyconsul_template.data.records import Record
+
+log = logging.getLogger("pyconsul_template")
+
+
+class Number(str):
+    """Go's ``json.Number``: a number that keeps its text and compares as a string."""
+
+    __slots__ = ()
+
+
+class VersionedData(dict[str, Any]):
+    """The ``Data`` of a KV version 2 secret; warns about a forgotten ``.data``."""
+
+    __slots__ = ("has_warned",)
+
+    def __missing__(self, name: str) -> Any:
+        if name in self["data"] and not hasattr(self, "has_warned"):
+            self.has_warned = True
+            log.warning(
+                "a KV version 2 secret has no .Data.%s; use .Data.data.%s", name, name
+            )
+        raise KeyError(name)
+
+
+class SecretAuth(Record, frozen=True, kw_only=True):
+    """A token that a ``secret`` call has created."""
+
+    client_token: str
+    accessor: str
+    policies: list[str] | None
+    metadata: dict[str, str] | None
+    lease_duration: int
+    renewable: bool
+
+
+class SecretWrapInfo(Record, frozen=True, kw_only=True):
+    """A response-wrapping token."""
+
+    token: str
+    ttl: int = msgspec.field(name="TTL")
+    creation_time: str
+    wrapped_accessor: str
+
+
+class SecretRecord(Record, frozen=True, kw_only=True):
+    """A response from Vault."""
+
+    request_id: str = msgspec.field(name="RequestID")
+    lease_id: str = msgspec.field(name="LeaseID")
+    lease_duration: int
+    renewable: bool
+    data: dict[str, Any]
+    warnings: list[str] | None
+    auth: SecretAuth | None
+    wrap_info: SecretWrapInfo | None
+
+
+class PemData(Record, frozen=True, kw_only=True):
+    """A certificate with its key and issuers; each PEM text ends with a newline."""
+
+    cert: str
+    key: str
+    ca: str = msgspec.field(name="CA")
+    ca_chain: tuple[str, ...] = msgspec.field(name="CAChain")
+
+
+class Certificate(PemData, frozen=True, kw_only=True):
+    """The value of ``pkiCert``; older templates read its fields through ``Data``."""
+
+    data: PemData
+
+
+VAULT_RECORDS = (SecretRecord, SecretAuth, SecretWrapInfo, PemData, Certificate)
+
+
+def _record(secret: Secret, number: Callable[[str], Any] | None) -> SecretRecord:
+    fields, auth, wrap = secret.fields(number), secret.auth, secret.wrap_info
+    is_versioned = all(type(fields.get(name)) is dict for name in ("data", "metadata"))
+    return SecretRecord(
+        request_id=secret.request_id,
+        lease_id=secret.lease_id,
+        lease_duration=secret.lease_duration,
+        renewable=secret.renewable,
+        data=VersionedData(fields) if is_versioned else fields,
+        warnings=secret.warnings,
+        auth=auth and SecretAuth(**msgspec.structs.asdict(auth)),
+        wrap_info=wrap and SecretWrapInfo(**msgspec.structs.asdict(wrap)),
+    )
+
+
+def go_secret(secret: Secret) -> SecretRecord:
+    """Return a secret for a Go template, in which numbers keep their text."""
+    return _record(secret, Number)
+
+
+def python_secret(secret: Secret) -> SecretRecord:
+    """Return a secret for a Jinja2 template, with Python's numbers."""
+    return _record(secret, None)
+
+
+def secret_names(secret: Secret) -> list[str]:
+    """Return the sorted names of a list response."""
+    return sorted(map(str, secret.fields().get("keys") or ()))
+
+
+def certificate(secret: Secret) -> Certificate:
+    """Return the certificate in a PKI response; its fields are empty without one."""
+    fields = secret.fields()
+
+    def pem(text: object) -> str:
+        return f"{str(text).strip()}\n" if text else ""
+
+    ca = pem(fields.get("issuing_ca"))
+    chain = dict.fromkeys([ca, *map(pem, fields.get("ca_chain") or ())])
+    parts = PemData(
+        cert=pem(fields.get("certificate")),
+        key=pem(fields.get("private_key")),
+        ca=ca,
+        ca_chain=tuple(filter(None, chain)),
+    )
+    return Certificate(**msgspec.structs.asdict(parts), data=parts)
