@@ -158,14 +158,39 @@ class Options:
             if not self.verify:
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_NONE
-            if self.client_cert:
-                context.load_cert_chain(self.client_cert, self.client_key)
+            self.load_client_certificate(context)
         except (OSError, ValueError) as error:
             why = f"TLS: {error}"
             if isinstance(error, OSError) and error.filename:
                 why = f"lstat {error.filename}: {(error.strerror or why).lower()}"
             raise OptionsError(why) from error
         return context
+
+    def load_client_certificate(self, context: ssl.SSLContext) -> None:
+        """Load the client certificate and key, if set; raise OSError on failure."""
+        import ssl
+
+        from .system.memory_certs import load_certificate
+
+        if not self.client_cert:
+            return
+        paths = self.client_cert, self.client_key
+        try:
+            try:
+                context.load_cert_chain(*paths)
+            except ssl.SSLError:
+                # OpenSSL cannot read UTF-16, which PowerShell writes.
+                certificate, key = (
+                    _read_pem(path).encode("ascii", "replace").decode()
+                    for path in paths
+                )
+                load_certificate(context, certificate, key)
+        except ssl.SSLError as error:
+            reason = (error.reason or "invalid PEM data").lower().replace("_", " ")
+            raise OSError(
+                f"cannot load the client certificate {paths[0]} with the key "
+                f"{paths[1]}: {reason}"
+            ) from error
 
 
 def resolve(

@@ -188,9 +188,15 @@ class AgentTls:
         config, given = self._current.config, self._current.given
         return server_names(config, datacenter or config.datacenter, given)
 
-    def outgoing(self) -> OutgoingTls:
-        """Return the TLS settings for connections to this datacenter's servers."""
-        return OutgoingTls(self, lambda host, port: self.names())
+    def outgoing(
+        self, names: Callable[[str, int], Sequence[str] | None] | None = None
+    ) -> OutgoingTls:
+        """Return the settings for RPC connections, by default within the datacenter."""
+        return OutgoingTls(
+            self,
+            names or (lambda host, port: self.names()),
+            self._current.config.bind_addr,
+        )
 
 
 def load(config: AgentConfig, given: ReceivedTls) -> LoadedTls:

@@ -8,7 +8,15 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from pyconsul.config.key_types import ListOf, MapOf, Obj, Opaque, Scalar, Spec
+from pyconsul.config.key_types import (
+    SUPPORTED,
+    ListOf,
+    MapOf,
+    Obj,
+    Opaque,
+    Scalar,
+    Spec,
+)
 from pyconsul.config.schema import SCHEMA
 from pyconsul.types.errors import ConfigError
 
@@ -48,7 +56,8 @@ class _Decoder:
     def value(self, raw: Any, spec: Spec, path: str) -> Any:
         match spec:
             case Opaque():
-                return _unwrap_blocks(raw) if self._hcl else raw
+                block = _unwrap_blocks(raw) if self._hcl else raw
+                return self._block(block, path) if spec.support is SUPPORTED else block
             case Scalar(name):
                 return self._scalar(raw, name, path)
             case ListOf(item):
@@ -78,6 +87,13 @@ class _Decoder:
                 here = f"{path}.{name}" if path else name
                 result[name] = self.value(one, inner, here)
         return result
+
+    def _block(self, raw: Any, path: str) -> dict[str, Any]:
+        """Return an object with any keys; repeated blocks are merged."""
+        merged: dict[str, Any] = {}
+        for part in cast("list[Any]", raw) if isinstance(raw, list) else [raw]:
+            merged |= self._mapping(part, path)
+        return merged
 
     def _list(self, raw: Any, path: str) -> list[Any]:
         if isinstance(raw, list):

@@ -86,7 +86,7 @@ class Obj(_Row):
 
 @dataclass(frozen=True, slots=True)
 class Opaque(_Row):
-    """An unvalidated value. HCL blocks (one-item lists) are unwrapped to objects."""
+    """An object with any keys. HCL blocks (one-item lists) are unwrapped to objects."""
 
 
 Spec = Scalar | ListOf | MapOf | Obj | Opaque

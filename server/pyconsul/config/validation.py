@@ -116,7 +116,7 @@ def _cluster(fields: Fields, raw: Fields, expect: int) -> Iterator[str]:
         yield "'bootstrap_expect > 0' requires 'server = true'"
     if raw.get("bootstrap") and not server:
         yield "'bootstrap = true' requires 'server = true'"
-    if expect > 0 and raw.get("bootstrap"):
+    if expect > 1 and raw.get("bootstrap"):
         yield "'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive"
     multiplier: float = fields["performance"].raft_multiplier
     if not 1 <= multiplier <= 10:

@@ -12,7 +12,7 @@ from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.result import CHAIN_RECORDS_MAX
 
 
-async def resolve_external(recursor: Recursor, name: str, ttl: int) -> list[Record]:
+async def resolve_external(recursor: Recursor, name: str) -> list[Record]:
     """Query the recursors for the A records of ``name``, including CNAME records."""
     # This path is rare, so dnslib is imported lazily. It has no type annotations.
     dnslib: Any = import_module("dnslib")
@@ -28,9 +28,9 @@ async def resolve_external(recursor: Recursor, name: str, ttl: int) -> list[Reco
     for rr in cast(Iterable[Any], message.rr):
         owner = str(rr.rname).rstrip(".")
         if rr.rtype == codec.A:
-            records.append(Record(owner, codec.A, ttl, bytes(rr.rdata.data)))
+            records.append(Record(owner, codec.A, rr.ttl, bytes(rr.rdata.data)))
         elif rr.rtype == codec.CNAME:
-            records.append(Record(owner, codec.CNAME, ttl, str(rr.rdata.label)))
+            records.append(Record(owner, codec.CNAME, rr.ttl, str(rr.rdata.label)))
     return [
         r
         for r in records[:CHAIN_RECORDS_MAX]

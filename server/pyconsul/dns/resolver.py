@@ -282,10 +282,10 @@ class Resolver:
         if not host:
             return []
         cname = Record(owner, codec.CNAME, ttl, host)
-        return [cname, *await self._follow_cname(host, ttl, depth + 1, resolved)]
+        return [cname, *await self._follow_cname(host, depth + 1, resolved)]
 
     async def _follow_cname(
-        self, target: str, ttl: int, depth: int, resolved: Resolved
+        self, target: str, depth: int, resolved: Resolved
     ) -> list[Record]:
         """Follow a CNAME target and return its records with explicit owner names."""
         name = target.rstrip(".").lower()
@@ -309,7 +309,7 @@ class Resolver:
         if not self._recursor:
             return []
         resolved.cells = None
-        return await resolve_external(self._recursor, name, ttl)
+        return await resolve_external(self._recursor, name)
 
     def _address(self, digits: str, qtype: int) -> Resolved:
         """Resolve a ``<hex>.addr`` name to the address that it encodes.
@@ -467,7 +467,7 @@ class Resolver:
         )
         for host, glue in found:
             if host:
-                chased = await self._follow_cname(host, ttl, depth + 1, resolved)
+                chased = await self._follow_cname(host, depth + 1, resolved)
                 glue[:0] = [
                     replace_ttl(record, ttl) for record in chased[: resolved.chain_max]
                 ]

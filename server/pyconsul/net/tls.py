@@ -13,6 +13,8 @@ import ssl
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from ipaddress import ip_address
 from typing import Any, Protocol, cast
 
 from pyconsul.mesh.names import SpiffeError, parse_spiffe_uri
@@ -225,7 +227,7 @@ def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingTls:
-    """The TLS settings for outbound RPC connections, selected per server."""
+    """The TLS settings and the source address of outbound RPC connections."""
 
     files: DialingTls
     names: Callable[[str, int], Sequence[str] | None]
@@ -233,6 +235,8 @@ class OutgoingTls:
 
     ``()`` accepts any trusted certificate, and ``None`` disables TLS for that server.
     """
+    source_host: str = ""
+    """The agent's ``bind_addr``, which firewalls expect connections to come from."""
 
 
 async def connect(
@@ -249,10 +253,12 @@ async def connect(
     """
     loop = asyncio.get_running_loop()
     names = tls.names(host, port) if tls else None
+    source = source_address(tls.source_host, host) if tls else None
+    dial = partial(loop.create_connection, host=host, port=port, local_addr=source)
     if tls is None or names is None:
-        return (await loop.create_connection(lambda: protocol, host, port))[0]
+        return (await dial(lambda: protocol))[0]
     context = tls.files.client_context()
-    plain, _ = await loop.create_connection(asyncio.Protocol, host, port)
+    plain, _ = await dial(asyncio.Protocol)
     try:
         plain.write(bytes((tag,)))
         secured = await loop.start_tls(
@@ -271,6 +277,20 @@ async def connect(
         raise
     protocol.connection_made(secured)
     return secured
+
+
+def source_address(source_host: str, host: str) -> tuple[str, int] | None:
+    """Return the local address for a connection, or ``None`` to let the system choose.
+
+    The system chooses if ``source_host`` cannot reach ``host``.
+    """
+    try:
+        source, target = ip_address(source_host), ip_address(host)
+    except ValueError:
+        return None
+    if source.is_unspecified or source.version != target.version:
+        return None
+    return None if source.is_loopback and not target.is_loopback else (source_host, 0)
 
 
 async def connect_streams(

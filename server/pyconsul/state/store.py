@@ -251,6 +251,10 @@ class StateStore:
 
     # -- reads -----------------------------------------------------------
 
+    def insert_config_entry(self, entry: ConfigEntry) -> None:
+        """Add an entry without a command, to set up a store for trying out commands."""
+        self._config.insert(entry, 1)
+
     def table(self, kind: Schema[R]) -> Table[R]:
         """Return the table of a schema, for reading only."""
         return self._tables.declared[kind.number]

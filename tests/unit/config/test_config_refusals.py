@@ -266,6 +266,34 @@ def test_a_data_dir_that_is_a_file_is_refused(tmp_path: Path) -> None:
     assert str(caught.value) == f'data_dir "{file}" is not a directory'
 
 
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ('watches = ["/bin/reload"]', "watches[0]"),
+        ("watches = [[1, 2]]", "watches[0]"),
+        ('connect { ca_config = "vault" }', "connect.ca_config"),
+        ('service { name = "a" proxy { config = 1 } }', "service.proxy.config"),
+    ],
+)
+def test_a_value_in_place_of_a_block_is_rejected(text: str, key: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        config(*DEV, text)
+    assert f"'{key}' expected a map" in str(caught.value)
+
+
+def test_bootstrap_can_be_combined_with_expecting_one_server() -> None:
+    found = config("-data-dir=d", "-server", "-bootstrap", "-bootstrap-expect=1")
+    assert (found.bootstrap, found.bootstrap_expect) == (True, 0)
+
+
+def test_primary_gateways_are_reported_as_not_implemented() -> None:
+    found = config(*SERVER, 'primary_datacenter = "dc2"', "-primary-gateway=10.0.0.1")
+    assert (
+        'config key "primary_gateways" has no effect: pyconsul does not implement '
+        "WAN federation through mesh gateways"
+    ) in found.warnings
+
+
 def test_both_uis_are_refused() -> None:
     with pytest.raises(ConfigError, match="please provide only one"):
         config("-dev", "-ui", "-ui-dir=/x")

@@ -99,6 +99,25 @@ def test_services_of_both_datacenters_trust_one_root() -> None:
     run(main)
 
 
+def test_a_secondary_has_its_own_settings_and_signing_key_id() -> None:
+    async def main() -> None:
+        first, second = await federated()
+        [root] = (await roots(second))["Roots"]
+        body = {"Provider": "consul", "Config": {"LeafCertTTL": "2h"}}
+        assert await ask(second, "PUT configuration", body) == (200, "")
+        leaf, _ = await issued(second)
+        lifetime = leaf.not_valid_after_utc - leaf.not_valid_before_utc
+        assert lifetime.total_seconds() // 3600 == 2
+        signer = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+        assert root["SigningKeyID"] == signer.value.key_identifier.hex(":")
+        _, config = await ask(first, "GET configuration")
+        assert config["Config"]["LeafCertTTL"] == "72h"
+        for one in (first, second):
+            one.server.stop()
+
+    run(main)
+
+
 def test_only_an_authority_of_this_domain_is_signed() -> None:
     async def main() -> None:
         first, second = await federated()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+from pyconsul.endpoints.federation import replication
 from pyconsul.endpoints.federation.federation_state import FederationStateReplicator
 from pyconsul.endpoints.federation.replication import Replication
 from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError
+from pyconsul.types.messages import DCSpecificRequest, Reply
 
 
 def test_an_older_primary_is_named_once(caplog):
@@ -35,3 +37,41 @@ def test_an_older_primary_is_named_once(caplog):
     assert line.endswith(
         '"the primary datacenter\'s servers are too old to replicate this data"'
     )
+
+
+def test_a_stuck_round_is_not_up_to_date(monkeypatch):
+    monkeypatch.setattr(replication, "BEHIND_AFTER_S", 0.001)
+
+    async def run():
+        replies, applied = asyncio.Queue(), asyncio.Queue()
+
+        def call(method, args):
+            # A partitioned server would serve stale reads indefinitely.
+            assert not args.allow_stale
+            return asyncio.ensure_future(replies.get())
+
+        options = SimpleNamespace(datacenter="dc2", primary_datacenter="dc1")
+        server = SimpleNamespace(options=options, call=call, state=None)
+        replicator = SimpleNamespace(
+            name="x",
+            list_call=("X.List", DCSpecificRequest()),
+            changes=lambda *_: applied.get(),
+        )
+        running = Replication(server, [[replicator]])
+        running.start()
+
+        async def until(up_to_date):
+            async with asyncio.timeout(30):
+                while running.is_up_to_date("x") != up_to_date:  # noqa: ASYNC110
+                    await asyncio.sleep(0.001)
+
+        replies.put_nowait(Reply(None, 1))
+        applied.put_nowait([])
+        await until(True)
+        replies.put_nowait(Reply(None, 2))
+        await until(False)
+        applied.put_nowait([])
+        await until(True)
+        running.stop()
+
+    asyncio.run(run())

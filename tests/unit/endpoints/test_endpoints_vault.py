@@ -151,6 +151,13 @@ def test_a_cluster_moves_to_vault_and_back(address):
         signer = authority.signer()
         leads_to(signer.chain, first.root_cert)  # who knows the old root alone
         leads_to(signer.certificate, second.root_cert)
+        key_id = certificates.certificate_info(signer.certificate).key_id
+        assert second.signing_key_id == key_id
+        # Earlier versions stored the root's key ID, which maintenance corrects.
+        roots = [replace(one, signing_key_id="00") for one in authority.roots()]
+        await cluster.log.propose(authority.roots_command(roots, authority.config()))
+        await authority.renew()
+        assert authority.active_root().signing_key_id == key_id
         # As it is shown, it can be given back: nothing changes.
         shown = {**given, "Token": HIDDEN, "LeafCertTTL": "2h"}
         await authority.configure(CAConfiguration(provider="vault", config=shown))

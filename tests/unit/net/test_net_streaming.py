@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
+import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import h2.config
 import h2.connection
 import h2.events
 import pytest
+from certificates import server_files
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -101,8 +103,11 @@ def test_only_one_error_leaves_the_decoder(data: bytes) -> None:
 class Client:
     """Speaks gRPC as a client agent does, on a connection of the server port."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, tls: ssl.SSLContext | None = None) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), 20)
+        if tls is not None:
+            self.socket.sendall(b"\x03")
+            self.socket = tls.wrap_socket(self.socket)
         self.http = h2.connection.H2Connection(h2.config.H2Configuration())
         self.http.initiate_connection()
         self.socket.sendall(b"\x08" + self.http.data_to_send())
@@ -248,3 +253,39 @@ def test_many_subscriptions_on_one_connection(connect: Callable[[], Client]) -> 
     for number in range(300):
         client.ask(PATH, subscription(key=f"s{number}"))
     assert [client.event()[2] for _ in range(300)] == [1] * 300
+
+
+def test_a_server_advertises_tls_and_serves_subscriptions_over_it(
+    tmp_path: Path,
+) -> None:
+    [files] = server_files(tmp_path, "dc1")
+    config = tmp_path / "tls.json"
+    secured = {
+        "ca_file": files.ca_file,
+        "cert_file": files.cert_file,
+        "key_file": files.key_file,
+        "verify_incoming": True,
+        "verify_outgoing": True,
+    }
+    config.write_text(json.dumps(secured))
+    with run_agent(f"-config-file={config}") as server:
+
+        def tags() -> list[str | None]:
+            return [
+                server.request("GET", f"/v1/agent/members{pool}")[0]["Tags"].get(
+                    "use_tls"
+                )
+                for pool in ("", "?wan=1")
+            ]
+
+        assert tags() == ["1", "1"]
+        for settings, tag in (({}, None), (secured, "1")):
+            config.write_text(json.dumps(settings))
+            server.request("PUT", "/v1/agent/reload")
+            assert tags() == [tag, tag]
+        client = Client(server.ports["server"], files.client_context())
+        with client.socket:
+            client.ask(PATH, subscription())
+            assert client.event()[2] == 1
+            register(server, 80)
+            assert service_of(client.event()) == (0, "web-1", 80)

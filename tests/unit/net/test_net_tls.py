@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
+import socket
+import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,11 +15,15 @@ from certificates import server_files
 from net_rpc_fakes import METHODS, loopback, run
 from test_net_snapshot_stream import ARCHIVE, REPLY, Port, whole
 
+from pyconsul.agent.tls_files import AgentTls
+from pyconsul.config.model import AgentConfig
 from pyconsul.net.rpc.pool import RpcPool
 from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
-from pyconsul.net.tls import OutgoingTls, TlsFiles
+from pyconsul.net.tls import OutgoingTls, TlsFiles, connect_streams, source_address
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.snapshots import RESTORE, SnapshotRequest
+from pyconsul_client.errors import OptionsError
+from pyconsul_client.options import resolve
 
 
 @pytest.fixture(scope="module")
@@ -135,3 +141,47 @@ def test_a_file_in_utf_16_is_named(
     wide.write_text(Path(getattr(files[0], which)).read_text(), encoding="utf-16")
     with pytest.raises(OSError, match=f"{wide}: it is UTF-16; save it as UTF-8"):
         replace(files[0], **{which: str(wide)}).server_context()
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "is_bound"),
+    [
+        ("10.0.0.1", "10.1.0.1", True),
+        ("0.0.0.0", "10.1.0.1", False),
+        ("10.0.0.1", "fd00::1", False),
+        ("127.0.0.1", "10.1.0.1", False),
+        ("", "10.1.0.1", False),
+    ],
+)
+def test_the_source_address_is_bound_if_it_can_reach_the_target(
+    source: str, target: str, is_bound: bool
+) -> None:
+    assert source_address(source, target) == ((source, 0) if is_bound else None)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_rpc_connections_come_from_bind_addr() -> None:
+    async def main() -> None:
+        outgoing = AgentTls(
+            AgentConfig(node_name="a", bind_addr="127.0.0.7")
+        ).outgoing()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            _, writer = await connect_streams(*listener.getsockname(), outgoing)
+            assert writer.get_extra_info("sockname")[0] == "127.0.0.7"
+            writer.close()
+            await writer.wait_closed()
+
+    asyncio.run(main())
+
+
+def test_the_cli_reads_a_utf16_certificate_and_names_an_invalid_file(
+    tmp_path: Path,
+) -> None:
+    [files] = server_files(tmp_path, "dc1")
+    wide = tmp_path / "wide.pem"
+    wide.write_text(Path(files.cert_file).read_text(), "utf-16", newline="\r\n")
+    options = resolve({}, client_cert=str(wide), client_key=files.key_file)
+    options.ssl_context()
+    wide.write_text("not a certificate")
+    with pytest.raises(OptionsError, match=f"{wide} with the key {files.key_file}"):
+        options.ssl_context()

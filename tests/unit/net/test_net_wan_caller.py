@@ -67,6 +67,23 @@ async def test_a_request_is_passed_on_as_it_came(there: Wan) -> None:
 
 
 @wan
+async def test_a_server_without_a_leader_is_tried_last(there: Wan) -> None:
+    write = there.call("KVS.Apply", SET)
+    there.pool.futures[0].set_exception(ConsulError("No cluster leader"))
+    with pytest.raises(ConsulError, match="No cluster leader"):
+        await write
+    stale = there.call()
+    there.pool.futures[1].set_result(Reply("old", known_leader=False))
+    await stale
+    for at in (2, 3):
+        read = there.call()
+        there.pool.futures[at].set_result(Reply("new"))
+        await read
+    first = there.pool.addresses[0]
+    assert there.pool.addresses == [first, there.other(first), first, first]
+
+
+@wan
 async def test_an_unknown_datacenter_has_no_path(there: Wan) -> None:
     with pytest.raises(NoPathToDatacenterError):
         there.call(args=KeyRequest(datacenter="dc9"))

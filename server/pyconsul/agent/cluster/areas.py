@@ -27,7 +27,7 @@ from pyconsul.net.gossip.rpc_port import (
     read_hello,
     reject_hello,
 )
-from pyconsul.net.tls import OutgoingTls, check_names
+from pyconsul.net.tls import check_names
 from pyconsul.serf.member import Member, MemberEvent, Status
 from pyconsul.state.store import StateStore
 from pyconsul.types.areas import Area, AreaJoin
@@ -263,17 +263,19 @@ class _OpenArea:
             for datacenter in (self.peer, config.datacenter)
         ]
         """The certificate names of the servers in both datacenters."""
-        tls = OutgoingTls(own, lambda host, port: self.names)
+        tls = own.outgoing(lambda host, port: self.names if area.use_tls else None)
         self.port = RpcPortTransport(
             config.datacenter,
             self.peer,
             config.ports.server,
-            tls if area.use_tls else None,
+            tls,
         )
         self.again = asyncio.Event()
         """Set this event to retry joining local servers immediately."""
         self.pool = GossipPool(
-            area_options(config, area), self._on_event, carrier=self.port
+            area_options(config, area, use_tls=own.complete),
+            self._on_event,
+            carrier=self.port,
         )
         self._id = area.id
         self._retry_join = [*area.retry_join, *met]

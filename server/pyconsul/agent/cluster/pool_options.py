@@ -12,6 +12,7 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from pyconsul import CONSUL_VERSION
+from pyconsul.agent.tls_files import RPC, tls_files
 from pyconsul.config.addresses import ANY
 from pyconsul.config.model import AgentConfig, Gossip, Segment
 from pyconsul.gossip.messages import LAN, WAN, MergeRefusedError, Settings
@@ -178,10 +179,11 @@ def wan_options(config: AgentConfig) -> PoolOptions:
     )
 
 
-def area_options(config: AgentConfig, area: Area) -> PoolOptions:
+def area_options(config: AgentConfig, area: Area, *, use_tls: bool) -> PoolOptions:
     """Return the options of a network area's pool: the WAN's, at the RPC port."""
     return dataclasses.replace(
         wan_options(config),
+        tags=wan_tags(replace(_server_tags(config), use_tls=use_tls)),
         port=config.ports.server,
         allowed=(),
         # Areas use RPC connections, optionally with TLS, and no gossip key.
@@ -202,6 +204,7 @@ def _server_tags(config: AgentConfig) -> ServerTags:
         acls=_acls(config),
         port=config.ports.server,
         wan_join_port=config.ports.serf_wan,
+        use_tls=tls_files(config, RPC).complete,
         bootstrap=config.bootstrap,
         expect=config.bootstrap_expect,
         read_replica=bool(config.raw.get("read_replica")),

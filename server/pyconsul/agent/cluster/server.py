@@ -55,7 +55,6 @@ from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
 from pyconsul.net.rpc.snapshots import SnapshotClient, serve_snapshots
 from pyconsul.net.rpc.wan_caller import WAN_LIMITS, WanCaller
 from pyconsul.net.snapshot_routing import ServerSnapshots
-from pyconsul.net.tls import OutgoingTls
 from pyconsul.raft.messages import Settings
 from pyconsul.serf.consul import server_info
 from pyconsul.serf.member import MemberEvent, Status
@@ -190,7 +189,7 @@ class ServerDelegate:
         self.areas = Areas(
             config, self.state, pools.lan.members, self._on_other_servers, own
         )
-        everywhere = OutgoingTls(own, self._names_at)
+        everywhere = own.outgoing(self._names_at)
         self._wan_pool = RpcPool(WAN_LIMITS, tls=everywhere)
         self.wan = self.server.wan = WanCaller(self._wan_pool, Random(), times)
         self._wan_pool.on_silent = self.wan.suspect
@@ -242,6 +241,15 @@ class ServerDelegate:
         self.rpc_pool.retire_connections()
         self._wan_pool.retire_connections()
 
+    def _advertise_tls(self) -> None:
+        """Update the ``use_tls`` tag; Consul's agents use it to choose TLS for gRPC."""
+        wanted = {"use_tls": "1"} if self._tls.complete else {}
+        for pool in (*self._pools.all(), *self.area_pools()):
+            tags = pool.local_member().tags
+            if ("use_tls" in tags) != self._tls.complete:
+                others = {key: value for key, value in tags.items() if key != "use_tls"}
+                pool.set_tags(others | wanted)
+
     def _names_at(self, host: str, port: int) -> Sequence[str] | None:
         """Return the names expected in the certificate of the server at an address."""
         if names := self.areas.names_at(host, port):
@@ -271,6 +279,7 @@ class ServerDelegate:
 
     async def start(self, closing: contextlib.AsyncExitStack) -> None:
         """Start Raft, bootstrapping and network areas; raises ``StartError``."""
+        self._tls.on_change.append(self._advertise_tls)
         await self.driver.start()
         _freeze()
         closing.push_async_callback(self.driver.stop)

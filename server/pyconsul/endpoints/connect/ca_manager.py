@@ -278,13 +278,9 @@ class CAManager:
     async def configure(self, given: CAConfiguration) -> None:
         """Apply a new CA configuration, rotating the root if necessary.
 
+        A secondary datacenter has its own settings, but not its own root.
         Raises ``ConsulError``.
         """
-        if not self.is_primary:
-            primary = self._server.options.primary_datacenter
-            raise ConsulError(
-                f'the CA must be configured in the primary datacenter, "{primary}"'
-            )
         async with self._change_lock:
             stored = self.config()
             if stored is None or self._active() is None:
@@ -305,6 +301,11 @@ class CAManager:
             _warn(given.config)
             if _is_same(wanted, stored):
                 await self._propose("set-config", config=wanted)
+            elif not self.is_primary:
+                raise ConsulError(
+                    "the CA provider and root can be changed only in the primary "
+                    f'datacenter, "{self._server.options.primary_datacenter}"'
+                )
             else:
                 is_forced = given.force_without_cross_signing
                 await self._change_root(
@@ -383,9 +384,11 @@ class CAManager:
                 return
             state = self._state_of(self.active_root())
             if state is not None:
+                await self._correct_signing_key_id(state, config)
                 ends = await asyncio.to_thread(_half_life, state.intermediate_cert)
                 if time.time_ns() < ends:
                     return
+            config = self.config() or config  # Its index might have changed.
             settings = settings_of(config)
             try:
                 await self._change_root(config, settings, should_cross_sign=True)
@@ -393,6 +396,18 @@ class CAManager:
                 # Vault's root was replaced, so a retry would fail again.
                 _log.warning("%s", error)
                 await self._change_root(config, settings, should_cross_sign=False)
+
+    async def _correct_signing_key_id(
+        self, state: CAProviderState, config: CAConfiguration
+    ) -> None:
+        """Replace the root's own key ID, which earlier versions stored."""
+        key_id = await asyncio.to_thread(key_id_of, state.intermediate_cert)
+        if self.active_root().signing_key_id != key_id:
+            roots = [
+                replace(root, signing_key_id=key_id) if root.active else root
+                for root in self.roots()
+            ]
+            await self._replace_roots(roots, config)
 
     def provider_states(self) -> list[CAProviderState]:
         """Return the stored provider states, which hold current and old signing
@@ -506,11 +521,21 @@ def _valid_cross_certificates(root: CARoot, now: int) -> list[str]:
         (one, certificates.certificate_info(one))
         for one in root.intermediate_certs or ()
     ]
+    key_id = key_id_of(root.root_cert)
     return [
-        one
-        for one, facts in found
-        if facts.key_id == root.signing_key_id and facts.not_after > now
+        one for one, info in found if info.key_id == key_id and info.not_after > now
     ]
+
+
+def key_id_of(certificate: str) -> str:
+    """Return the subject key ID of a certificate.
+
+    ``SigningKeyID`` must be that of the certificate that signs leaves in this
+    datacenter. Otherwise Consul's agents assume a rotation and keep renewing leaves.
+    """
+    from pyconsul.mesh import certificates
+
+    return certificates.certificate_info(certificate).key_id
 
 
 def _root_from_provider(
@@ -528,7 +553,12 @@ def _root_from_provider(
         root_cert=root,
         intermediate_cert=signed,
     )
-    return replace(_root_of(root, cluster_id), intermediate_certs=[signed]), state
+    record = replace(
+        _root_of(root, cluster_id),
+        signing_key_id=key_id_of(signed),
+        intermediate_certs=[signed],
+    )
+    return record, state
 
 
 def _root_of(certificate: str, cluster_id: str) -> CARoot:

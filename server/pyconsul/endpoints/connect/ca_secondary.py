@@ -16,7 +16,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.endpoints.connect.ca_manager import CAManager, command, settings_of
+from pyconsul.endpoints.connect.ca_manager import (
+    CAManager,
+    command,
+    key_id_of,
+    settings_of,
+)
 from pyconsul.endpoints.federation.replication import PrimaryCall
 from pyconsul.mesh.names import cluster_of
 from pyconsul.mesh.settings import Settings
@@ -66,7 +71,10 @@ class CAReplicator:
         for at, root in enumerate(roots):
             if root.active:
                 chain = [own.intermediate_cert, *(root.intermediate_certs or ())]
-                roots[at] = replace(root, intermediate_certs=chain)
+                key_id = key_id_of(own.intermediate_cert)
+                roots[at] = replace(
+                    root, intermediate_certs=chain, signing_key_id=key_id
+                )
         stored = [
             replace(one, create_index=0, modify_index=0) for one in authority.roots()
         ]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import Future
+from itertools import compress
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.record_writes import Claims, RecordWrites
+from pyconsul.endpoints.connect.config_entry_transition import plan_transition
 from pyconsul.endpoints.connect.config_entry_validation import check
 from pyconsul.endpoints.connect.intention_migration import (
     CONFIG_ENTRY_REPLICATOR,
@@ -195,8 +197,6 @@ def normalise(entry: ConfigEntry) -> ConfigEntry:
 
 # -- replication from the primary datacenter
 
-_ORDER = ("proxy-defaults", "service-defaults", "service-resolver", "service-splitter")
-"""The kinds that other kinds depend on; they are written first and deleted last."""
 CONCURRENT_LOOKUPS = 64
 """Concurrent requests to the primary that confirm an entry's deletion."""
 
@@ -214,7 +214,7 @@ class ConfigEntryReplicator:
     async def changes(
         self, state: StateStore, remote: list[Row], ask: PrimaryCall
     ) -> list[bytes]:
-        """Return upserts, then deletions, ordered so that no discovery chain breaks.
+        """Return the commands that lead to the primary's entries by valid steps.
 
         The primary's listing omits entries that the token may not read. So an entry is
         deleted only if reading it directly from the primary is not denied.
@@ -230,19 +230,13 @@ class ConfigEntryReplicator:
         stored = {
             entry_key(row.record.kind, row.record.name): row.record
             for row in state.config_entries("").value
-            if row.record.kind in kinds
         }
-        upserts = [
-            ConfigEntryRequest(op="upsert", entry=entry)
-            for key, entry in wanted.items()
-            if key not in stored or stored[key].fields != entry.fields
-        ]
-        upserts.sort(key=lambda request: _rank(request.entry))
         missing = [entry for key, entry in stored.items() if key not in wanted]
-        hidden, absent = await _partition_hidden(missing, ask)
-        deletions = [ConfigEntryRequest(op="delete", entry=entry) for entry in absent]
-        deletions.sort(key=lambda request: _rank(request.entry), reverse=True)
-        commands = [encode_config_entry(request) for request in (*upserts, *deletions)]
+        kept = [entry for entry in missing if entry.kind not in kinds]
+        missing = [entry for entry in missing if entry.kind in kinds]
+        hidden = await _hidden_entries(missing, ask)
+        wanted |= {entry_key(one.kind, one.name): one for one in (*kept, *hidden)}
+        commands = await plan_transition(stored, wanted)
         if hidden:
             more = f" and {len(hidden) - 1} more" if len(hidden) > 1 else ""
             raise FilteredByAclError(
@@ -253,10 +247,10 @@ class ConfigEntryReplicator:
         return commands
 
 
-async def _partition_hidden(
+async def _hidden_entries(
     entries: list[ConfigEntry], ask: PrimaryCall
-) -> tuple[list[ConfigEntry], list[ConfigEntry]]:
-    """Split entries into those that the primary denies access to, and the rest."""
+) -> list[ConfigEntry]:
+    """Return the entries that the primary denies access to."""
 
     async def is_hidden(entry: ConfigEntry) -> bool:
         query = ConfigEntryQuery(kind=entry.kind, name=entry.name)
@@ -271,17 +265,11 @@ async def _partition_hidden(
         return False
 
     hidden: list[ConfigEntry] = []
-    others: list[ConfigEntry] = []
     for at in range(0, len(entries), CONCURRENT_LOOKUPS):
         batch = entries[at : at + CONCURRENT_LOOKUPS]
         results = await asyncio.gather(*map(is_hidden, batch))
-        for entry, denied in zip(batch, results, strict=True):
-            (hidden if denied else others).append(entry)
-    return hidden, others
-
-
-def _rank(entry: ConfigEntry) -> int:
-    return _ORDER.index(entry.kind) if entry.kind in _ORDER else len(_ORDER)
+        hidden += compress(batch, results)
+    return hidden
 
 
 READS = {

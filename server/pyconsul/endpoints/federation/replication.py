@@ -34,6 +34,8 @@ RETRY_MIN_S, RETRY_MAX_S = 1.0, 8.0
 A retry is cheap while the primary is down, because the WAN layer tracks and pings
 unreachable servers itself.
 """
+BEHIND_AFTER_S = 1.0
+"""Seconds after which a replicator with unapplied changes is no longer up to date."""
 BATCH_BYTES = 128 << 10
 """The bytes of commands to propose before waiting for their results."""
 
@@ -176,6 +178,9 @@ class Replication:
             wake=self._retry_now,
         )
         async for reply in watch:
+            behind = asyncio.get_running_loop().call_later(
+                BEHIND_AFTER_S, self._record_behind, replicator.name
+            )
             try:
                 await self._replicate(replicator, reply.value)
             except Exception as error:
@@ -183,6 +188,16 @@ class Replication:
             else:
                 self._record_status(replicator.name, watch.index)
                 done.set()
+            finally:
+                behind.cancel()
+
+    def _record_behind(self, name: str) -> None:
+        """Withdraw the "up to date" status during a round that is slow or stuck."""
+        before = self.progress.get(name)
+        if before is not None and before.up_to_date:
+            self.progress[name] = replace(
+                before, up_to_date=False, since=time.time_ns()
+            )
 
     def _record_failure(self, name: str, error: ConsulError) -> None:
         text = str(error)
@@ -211,10 +226,10 @@ class Replication:
             filtered, commands = error, error.commands
         batch: list[Future[object]] = []
         size = 0
-        for command in commands:
+        for number, command in enumerate(commands, 1):
             batch.append(server.log.propose(command))
             size += len(command)
-            if size >= BATCH_BYTES or command is commands[-1]:
+            if size >= BATCH_BYTES or number == len(commands):
                 results = await asyncio.gather(*batch, return_exceptions=True)
                 batch, size = [], 0
                 for result in results:
@@ -228,9 +243,10 @@ class Replication:
             raise filtered
 
     def _for_primary(self, args: _Args) -> _Args:
-        """Return the arguments addressed to the primary, with the replication token."""
+        """Return the arguments addressed to the primary, with the replication token.
+
+        Reads are not stale. A server that is partitioned from its leader would serve
+        old data indefinitely, and replication would seem to be up to date.
+        """
         primary = self._server.options.primary_datacenter
-        args = replace(args, datacenter=primary, token=self._token)
-        if isinstance(args, QueryOptions):
-            return replace(args, allow_stale=True)
-        return args
+        return replace(args, datacenter=primary, token=self._token)

@@ -72,7 +72,11 @@ class ServerList:
 
     def put_last(self, name: str) -> None:
         """Move the named server to the end of the list."""
-        if address := self._names.get(name):
+        self.move_to_end(self._names.get(name, ""))
+
+    def move_to_end(self, address: str) -> None:
+        """Move the server with this address to the end of the list."""
+        if address in self._order:
             self._order.remove(address)
             self._order.append(address)
 

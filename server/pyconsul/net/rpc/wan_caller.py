@@ -3,7 +3,8 @@
 Gossip provides the servers' addresses, but only a request shows whether a server is
 reachable. An unresponsive server is skipped until it responds to a ping, so a broken
 link delays only the request that discovers it. Requests are forwarded unchanged,
-because any server can forward them to its own leader.
+because any server can forward them to its own leader. A server that reports no leader
+might be partitioned from its peers, so later requests go to the other servers.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from pyconsul.net.rpc.client_caller import PING_METHOD
 from pyconsul.net.rpc.forwarder import CallPool
 from pyconsul.net.rpc.pool import RpcPoolLimits
 from pyconsul.net.rpc.server_list import ServerList
-from pyconsul.types.errors import ConsulError, NoPathToDatacenterError
+from pyconsul.types.errors import ConsulError, NoLeaderError, NoPathToDatacenterError
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.yamux import YamuxSettings
 from pyconsul_client.backoff import Backoff
@@ -158,7 +159,9 @@ class WanCaller:
         call.address = address
         timeout_s = self.times.timeout_s(call.args, 0.0)
         response = self._pool.call(address, call.method, call.args, timeout_s=timeout_s)
-        response.add_done_callback(partial(self._on_call_done, address))
+        response.add_done_callback(
+            partial(self._on_call_done, call.args.datacenter, address)
+        )
         return response
 
     def can_retry_elsewhere(self, call: ForwardedCall) -> bool:
@@ -194,9 +197,16 @@ class WanCaller:
                     self._routed.retry_elsewhere(address)
                 return
 
-    def _on_call_done(self, address: str, response: Future[Reply]) -> None:
-        """Mark a server as unreachable if a call failed with a connection error."""
-        if response.cancelled() or not _is_broken(response.exception()):
+    def _on_call_done(
+        self, datacenter: str, address: str, response: Future[Reply]
+    ) -> None:
+        """Avoid a server that is unreachable or has no leader."""
+        if response.cancelled():
+            return
+        if _has_no_leader(response) and (servers := self._servers.get(datacenter)):
+            # The call is not retried, because each server would hold it for seconds.
+            servers.move_to_end(address)
+        if not _is_broken(response.exception()):
             return
         silent = self._unresponsive.get(address)
         if silent is None and self._knows(address):
@@ -263,6 +273,14 @@ class _UnresponsiveServer:
             text = 'wan: server is not responding: server=%s error="%s"'
             log.warning(text, address, error)
         self.error = error
+
+
+def _has_no_leader(response: Future[Reply]) -> bool:
+    """Return whether a response shows that its server does not know a leader."""
+    error = response.exception()
+    if error is None:
+        return not response.result().known_leader
+    return str(NoLeaderError()) in str(error)
 
 
 def _is_broken(error: BaseException | None) -> bool:

@@ -106,8 +106,7 @@ class XdsEndpoint:
             context.load_verify_locations(cadata=self._ca)
         else:
             context.verify_mode = ssl.CERT_NONE
-        if self._options.client_cert:
-            context.load_cert_chain(self._options.client_cert, self._options.client_key)
+        self._options.load_client_certificate(context)
         context.wrap_socket(sock, server_hostname=name or None).close()
 
 

@@ -1,0 +1,213 @@
+"""Plan the writes that turn one set of config entries into another.
+
+Every write must leave all discovery chains valid. A secondary datacenter that missed
+some of the primary's steps can find that no order of the remaining writes is valid. For
+example, a splitter needs a new subset, while the new resolver lacks the old subset.
+
+The planner tries the writes on a scratch store, and uses the first of these that works:
+
+1. Any order of the direct writes.
+2. Temporary resolvers that have both the old and the new subsets.
+3. The same resolvers without failover and redirect, which breaks reference cycles.
+4. Removing and restoring the routing of all services that involve a blocked entry.
+
+All steps are proposed together, so a temporary state lasts only while the commands are
+applied. Intentions and gateways are never changed temporarily.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
+from pyconsul.state.store import StateStore
+from pyconsul.state.tables.chain_validation import routed_services
+from pyconsul.state.tables.config_entries import encode_config_entry
+from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
+from pyconsul.types.errors import CommandError
+from pyconsul.types.gomsgpack import Plain
+
+Key = tuple[str, str]
+Entries = Mapping[Key, ConfigEntry]
+"""Config entries by ``entry_key``."""
+
+_PROXY_DEFAULTS = "proxy-defaults"
+_RESOLVER = "service-resolver"
+_ROUTING_KINDS = (_RESOLVER, "service-splitter", "service-router")
+_ORDER = (_PROXY_DEFAULTS, "service-defaults", *_ROUTING_KINDS)
+"""The kinds that other kinds depend on; they are written first and deleted last."""
+
+
+async def plan_transition(stored: Entries, wanted: Entries) -> list[bytes]:
+    """Return the Raft commands that turn ``stored`` into ``wanted``.
+
+    Writes that cannot be made valid come last, so that applying them reports why.
+    """
+    keys = _differences(stored, wanted)
+    if len(keys) <= 1:
+        return [_command(key, stored, wanted) for key in keys]
+    return await await_sliced(_plan(stored, wanted))
+
+
+def _plan(stored: Entries, wanted: Entries) -> SlicedWork[list[bytes]]:
+    trial = _Trial()
+    yield from trial.load(stored)
+    blocked = yield from trial.approach(wanted)
+    best = trial.with_remaining(wanted)
+    for detour in _DETOURS:
+        if not blocked:
+            break
+        yield from trial.approach(detour(trial.entries, wanted))
+        still_blocked = yield from trial.approach(wanted)
+        # A detour that does not help must not disturb the entries that are in use.
+        if still_blocked < blocked:
+            blocked, best = still_blocked, trial.with_remaining(wanted)
+    return best
+
+
+class _Trial:
+    """A scratch store, and the commands that it has accepted."""
+
+    def __init__(self) -> None:
+        self.entries: dict[Key, ConfigEntry] = {}
+        self._accepted: list[bytes] = []
+        self._store = StateStore()
+        self._index = 1
+
+    def load(self, stored: Entries) -> SlicedWork[None]:
+        """Start from these entries."""
+        for key, entry in stored.items():
+            self.entries[key] = entry
+            self._store.insert_config_entry(entry)
+            self._index = max(self._index, entry.modify_index)
+            yield
+
+    def approach(self, target: Entries) -> SlicedWork[set[Key]]:
+        """Apply writes until none is valid; return the keys that still differ."""
+        keys = _differences(self.entries, target)
+        while True:
+            rejected: list[Key] = []
+            for key in keys:
+                if not self._write(key, target):
+                    rejected.append(key)
+                yield
+            if len(rejected) == len(keys):
+                return set(rejected)
+            keys = rejected
+
+    def with_remaining(self, target: Entries) -> list[bytes]:
+        """Return the accepted commands, followed by those that are still needed."""
+        keys = _differences(self.entries, target)
+        return [*self._accepted, *(_command(key, self.entries, target) for key in keys)]
+
+    def _write(self, key: Key, target: Entries) -> bool:
+        command = _command(key, self.entries, target)
+        self._index += 1
+        if isinstance(self._store.apply(self._index, command), CommandError):
+            return False
+        self._accepted.append(command)
+        if key in target:
+            self.entries[key] = target[key]
+        else:
+            del self.entries[key]
+        return True
+
+
+def _differences(current: Entries, target: Entries) -> list[Key]:
+    """Return the keys to write and then the keys to delete, in a likely valid order."""
+    writes = [
+        key
+        for key, entry in target.items()
+        if key not in current or current[key].fields != entry.fields
+    ]
+    deletions = [key for key in current if key not in target]
+    return sorted(writes, key=_rank) + sorted(deletions, key=_rank, reverse=True)
+
+
+def _rank(key: Key) -> int:
+    return _ORDER.index(key[0]) if key[0] in _ORDER else len(_ORDER)
+
+
+def _command(key: Key, current: Entries, target: Entries) -> bytes:
+    if key in target:
+        return encode_config_entry(ConfigEntryRequest(op="upsert", entry=target[key]))
+    return encode_config_entry(ConfigEntryRequest(op="delete", entry=current[key]))
+
+
+def _with_bridging_resolvers(
+    current: Entries, wanted: Entries, *, keep_targets: bool
+) -> Entries:
+    """Return ``wanted``, with both old and new subsets in each blocked resolver."""
+    bridged = dict(wanted)
+    for key in _differences(current, wanted):
+        if key[0] != _RESOLVER:
+            continue
+        versions = [entries[key] for entries in (current, wanted) if key in entries]
+        subsets: Plain = {}
+        for version in versions:
+            subsets |= version.fields["Subsets"] or subsets
+        fields: Plain = {**versions[-1].fields, "Subsets": subsets or None}
+        if not keep_targets:
+            fields |= {"Failover": None, "Redirect": None}
+        bridged[key] = replace(versions[-1], fields=fields)
+    return bridged
+
+
+def _without_dependent_routing(current: Entries, wanted: Entries) -> Entries:
+    """Return ``wanted`` without any routing that involves a blocked entry."""
+    blocked = _differences(current, wanted)
+    routing = {key: entry for key, entry in current.items() if key[0] in _ROUTING_KINDS}
+    names = {name for _, name in blocked}
+    if any(kind == _PROXY_DEFAULTS for kind, _ in blocked):
+        names |= {name for _, name in routing}
+    while callers := {
+        name
+        for (_, name), entry in routing.items()
+        if name not in names and not names.isdisjoint(routed_services(entry))
+    }:
+        names |= callers
+    # A redirect can hide a reference to a subset that its service does not define.
+    placeholders = {
+        subset: {"Filter": "", "OnlyPassing": False}
+        for (_, name), entry in routing.items()
+        if name in names
+        for subset in _referenced_subsets(entry)
+    }
+    remaining = {
+        key: one for key, one in wanted.items() if key[0] not in _ROUTING_KINDS
+    }
+    for key, entry in routing.items():
+        if key[1] not in names:
+            remaining[key] = entry
+        elif key[0] == _RESOLVER:
+            fields = {**entry.fields, "Failover": None, "Redirect": None}
+            fields["Subsets"] = placeholders | (fields["Subsets"] or {}) or None
+            remaining[key] = replace(entry, fields=fields)
+    return remaining
+
+
+def _referenced_subsets(entry: ConfigEntry) -> Iterator[str]:
+    """Yield the subset names in the targets of a routing entry."""
+    fields = entry.fields
+    routes: list[Plain] = fields.get("Routes") or []
+    splits: list[Plain] = fields.get("Splits") or []
+    failover: dict[str, Plain] = fields.get("Failover") or {}
+    targets = (
+        *(route["Destination"] for route in routes),
+        *splits,
+        *failover.values(),
+        fields.get("Redirect"),
+    )
+    return (one["ServiceSubset"] for one in targets if one and one["ServiceSubset"])
+
+
+_DETOURS = (
+    partial(_with_bridging_resolvers, keep_targets=True),
+    partial(_with_bridging_resolvers, keep_targets=False),
+    _without_dependent_routing,
+    partial(_with_bridging_resolvers, keep_targets=False),
+)
+"""Functions that return a temporary state, given the current and the wanted state."""
