@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from asyncio import Future
+from collections.abc import Sequence
 from typing import Protocol
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.types.messages import Cell
 
 
 def is_anonymous(token: str) -> bool:
@@ -29,9 +31,10 @@ class Resolver(Protocol):
         """
         ...
 
-    def is_cacheable(self, token: str) -> bool:
-        """Return whether only a write to the state can change the token's
-        permissions.
+    def cells(self, token: str) -> Sequence[Cell]:
+        """Return the watch cells that fire when a token expires or is changed.
+
+        Call it where ``resolve`` could be called; it raises the same errors.
         """
         ...
 
@@ -46,6 +49,6 @@ class AllowAllResolver:
         """Return ``ALLOW_ALL``; the token is accepted and ignored."""
         return ALLOW_ALL
 
-    def is_cacheable(self, token: str) -> bool:
-        """Return true, because permissions never change while ACLs are disabled."""
-        return True
+    def cells(self, token: str) -> Sequence[Cell]:
+        """Return no cells, because permissions never change while ACLs are disabled."""
+        return ()

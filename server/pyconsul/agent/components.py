@@ -94,11 +94,16 @@ class Components:
         warn_of_tls(config, tls)
         pools = self._pools = Pools(config, self._on_lan, self._on_wan)
         side: AgentDelegate
-        kind = ServerDelegate if config.server else ClientDelegate
-        side = kind(config, pools, tls)
+        if config.server:
+            side = ServerDelegate(config, pools, tls)
+            resolver = side.server.resolver
+        else:
+            side = ClientDelegate(config, pools, tls)
+            resolver = side.resolver
         self._delegate = side
         process = Process(
             delegate=side,
+            resolver=resolver,
             reload=self.reload,
             leave=self.leave,
             pools=pools,
@@ -119,7 +124,7 @@ class Components:
         tls.on_change.append(lambda: agent.renew_tls(tls.given.certificate))
         caller = side.register_metrics(self._collectors)
         faces = Listeners(
-            config, caller, agent, side, self._collectors, agent.tokens, tls
+            config, caller, agent, side, self._collectors, agent.tokens, tls, resolver
         )
         self._listeners = faces
         self._xds = XdsServer(config, agent, caller, tls)

@@ -7,6 +7,7 @@ import logging
 import sys
 from dataclasses import replace
 
+from pyconsul.acl.resolver import Resolver
 from pyconsul.agent.cluster.delegate import AgentDelegate
 from pyconsul.agent.listener_options import (
     dns_options,
@@ -45,6 +46,7 @@ class Listeners:
         collectors: Collectors,
         tokens: AgentTokens,
         tls: AgentTls,
+        resolver: Resolver,
     ) -> None:
         self._config = config
         self._tls = tls
@@ -56,14 +58,14 @@ class Listeners:
         snapshot.add_routes(routes, delegate.snapshots)
         if config.enable_debug or config.dev_mode:
             debug.add_routes(routes, agent, redact_arguments(sys.orig_argv))
-        self.http = HttpServer(caller, routes, options)
+        self.http = HttpServer(caller, routes, options, resolver)
         self.http.app.has_lease = delegate.can_serve_cached
         self.http.app.contact_ms = delegate.cached_contact_ms
         collectors.add_http(self.http)
         self._tokens = tokens
         self._dns: list[DnsServer] = []
         for _ in config.dns_addrs if config.ports.dns > 0 else ():
-            server = DnsServer(caller, self._dns_options(config))
+            server = DnsServer(caller, self._dns_options(config), tokens=resolver)
             collectors.add_dns(server, config.node_name)
             self._dns.append(server)
         # Cached responses are valid only while leadership is unchanged.

@@ -2,6 +2,10 @@
 
 Client agents query the servers of their datacenter, and secondary servers query the
 primary datacenter. ``down_policy`` applies while no server responds.
+
+Servers do not report ACL changes. A token whose cell has waiters is therefore looked up
+again in the background within each TTL, and the cell fires if the result differs.
+Expiry needs no lookup, so it is also enforced during an outage.
 """
 
 from __future__ import annotations
@@ -9,13 +13,16 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from asyncio import Future, Task
-from collections.abc import Awaitable, Callable, Mapping
+from asyncio import Future, Task, TimerHandle
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
 from pyconsul.acl.token_rules import TokenRules
+from pyconsul.calls.cache import Signal
+from pyconsul.calls.token_cell import TokenCell, expiration_s
 from pyconsul.calls.watch import await_call
 from pyconsul.types.acl import (
     ACLPolicy,
@@ -31,7 +38,7 @@ from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
 )
-from pyconsul.types.messages import Caller, Reply
+from pyconsul.types.messages import Caller, Cell, Reply
 
 ANONYMOUS: Final = "anonymous"
 _RETRY_AFTER_S: Final = 1.0
@@ -39,7 +46,13 @@ _RETRY_AFTER_S: Final = 1.0
 _TTL_MIN_S: Final = 0.05
 """Minimum TTL, so that a result is still valid for the request that fetched it."""
 _CACHE_MAX: Final = 10_000
-"""Maximum number of entries per cache. A full cache is cleared."""
+"""Maximum number of entries per cache. A full cache keeps only the watched tokens."""
+_REFRESH_AT: Final = 0.9
+"""The fraction of its TTL after which a watched token is looked up again."""
+_WATCH_MAX_S: Final = 600.0
+"""Seconds after which a server fires the cell of an unchanged token. Its cached
+responses have no idle timeout, and would otherwise keep the lookups going forever.
+"""
 
 
 P = TypeVar("P", ACLPolicy, ACLRole)
@@ -54,12 +67,63 @@ class AclCacheSettings:
     token_ttl_s: float = 30.0
 
 
+class _RefreshedCell(TokenCell):
+    """A token cell that calls ``refresh`` when it is due, while it has waiters."""
+
+    __slots__ = ("_due_in_s", "_refresh", "_refresh_timer")
+
+    def __init__(
+        self,
+        expires_at: float,
+        unix_time: Callable[[], float],
+        due_in_s: Callable[[], float],
+        refresh: Callable[[], object],
+    ) -> None:
+        super().__init__((), expires_at, unix_time)
+        self._due_in_s = due_in_s
+        self._refresh = refresh
+        self._refresh_timer: TimerHandle | None = None
+
+    def schedule(self, at_least_s: float) -> None:
+        """Replace the refresh timer, or only cancel it if there are no waiters."""
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+            self._refresh_timer = None
+        if self.waiters:
+            self._refresh_timer = asyncio.get_running_loop().call_later(
+                max(self._due_in_s(), at_least_s), self._refresh
+            )
+
+    def _activate(self) -> None:
+        super()._activate()
+        self.schedule(0.0)
+
+    def _deactivate(self) -> None:
+        super()._deactivate()
+        self.schedule(0.0)
+
+
+@dataclass(slots=True)
+class _Lookup:
+    """The result of a token lookup, whose TTL runs from ``at``."""
+
+    outcome: Authorizer | type[PermissionDeniedError]
+    at: float
+    expires_at: float = math.inf
+    """The token's expiration as a Unix time in seconds."""
+    records: object = None
+    """The token, roles and policies. They are compared with their Raft indexes, so a
+    change is detected even if it was undone before the next lookup.
+    """
+
+
 @dataclass(slots=True)
 class _CacheEntry:
-    """A cached token lookup and its time; no authorizer means an unknown token."""
+    """The latest lookup of a token, and the cell that fires when it changes."""
 
-    authorizer: Authorizer | None
-    at: float
+    lookup: _Lookup
+    cell: _RefreshedCell
+    created_at: float
 
 
 class CachingAclResolver:
@@ -75,99 +139,165 @@ class CachingAclResolver:
         settings: AclCacheSettings,
         home: str = "",
         clock: Callable[[], float] = time.monotonic,
+        unix_time: Callable[[], float] = time.time,
     ) -> None:
         """``home`` is the datacenter to query; it defaults to the local one."""
         self.settings = settings
-        self.local_tokens: Mapping[str, Authorizer] = {}
-        """Authorizers of tokens that resolve locally, without a server."""
+        self._local_tokens: Mapping[str, Authorizer] = {}
+        self._local_tokens_changed = Signal()
+        self._unix_time = unix_time
+        self._watch_max_s = _WATCH_MAX_S if home else math.inf
+        self._evict_at = _CACHE_MAX
         self._caller = caller
         self._datacenter = datacenter
         self._source_datacenter = home or datacenter
         self._clock = clock
         self._ttl_s = max(settings.token_ttl_s, _TTL_MIN_S)
         self._cache: dict[str, _CacheEntry] = {}
-        self._latest: dict[str, Authorizer] = {}
         self._lookups: dict[str, Task[Authorizer]] = {}
         self._authorizers: dict[tuple[object, ...], Authorizer] = {}
         self._policies: dict[str, tuple[float, ACLPolicy | None]] = {}
         """Policies by ID, with their fetch time; ``None`` marks a missing policy."""
         self._roles: dict[str, tuple[float, ACLRole | None]] = {}
 
+    @property
+    def local_tokens(self) -> Mapping[str, Authorizer]:
+        """Authorizers of tokens that resolve locally, without a server."""
+        return self._local_tokens
+
+    @local_tokens.setter
+    def local_tokens(self, tokens: Mapping[str, Authorizer]) -> None:
+        self._local_tokens = tokens
+        changed, self._local_tokens_changed = self._local_tokens_changed, Signal()
+        changed.fire()
+
     def get_authorizer(self, token: str) -> Authorizer | Future[Authorizer]:
         """Return the token's authorizer, or a future of it if a lookup is needed.
 
-        Raises ``PermissionDeniedError`` if the token is cached as unknown.
+        Raises ``PermissionDeniedError`` if the token is cached as unknown or expired.
         """
-        if (known := self.local_tokens.get(token)) is not None:
+        if (known := self._local_tokens.get(token)) is not None:
             return known
         token = token or ANONYMOUS
         entry = self._cache.get(token)
         if entry is not None:
-            fresh = self._clock() - entry.at < self._ttl_s
-            if not fresh and self.settings.down_policy == "async-cache":
-                self._start_lookup(token)
-                fresh = True
-            if fresh:
-                return _authorizer_or_raise(entry)
+            lookup = entry.lookup
+            if self._clock() - lookup.at < self._ttl_s:
+                return self._authorizer(lookup)
+            has_expired = lookup.expires_at <= self._unix_time()
+            if has_expired or self.settings.down_policy == "async-cache":
+                self._start_lookup(token)  # An expired token's secret can be reused.
+                return self._authorizer(lookup)
         return asyncio.shield(self._start_lookup(token))
 
     def expire_all(self) -> None:
-        """Mark all cached tokens as expired, because another server is available."""
+        """End the TTL of all cached tokens, because another server is available."""
         for entry in self._cache.values():
-            entry.at = -math.inf
+            entry.lookup.at = -math.inf
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
         """Return the pending lookup of a token, or ``None`` if it is cached."""
         found = self.get_authorizer(token)
-        if not isinstance(found, Authorizer):
-            return found
-        self._latest[token or ANONYMOUS] = found
-        return None
+        return None if isinstance(found, Authorizer) else found
 
     def resolve(self, token: str) -> Authorizer:
-        """Return the authorizer that ``prepare`` found for this token."""
-        authorizer = self._latest.get(token or ANONYMOUS)
-        if authorizer is None:
+        """Return the authorizer of the token's latest lookup."""
+        if (known := self._local_tokens.get(token)) is not None:
+            return known
+        entry = self._cache.get(token or ANONYMOUS)
+        if entry is None:
             raise AclNotFoundError
-        return authorizer
+        return self._authorizer(entry.lookup)
 
-    def is_cacheable(self, token: str) -> bool:
-        """Return false, because servers do not notify this cache of ACL changes."""
-        return False
+    def cells(self, token: str) -> Sequence[Cell]:
+        """Return the cell that fires at expiry, or within the TTL after a change."""
+        if token in self._local_tokens:
+            return (self._local_tokens_changed,)
+        self.resolve(token)
+        token = token or ANONYMOUS
+        entry = self._cache[token]
+        if entry.cell.fired:  # The system clock was set back after the token expired.
+            entry.cell = self._new_cell(token, entry.lookup)
+        return (entry.cell,)
 
-    def _start_lookup(self, token: str) -> Task[Authorizer]:
+    def _authorizer(self, lookup: _Lookup) -> Authorizer:
+        if lookup.expires_at <= self._unix_time():
+            raise AclNotFoundError
+        if not isinstance(lookup.outcome, Authorizer):
+            raise lookup.outcome
+        return lookup.outcome
+
+    def _start_lookup(self, token: str, *, is_early: bool = False) -> Task[Authorizer]:
         task = self._lookups.get(token)
         if task is None:
-            task = self._lookups[token] = asyncio.ensure_future(self._lookup(token))
-            task.add_done_callback(lambda done: self._on_lookup_done(token, done))
+            # An early lookup that reused old policies would be due again immediately.
+            max_age_s = self.settings.token_ttl_s / (2 if is_early else 1)
+            task = asyncio.ensure_future(self._lookup(token, max_age_s))
+            self._lookups[token] = task
+            task.add_done_callback(partial(self._on_lookup_done, token))
         return task
 
     def _on_lookup_done(self, token: str, done: Task[Authorizer]) -> None:
         del self._lookups[token]
-        if not done.cancelled() and not done.exception():
-            if len(self._latest) >= _CACHE_MAX:
-                self._latest.clear()
-            self._latest[token] = done.result()
+        if done.cancelled():
+            return
+        done.exception()  # A background lookup has no other reader.
+        if (entry := self._cache.get(token)) is not None:
+            entry.cell.schedule(_RETRY_AFTER_S)
 
-    async def _lookup(self, token: str) -> Authorizer:
+    async def _lookup(self, token: str, max_age_s: float) -> Authorizer:
         at = self._clock()
         try:
-            authorizer, at = await self._resolve(token)
-        except AclNotFoundError:
-            authorizer = None
+            lookup = await self._resolve(token, max_age_s)
         except ConsulError as error:
-            if "ACL not found" not in str(error):
-                return self._apply_down_policy(token)
-            authorizer = None
-        if len(self._cache) >= _CACHE_MAX:
-            self._cache.clear()
-        entry = self._cache[token] = _CacheEntry(authorizer, at)
-        return _authorizer_or_raise(entry)
+            if not isinstance(error, AclNotFoundError) and "ACL not found" not in str(
+                error
+            ):
+                return self._authorizer(self._apply_down_policy(token))
+            # Keep the expiration, so that down_policy cannot revive the token.
+            old = self._cache.get(token)
+            expires_at = old.lookup.expires_at if old else math.inf
+            lookup = _Lookup(AclNotFoundError, at, expires_at)
+        self._store(token, lookup)
+        return self._authorizer(lookup)
 
-    async def _resolve(self, secret: str) -> tuple[Authorizer, float]:
+    def _store(self, token: str, lookup: _Lookup) -> None:
+        """Cache a lookup, and fire the token's cell if the result has changed."""
+        old, now = self._cache.get(token), self._clock()
+        if old is None and len(self._cache) >= self._evict_at:
+            self._evict()
+        if (
+            old is not None
+            and lookup.records is not None
+            and lookup.records == old.lookup.records
+            and now - old.created_at < self._watch_max_s
+        ):
+            old.lookup = lookup
+            return
+        self._cache[token] = _CacheEntry(lookup, self._new_cell(token, lookup), now)
+        if old is not None:
+            old.cell.fire()
+
+    def _evict(self) -> None:
+        for token, entry in list(self._cache.items()):
+            if not entry.cell.waiters:
+                del self._cache[token]
+                entry.cell.fire()
+        self._evict_at = max(_CACHE_MAX, 2 * len(self._cache))
+
+    def _new_cell(self, token: str, lookup: _Lookup) -> _RefreshedCell:
+        def due_in_s() -> float:
+            at = self._cache[token].lookup.at
+            return at + _REFRESH_AT * self._ttl_s - self._clock()
+
+        refresh = partial(self._start_lookup, token, is_early=True)
+        return _RefreshedCell(lookup.expires_at, self._unix_time, due_in_s, refresh)
+
+    async def _resolve(self, secret: str, max_age_s: float) -> _Lookup:
         """Fetch a token, then its roles and policies, authenticating with that token.
 
-        Also return the fetch time of the oldest record, from which ``token_ttl`` runs.
+        Cached roles and policies up to ``max_age_s`` old are reused. The TTL runs from
+        the fetch time of the oldest record.
         """
         args: dict[str, Any] = {
             "datacenter": self._source_datacenter,
@@ -195,11 +325,13 @@ class CachingAclResolver:
             return (await self._call("ACL.PolicyResolve", requested)).value
 
         wanted = [link.id for link in token.roles or ()]
-        roles = await self._fetch_linked(self._roles, wanted, find_roles)
+        roles = await self._fetch_linked(self._roles, wanted, find_roles, max_age_s)
         links = [link.id for link in token.policies or ()]
         for _, role in roles.values():
             links += [link.id for link in (role and role.policies) or ()]
-        policies = await self._fetch_linked(self._policies, links, find_policies)
+        policies = await self._fetch_linked(
+            self._policies, links, find_policies, max_age_s
+        )
         rules = TokenRules(
             token,
             lambda policy: policies[policy][1],
@@ -210,17 +342,19 @@ class CachingAclResolver:
             self._authorizers, default_allow=self.settings.default_allow
         )
         times = [at for at, _ in (*roles.values(), *policies.values())]
-        return authorizer, min([at, *times])
+        records = [token, *(one for _, one in (*roles.values(), *policies.values()))]
+        return _Lookup(authorizer, min([at, *times]), expiration_s(token), records)
 
     async def _fetch_linked(
         self,
         known: dict[str, tuple[float, P | None]],
         wanted: list[str],
         find: Callable[[list[str]], Awaitable[list[P]]],
+        max_age_s: float,
     ) -> dict[str, tuple[float, P | None]]:
         """Return policies or roles by ID, fetching the missing and expired records."""
         at = self._clock()
-        since = at - self.settings.token_ttl_s
+        since = at - max_age_s
         parts = {one: known[one] for one in wanted if one in known}
         parts = {one: part for one, part in parts.items() if part[0] > since}
         missing = [one for one in dict.fromkeys(wanted) if one not in parts]
@@ -231,30 +365,29 @@ class CachingAclResolver:
                 known.clear()
             known |= fresh
             parts |= fresh
-        return parts
+        return {one: parts[one] for one in wanted}
 
     async def _call(self, method: str, args: Any) -> Reply:
         return await await_call(self._caller, method, args)
 
-    def _apply_down_policy(self, token: str) -> Authorizer:
-        """Return the authorizer that ``down_policy`` prescribes during an outage."""
-        policy = self.settings.down_policy
+    def _apply_down_policy(self, token: str) -> _Lookup:
+        """Cache and return the result that ``down_policy`` prescribes in an outage."""
+        policy, entry = self.settings.down_policy, self._cache.get(token)
+        expires_at = entry.lookup.expires_at if entry else math.inf
+        # Backdate the result so that the lookup is retried after _RETRY_AFTER_S.
+        at = self._clock() - self._ttl_s + _RETRY_AFTER_S
         if policy == "deny":
-            raise PermissionDeniedError
-        entry = self._cache.get(token)
-        if policy == "allow":
-            entry = _CacheEntry(ALLOW_ALL, 0.0)
-        elif entry is None:
-            entry = _CacheEntry(
-                Authorizer((), default_allow=self.settings.default_allow), 0.0
-            )
-        # Backdate the entry so that the lookup is retried after _RETRY_AFTER_S.
-        entry.at = self._clock() - self._ttl_s + _RETRY_AFTER_S
-        self._cache[token] = entry
-        return _authorizer_or_raise(entry)
-
-
-def _authorizer_or_raise(entry: _CacheEntry) -> Authorizer:
-    if entry.authorizer is None:
-        raise AclNotFoundError
-    return entry.authorizer
+            lookup = _Lookup(PermissionDeniedError, -math.inf, expires_at)
+        elif policy == "allow":
+            lookup = _Lookup(ALLOW_ALL, at, expires_at)
+        elif entry is not None:
+            lookup = entry.lookup
+            lookup.at = at
+        else:
+            default = Authorizer((), default_allow=self.settings.default_allow)
+            lookup = _Lookup(default, at)
+        if entry is None or policy == "deny":
+            self._store(token, lookup)
+        else:
+            entry.lookup = lookup  # No permission was lost, so the cell does not fire.
+        return lookup

@@ -3,7 +3,8 @@
 A query that must block joins a group of identical queries. The group holds the last
 reply, subscribes once to the watch cells that the query read, and is evaluated once
 when they fire, however many waiters it has. A waiter costs a future, a timer and one
-small object. Nothing runs until the data that the query read has changed.
+small object. Nothing runs until the data that the query read, or its token, has
+changed.
 
 Reads that only the leader may serve have a ``LeaderGate``. When leadership is lost,
 their waiters are forwarded to the next leader with the remaining wait time.
@@ -55,10 +56,14 @@ class _Waiter:
         self.slot = 0
 
     def answer(self) -> None:
-        """Complete the query with the group's last reply, without re-evaluating it."""
+        """Complete the query with the group's last reply, when it times out."""
         if self.future.done():
             return
         group = self.group
+        if group.is_outdated:
+            group.run()  # The token might have ended since the last evaluation.
+            if self.future.done() or self not in group.waiters:
+                return
         if group.role is None or group.role.can_serve():
             self.future.set_result(group.reply)
         else:
@@ -74,9 +79,9 @@ class _Group:
 
     __slots__ = (
         "_owner",
-        "_scheduled",
         "cells",
         "evaluate",
+        "is_outdated",
         "key",
         "reply",
         "role",
@@ -93,7 +98,7 @@ class _Group:
     ) -> None:
         self.role = role
         self._owner = owner
-        self._scheduled = False
+        self.is_outdated = False
         self.key = key
         self.evaluate = evaluate
         self.reply = reply
@@ -105,9 +110,9 @@ class _Group:
         """Schedule one re-evaluation, however many watched cells fire before it
         runs.
         """
-        if not self._scheduled:
-            self._scheduled = True
-            self._owner.loop.call_soon(self._run)
+        if not self.is_outdated:
+            self.is_outdated = True
+            self._owner.loop.call_soon(self.run)
 
     def _watch(self, cells: Sequence[Cell]) -> None:
         for cell in self.cells:
@@ -116,8 +121,9 @@ class _Group:
         for cell in cells:
             cell.subscribe(self)
 
-    def _run(self) -> None:
-        self._scheduled = False
+    def run(self) -> None:
+        """Evaluate the query again and complete the waiters whose result changed."""
+        self.is_outdated = False
         if not self.waiters:
             return
         try:
@@ -130,10 +136,12 @@ class _Group:
                 fail(waiter.future, error)
             return
         # Indexes run backwards only when the whole state was replaced.
-        restored = reply.index < self.reply.index
+        is_replaced = reply.index < self.reply.index
+        # Other permissions can change the result without changing the index.
+        is_replaced |= reply.authorizer is not self.reply.authorizer
         self.reply = reply
         self._watch(reply.cells)
-        due = [w for w in self.waiters if restored or reply.index > w.min_index]
+        due = [w for w in self.waiters if is_replaced or reply.index > w.min_index]
         role = self.role
         if role is not None and due and not role.can_serve():
             for waiter in due:
@@ -151,7 +159,7 @@ class _Group:
 
     def release(self) -> None:
         """Re-evaluate the query and complete all waiters immediately."""
-        self._run()
+        self.run()
         for waiter in list(self.waiters):
             waiter.answer()
 

@@ -1,167 +1,457 @@
-"""A client agent's cache of server replies, for ``dns_config.use_cache``.
+"""The agent cache of RPC replies, for ``?cached``, DNS and mesh authorization.
 
-The first request fetches a reply. A background blocking query then refreshes it, so the
-entry lags only by the network delay. An entry that is unused for ``IDLE_S`` is dropped.
-Servers hold the state themselves and do not use this cache.
+How an entry stays current depends on the source of its reply:
+
+- A reply from this server's state is current until one of its watch cells fires.
+- A reply from another server is replaced by a *feed* in the background, so it lags only
+  by the network delay. The default feed is a blocking query.
+- A reply from another server to a method that cannot block is current for a short time.
+
+An entry whose data changed is still served while the servers fail. An entry whose token
+changed or expired is dropped, and so is an entry that is unused for ``IDLE_S``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import random
+import time
 from asyncio import Future, Task
-from collections.abc import Callable
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
 
-from msgspec import json
+from msgspec import msgpack
+from msgspec.structs import replace
 
-from pyconsul.calls.watch import Watch
-from pyconsul.types.errors import ConsulError
-from pyconsul.types.messages import Caller, Reply
+from pyconsul.acl.resolver import AllowAllResolver, Resolver
+from pyconsul.calls.blocking import DEFAULT_QUERY_TIME_S, JITTER_FRACTION
+from pyconsul.calls.cache import Cache, CacheEntry, Version
+from pyconsul.calls.method_spec import Flag
+from pyconsul.calls.methods import method_names
+from pyconsul.calls.watch import Watch, await_call
+from pyconsul.lib.futures import then, when_done
+from pyconsul.lib.token_bucket import TokenBucket
+from pyconsul.types.durations import MINUTE, SECOND
+from pyconsul.types.errors import BadRequestError, ConsulError, PermissionDeniedError
+from pyconsul.types.messages import Caller, Cell, QueryOptions, Reply
 from pyconsul_client.limits import Limit
 
-CACHED_METHODS = frozenset(("Health.ServiceNodes", "Catalog.NodeServices"))
-"""The RPC methods that are cached; they cover nearly all DNS lookups."""
-
 CACHED_QUERIES_MAX = Limit(1024, "dns_followed")
-"""Results that `dns_config.use_cache` caches and refreshes in the background; other
-lookups go to a server each time.
+"""Results that the agent cache holds, separately for `?cached`, `dns_config.use_cache`
+and mesh authorization; other requests go to a server each time.
 """
 
 IDLE_S = 600.0
+REFRESH_WAIT = 4 * MINUTE
+"""The wait of a background query. Each reply invalidates the responses that were built
+from the previous one, so a request reaches the entry well within ``IDLE_S``.
+"""
+UNWATCHED_TTL_S = 1.0
+"""Seconds for which the reply of a method that cannot block is current by default."""
+UNWATCHED_TTL_MAX_S = 30.0
+"""The longest such time that a request can select. It bounds the effect of deleting a
+prepared query's own token.
+"""
+
+_CANNOT_BLOCK = method_names(flag=Flag.NON_BLOCKING) | method_names(flag=Flag.LOCAL)
+_TOKEN_IGNORED = method_names(flag=Flag.IGNORES_TOKEN)
+
+Feed: TypeAlias = Callable[
+    [str, QueryOptions, int, Callable[[ConsulError], None]], AsyncIterator[Reply]
+]
+"""Yields the replies that follow an index, given ``(method, args, index, on_error)``.
+
+A feed reports failures to ``on_error`` and retries them. It must yield at least once
+per ``REFRESH_WAIT`` while the servers are reachable.
+"""
 
 
-class VersionCell:
-    """A watch ``Cell`` that fires once, when its cached reply becomes invalid."""
+class CacheResult(NamedTuple):
+    """A reply and its age in seconds, which is ``None`` after a cache miss."""
 
-    def __init__(self) -> None:
-        self._waiters: set[Any] = set()
-        self._fired = False
+    reply: Reply
+    age_s: float | None
 
-    def subscribe(self, waiter: Any) -> None:
-        """Call ``waiter.fire()`` on invalidation, or now if that already happened."""
-        if self._fired:
-            waiter.fire()
-        else:
-            self._waiters.add(waiter)
-
-    def unsubscribe(self, waiter: Any) -> None:
-        """Stop notifying ``waiter``."""
-        self._waiters.discard(waiter)
-
-    def fire(self) -> None:
-        """Notify all waiters that the reply was replaced or may be stale."""
-        self._fired = True
-        waiters, self._waiters = self._waiters, set()
-        for waiter in waiters:
-            waiter.fire()
+    @property
+    def is_current(self) -> bool:
+        """Whether the reply is a cache entry that is valid until its cell fires."""
+        cells = self.reply.cells
+        return bool(cells) and isinstance(cells[0], Version) and not cells[0].fired
 
 
-class CachedQuery:
-    """One cached reply and the background task that refreshes it."""
+Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
 
-    def __init__(self, owner: QueryCache, method: str, args: Any, reply: Reply) -> None:
-        self._owner = owner
-        self._method = method
-        self._args = args
-        self.reply = reply
-        self.version = VersionCell()
-        self.stale_since: float | None = None
-        """When the reply was last confirmed, or ``None`` while it is current."""
-        self.used_at = owner.clock()
+
+class CachedQuery(CacheEntry):
+    """The latest reply to one query. The entry's own cells are those of its token."""
+
+    __slots__ = (
+        "bucket",
+        "fetched_at",
+        "reply",
+        "task",
+        "updated",
+        "used_at",
+        "version",
+    )
+
+    def __init__(self, key: object, bucket: TokenBucket | None) -> None:
+        super().__init__(key)
+        self.bucket = bucket
+        """Limits the rate at which requests fetch the reply."""
+        self.reply: Reply | None = None
+        self.fetched_at = self.used_at = 0.0
+        self.version = Version()
+        self.updated = asyncio.Event()
+        """Set when the reply is replaced or the entry is dropped."""
         self.task: Task[None] | None = None
+        """The background task of an entry whose replies come from another server."""
 
-    async def refresh_loop(self) -> None:
-        """Refresh the reply with blocking queries until it is unused for ``IDLE_S``."""
-        owner = self._owner
-        confirmed_at = owner.clock()
+    def store(self, reply: Reply, now: float, version: Version | None) -> Reply:
+        """Replace the reply; without a ``version``, it cannot be watched."""
+        self.reply = _with_cells(reply, (version,) if version else ())
+        self.fetched_at = now
+        old, self.version = self.version, version or Version()
+        if version is None:
+            self.version.fire()
+        old.fire()
+        self.updated.set()
+        self.updated = asyncio.Event()
+        return self.reply
 
-        def failed(error: ConsulError) -> None:
-            self.stale_since = confirmed_at
+    def on_error(self, error: ConsulError) -> None:
+        """Drop the entry if the request was rejected, or else mark it as stale."""
+        if isinstance(error, BadRequestError | PermissionDeniedError):
+            self.fire()
+        else:
             self.version.fire()
 
-        async for fresh in Watch(
-            owner.caller,
-            self._method,
-            self._args,
-            index=max(self.reply.index, 1),
-            on_error=failed,
-            while_=lambda: owner.clock() - self.used_at < IDLE_S,
-            min_interval_s=owner.pause_s,
-        ):
-            confirmed_at = owner.clock()
-            self._update(fresh)
-
-    def _update(self, fresh: Reply) -> None:
-        changed = fresh.index != self.reply.index or self.stale_since is not None
-        self.reply, self.stale_since = fresh, None
-        if changed:
-            old, self.version = self.version, VersionCell()
-            old.fire()
-
-    def current_reply(self) -> Reply:
-        """Return the reply with its version cell; a stale reply has no cell.
-
-        Callers must not cache a reply that has no cell.
-        """
-        return Reply(
-            self.reply.value,
-            self.reply.index,
-            (self.version,) if self.stale_since is None else (),
-            known_leader=self.reply.known_leader,
-            last_contact_ms=self.reply.last_contact_ms,
-        )
+    def on_drop(self) -> None:
+        """Stop the feed and invalidate the responses built from the reply."""
+        if self.task is not None:
+            self.task.cancel()
+        self.version.fire()
+        self.updated.set()
 
 
-class QueryCache:
-    """The cached replies of one DNS server.
-
-    ``rate`` limits the refreshes per second of each entry.
-    """
+class QueryCache(Cache[CachedQuery]):
+    """Caches the replies of a ``Caller`` by method, arguments and token."""
 
     def __init__(
-        self, caller: Caller, clock: Callable[[], float], rate: float = math.inf
+        self,
+        caller: Caller,
+        resolver: Resolver | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.caller = caller
-        self.clock = clock
-        self.pause_s = 1.0 / rate
-        self._entries: dict[tuple[str, bytes], CachedQuery] = {}
+        super().__init__()
+        self.feed: Feed = self._blocking_query
+        self._caller = caller
+        self._resolver = resolver or AllowAllResolver()
+        self._clock = clock
+        self._rate, self._burst = math.inf, 2
 
-    def __len__(self) -> int:
-        return len(self._entries)
+    def limit(self, rate: float, burst: int = 2) -> None:
+        """Limit the fetches per second of each entry (``cache.entry_fetch_rate``)."""
+        if (rate, burst) != (self._rate, self._burst):
+            self._rate, self._burst = rate, burst
+            self.clear()
 
-    async def get(self, method: str, args: Any, max_age_s: float) -> Reply:
-        """Return the cached reply or fetch it from a server; raises ``ConsulError``.
+    def get(
+        self,
+        method: str,
+        args: QueryOptions,
+        *,
+        max_age_s: float | None = None,
+        stale_if_error: bool = False,
+    ) -> Lookup:
+        """Return the cached reply, or fetch it; raises ``ConsulError``.
 
-        A reply that has been unconfirmed for longer than ``max_age_s`` is fetched
-        again. With 0, a reply of any age is accepted.
+        A stale reply that is older than ``max_age_s`` is fetched again, and 0 always
+        fetches. With ``stale_if_error``, the stale reply is returned if that fails. A
+        blocking query waits for the cached reply to pass its index.
         """
-        key = (method, json.encode(args))
-        entry = self._entries.get(key)
-        if entry is not None:
-            now = entry.used_at = self.clock()
-            until = entry.stale_since
-            if until is None or not max_age_s or now - until <= max_age_s:
-                return entry.current_reply()
-        found = self.caller.call(method, args)
-        if not isinstance(found, Future):
-            return found
-        reply = await found
-        if key in self._entries or CACHED_QUERIES_MAX.is_full(len(self._entries)):
-            return Reply(reply.value, reply.index)
-        entry = self._entries[key] = CachedQuery(self, method, args, reply)
-        entry.task = asyncio.get_running_loop().create_task(entry.refresh_loop())
-        entry.task.add_done_callback(lambda _: self._on_refresh_done(key, entry))
-        return entry.current_reply()
+        if args.token and method in _TOKEN_IGNORED:
+            args = replace(args, token="")
+        if not args.min_query_index and not args.max_query_time:
+            return self._get(method, args, max_age_s, stale_if_error)
+        untimed = replace(args, min_query_index=0, max_query_time=0)
+        first = self._get(method, untimed, max_age_s, stale_if_error)
+        return then(first, partial(self._block, method, args, untimed))
 
-    def _on_refresh_done(self, key: tuple[str, bytes], entry: CachedQuery) -> None:
-        if self._entries.get(key) is entry:
-            del self._entries[key]
-        entry.version.fire()
+    async def read(
+        self, method: str, args: QueryOptions, max_age_s: float | None = None
+    ) -> Reply:
+        """Return the reply of ``get``, for callers that are coroutines."""
+        found = self.get(method, args, max_age_s=max_age_s)
+        return (found if isinstance(found, CacheResult) else await found).reply
 
-    def close(self) -> None:
-        """Drop all entries and cancel their refresh tasks."""
-        entries, self._entries = list(self._entries.values()), {}
-        for entry in entries:
-            if entry.task is not None:
-                entry.task.cancel()
+    def _get(
+        self,
+        method: str,
+        args: QueryOptions,
+        max_age_s: float | None,
+        stale_if_error: bool,
+    ) -> Lookup:
+        key = _key(method, args)
+        entry = self.entries.pop(key, None)
+        if entry is None:
+            return self._miss(method, args)
+        self.entries[key] = entry  # The least recently used entry is first.
+        now = entry.used_at = self._clock()
+        reply = entry.reply
+        if reply is None or max_age_s == 0:
+            return self._fetch(entry, method, args)
+        is_current = not entry.version.fired
+        age_s = 0.0 if is_current else now - entry.fetched_at
+        if (
+            is_current
+            or age_s <= _max_stale_age_s(entry, method, max_age_s)
+            or (entry.bucket is not None and not entry.bucket.take())
+        ):
+            entry.hits += 1
+            return CacheResult(reply, age_s)
+
+        def fall_back(error: BaseException) -> CacheResult | BaseException:
+            is_usable = entry.cache is not None and isinstance(error, ConsulError)
+            if stale_if_error and is_usable:
+                return CacheResult(reply, self._clock() - entry.fetched_at)
+            return error
+
+        try:
+            found = self._fetch(entry, method, args)
+        except ConsulError as error:
+            if isinstance(found := fall_back(error), CacheResult):
+                return found
+            raise
+        if isinstance(found, CacheResult):
+            return CacheResult(found.reply, 0.0)  # No other server was queried.
+        return then(found, lambda result: result, fall_back)
+
+    def _miss(self, method: str, args: QueryOptions) -> Lookup:
+        """Resolve the token, so that the entry can watch it from before the fetch."""
+
+        def add(_: object) -> Lookup:
+            try:
+                ignored = method in _TOKEN_IGNORED
+                cells = () if ignored else self._resolver.cells(args.token)
+            except PermissionDeniedError as error:
+                return self._bypass(method, args, error)
+            key = _key(method, args)
+            entry = self.entries.get(key)
+            if entry is None:
+                entry = self._add(key, cells)
+            return self._fetch(entry, method, args)
+
+        def rejected(error: BaseException) -> Lookup | BaseException:
+            is_denied = isinstance(error, PermissionDeniedError)
+            return self._bypass(method, args, error) if is_denied else error
+
+        if method in _TOKEN_IGNORED:
+            return add(None)
+        try:
+            lookup = self._resolver.prepare(args.token)
+        except PermissionDeniedError as error:
+            return self._bypass(method, args, error)
+        return add(None) if lookup is None else then(lookup, add, rejected)
+
+    def _add(self, key: object, cells: Sequence[Cell]) -> CachedQuery:
+        """Create an entry, which is not cached if the cache is full."""
+        now = self._clock()
+        while (oldest := next(iter(self.entries.values()), None)) is not None:
+            if now - oldest.used_at < IDLE_S:
+                break
+            self.drop(oldest)
+        bucket = None
+        if self._rate != math.inf:
+            bucket = TokenBucket(self._rate, self._burst, self._clock)
+            bucket.take()
+        entry = CachedQuery(key, bucket)
+        entry.used_at = now
+        if not CACHED_QUERIES_MAX.is_full(len(self.entries)):
+            self.add(entry, cells)
+        return entry
+
+    def _bypass(
+        self, method: str, args: QueryOptions, denied: BaseException
+    ) -> Future[CacheResult]:
+        """Let a server decide on a token that this agent cannot resolve.
+
+        The token could be very new, or local to the datacenter that is queried.
+        """
+
+        async def call() -> CacheResult:
+            try:
+                reply = await await_call(self._caller, method, args)
+            except ConsulError:
+                raise denied from None
+            return CacheResult(_with_cells(reply, ()), None)
+
+        return asyncio.ensure_future(call())
+
+    def _fetch(self, entry: CachedQuery, method: str, args: QueryOptions) -> Lookup:
+        """Call the method and store its reply, unless the entry was dropped."""
+
+        def on_error(error: BaseException | None) -> None:
+            if entry.reply is None:
+                self.drop(entry)
+            elif isinstance(error, BadRequestError | PermissionDeniedError):
+                entry.fire()
+
+        try:
+            reply = self._caller.call(method, args)
+        except ConsulError as error:
+            on_error(error)
+            raise
+        if isinstance(reply, Reply):
+            return CacheResult(self._store_local(entry, args, reply), None)
+
+        def failed(error: BaseException) -> BaseException:
+            on_error(error)
+            return error
+
+        store = partial(self._store_remote, entry, method, args)
+        result = then(reply, lambda reply: CacheResult(store(reply), None), failed)
+        when_done(result, lambda done: done.cancelled() and on_error(None))
+        return result
+
+    def _store_local(
+        self, entry: CachedQuery, args: QueryOptions, reply: Reply
+    ) -> Reply:
+        if entry.cache is None:
+            return _with_cells(reply, ())
+        if entry.task is not None:
+            entry.task.cancel()
+            entry.task = None
+        if args.allow_stale or not reply.cells:
+            # A stale read is repeated for each request, to report its last contact.
+            entry.store(reply, self._clock(), None)
+            return reply
+        return entry.store(reply, self._clock(), Version(reply.cells))
+
+    def _store_remote(
+        self, entry: CachedQuery, method: str, args: QueryOptions, reply: Reply
+    ) -> Reply:
+        held = entry.reply
+        is_current = held is not None and not entry.version.fired
+        if entry.cache is None or (held and is_current and reply.index <= held.index):
+            return _with_cells(reply, ())
+        if entry.task is not None:
+            entry.task.cancel()
+        can_block = method not in _CANNOT_BLOCK
+        stored = entry.store(reply, self._clock(), Version() if can_block else None)
+        work = self._refresh(entry, method, args, reply.index)
+        entry.task = asyncio.get_running_loop().create_task(work)
+        return stored
+
+    async def _refresh(
+        self, entry: CachedQuery, method: str, args: QueryOptions, index: int
+    ) -> None:
+        """Store the replies of the feed, and drop the entry when it is idle."""
+
+        def drop_if_idle() -> None:
+            if self._clock() - entry.used_at >= IDLE_S:
+                self.drop(entry)  # This cancels the current task.
+
+        def on_error(error: ConsulError) -> None:
+            entry.on_error(error)
+            drop_if_idle()
+
+        try:
+            if method in _CANNOT_BLOCK:
+                while True:
+                    await asyncio.sleep(IDLE_S)
+                    drop_if_idle()
+            async for reply in self.feed(method, args, index, on_error):
+                entry.store(reply, self._clock(), Version())
+                drop_if_idle()
+        finally:
+            if entry.task is asyncio.current_task():
+                self.drop(entry)
+
+    def _blocking_query(
+        self,
+        method: str,
+        args: QueryOptions,
+        index: int,
+        on_error: Callable[[ConsulError], None],
+    ) -> AsyncIterator[Reply]:
+        return Watch(
+            self._caller,
+            method,
+            replace(args, max_query_time=REFRESH_WAIT),
+            index=max(index, 1),
+            on_error=on_error,
+            min_interval_s=1.0 / self._rate,
+        )
+
+    def _block(
+        self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult
+    ) -> Lookup:
+        """Continue a blocking query, given the result of its non-blocking form."""
+        index = args.min_query_index
+        if not index or first.reply.index > index or method in _CANNOT_BLOCK:
+            return first
+        return asyncio.ensure_future(self._wait(method, args, untimed, first))
+
+    async def _wait(
+        self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult
+    ) -> CacheResult:
+        clock = asyncio.get_running_loop().time
+        wait_s = args.max_query_time / SECOND or DEFAULT_QUERY_TIME_S
+        deadline = clock() + wait_s
+        jitter_s = random.random() * wait_s / JITTER_FRACTION
+        key = _key(method, untimed)
+        while True:
+            found = self._get(method, untimed, None, True)
+            found = found if isinstance(found, CacheResult) else await found
+            # The index goes backwards after a snapshot restore.
+            is_unchanged = (
+                first.reply.index <= found.reply.index <= args.min_query_index
+            )
+            left_s = deadline - clock()
+            if not is_unchanged or left_s <= 0:
+                return found
+            entry = self.entries.get(key)
+            if entry is not None and entry.task is not None:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(left_s + jitter_s):
+                        await entry.updated.wait()
+                continue
+            # The entry has no feed, because its data is local or the cache is full.
+            rest = replace(args, max_query_time=max(int(left_s * SECOND), 1))
+            try:
+                reply = await await_call(self._caller, method, rest)
+            except ConsulError:
+                if entry is None or entry.cache is None:
+                    raise
+                deadline = 0.0  # Serve the cached reply, unless the token is rejected.
+                continue
+            return CacheResult(_with_cells(reply, ()), first.age_s)
+
+
+def _key(method: str, args: Any) -> tuple[str, bytes]:
+    return method, msgpack.encode(args)
+
+
+def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -> float:
+    """Return the age up to which a reply that is not current is served unchanged."""
+    if entry.task is None:
+        return -1.0  # Reading the local state again is cheap.
+    if method in _CANNOT_BLOCK:
+        return min(max_age_s or UNWATCHED_TTL_S, UNWATCHED_TTL_MAX_S)
+    return max_age_s or math.inf  # The feed is already retrying.
+
+
+def _with_cells(reply: Reply, cells: Sequence[Cell]) -> Reply:
+    """Return a copy of a reply without its own cells, which might have fired."""
+    return Reply(
+        reply.value,
+        reply.index,
+        cells,
+        known_leader=reply.known_leader,
+        last_contact_ms=reply.last_contact_ms,
+        filtered=reply.filtered,
+    )

@@ -357,7 +357,8 @@ SCHEMA = obj(
             master=S("Legacy name of `initial_management`."),
             initial_management=S(
                 "Secret of the bootstrap token: a management token that the first "
-                "leader creates."
+                "leader creates. Later leaders recreate it, unless `acl.first_tokens` "
+                "is set."
             ),
             replication=S("Token used to replicate data from `primary_datacenter`."),
             agent_master=S("Legacy name of `agent_recovery`."),

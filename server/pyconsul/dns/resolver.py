@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from pyconsul.calls.query_cache import CACHED_METHODS, QueryCache
+from pyconsul.calls.query_cache import QueryCache
 from pyconsul.dns import codec
 from pyconsul.dns.codec import Answer, Query, Record, SoaData
 from pyconsul.dns.external_names import resolve_external
@@ -60,6 +60,8 @@ from pyconsul.types.tagged_addresses import lan_node, wan_node
 
 NAME_SERVERS_MAX = 3
 CNAME_DEPTH_MAX = 3
+CACHED_METHODS = frozenset(("Health.ServiceNodes", "Catalog.NodeServices"))
+"""The RPC methods that ``use_cache`` applies to; they cover nearly all lookups."""
 
 _HEX_PAIRS = re.compile("(?:[0-9a-f]{2})+")
 
@@ -135,8 +137,8 @@ class Resolver:
             and method in CACHED_METHODS
             and args.allow_stale
         ):
-            reply = await self._query_cache.get(
-                method, args, self._options.cache_max_age_s
+            reply = await self._query_cache.read(
+                method, args, self._options.cache_max_age_s or None
             )
             if not reply.cells:
                 resolved.cells = None

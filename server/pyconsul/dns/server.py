@@ -1,7 +1,7 @@
 """The UDP and TCP DNS listeners and their response cache.
 
 A cache entry is keyed by the query's bytes after the ID, and holds several encoded
-responses with different record orders. It is dropped when one of its watch cells fires.
+responses with different record orders. ``calls/cache.py`` describes its invalidation.
 One order is reshuffled every ``HITS_PER_SHUFFLE`` hits to keep the order random. A
 cache hit costs one lookup and one ``sendto``.
 """
@@ -18,6 +18,8 @@ from collections.abc import Callable, Coroutine
 from random import Random, SystemRandom
 from typing import Any
 
+from pyconsul.acl.resolver import Resolver as TokenResolver
+from pyconsul.calls.cache import Cache, CacheEntry
 from pyconsul.calls.query_cache import QueryCache
 from pyconsul.dns import codec
 from pyconsul.dns.codec import FormatError, Packing, Query
@@ -26,7 +28,7 @@ from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.resolver import Resolver
 from pyconsul.dns.result import Resolved
 from pyconsul.dns.udp import ReplyAddress, client, exchange
-from pyconsul.types.messages import Caller, Cell
+from pyconsul.types.messages import Caller
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import listen_arguments, peer_address
 
@@ -51,53 +53,34 @@ TCP_CONNECTIONS_MAX = Limit(256, "dns_tcp")
 TCP_IDLE_S = 20.0
 
 
-class _CacheEntry:
+class _CacheEntry(CacheEntry):
     """A cached response, encoded in several record orders."""
 
-    __slots__ = (
-        "cells",
-        "expires",
-        "has_orders",
-        "hits",
-        "key",
-        "orders",
-        "owner",
-        "query",
-        "resolved",
-    )
+    __slots__ = ("expires", "has_orders", "orders", "query", "resolved")
 
-    def __init__(
-        self, owner: DnsResponseCache, key: bytes, query: Query, resolved: Resolved
-    ) -> None:
-        self.owner = owner
-        self.key = key
+    def __init__(self, key: bytes, query: Query, resolved: Resolved) -> None:
+        super().__init__(key)
         self.query = query
         self.resolved = resolved
-        self.cells: list[Cell] = list(dict.fromkeys(resolved.cells or ()))
         self.expires = 0.0
-        self.hits = 0
         self.has_orders = len(resolved.answer.answers) > 1
         self.orders: list[bytes] = []
 
-    def fire(self) -> None:
-        """Remove this entry from the cache because its data has changed."""
-        self.owner.drop(self)
 
-
-class DnsResponseCache:
+class DnsResponseCache(Cache[_CacheEntry]):
     """A bounded cache of UDP responses, keyed by the bytes of the query."""
 
     def __init__(
         self, packing: Packing, random: Random, max_stale_s: float = math.inf
     ) -> None:
+        super().__init__(max_entries=CACHE_ENTRIES_MAX)
         self._packing = packing
         self._max_stale_s = max_stale_s
         self._random = random
-        self._entries: dict[bytes, _CacheEntry] = {}
 
     def get(self, data: bytes, now: float) -> bytes | None:
         """Return the cached response to the UDP query ``data``, or ``None``."""
-        entry = self._entries.get(data[2:])
+        entry = self.entries.get(data[2:])
         if entry is None:
             return None
         if now > entry.expires:
@@ -118,9 +101,9 @@ class DnsResponseCache:
         if query.edns is not None and (query.edns.other_options or query.edns.subnet):
             return  # cookies make each question unique
         key = data[2:]
-        if key in self._entries:
+        if key in self.entries:
             return
-        entry = _CacheEntry(self, key, query, resolved)
+        entry = _CacheEntry(key, query, resolved)
         self._add_order(entry)
         if len(entry.orders[0]) > CACHED_RESPONSE_BYTES_MAX:
             return
@@ -128,25 +111,7 @@ class DnsResponseCache:
         entry.expires = now + self._max_stale_s - resolved.contact_s
         if resolved.has_soa:
             entry.expires = min(entry.expires, now + SOA_CACHE_S)
-        if len(self._entries) >= CACHE_ENTRIES_MAX:
-            self.drop(next(iter(self._entries.values())))
-        self._entries[key] = entry
-        for cell in entry.cells:
-            cell.subscribe(entry)
-
-    def drop(self, entry: _CacheEntry) -> None:
-        """Remove an entry and unsubscribe it from its watch cells."""
-        if self._entries.pop(entry.key, None) is not None:
-            for cell in entry.cells:
-                cell.unsubscribe(entry)
-
-    def clear(self) -> None:
-        """Remove all entries, as needed when the leader, ACLs or settings change."""
-        for entry in list(self._entries.values()):
-            self.drop(entry)
-
-    def __len__(self) -> int:
-        return len(self._entries)
+        self.add(entry, dict.fromkeys(resolved.cells))
 
     def _add_order(self, entry: _CacheEntry) -> None:
         packed = codec.pack(
@@ -166,6 +131,7 @@ class DnsServer:
         caller: Caller,
         options: DnsOptions,
         *,
+        tokens: TokenResolver | None = None,
         random: Random | None = None,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
@@ -177,7 +143,8 @@ class DnsServer:
         """A metrics callback, called with the number of responses, the milliseconds per
         response, and whether the queries were reverse lookups.
         """
-        self._query_cache: QueryCache | None = None
+        self._query_cache = QueryCache(caller, tokens)
+        self.cache = DnsResponseCache(Packing(), self._random)
         self.reconfigure(options)
         self._socket: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
@@ -192,15 +159,15 @@ class DnsServer:
             options.recursor_timeout_s,
             self._random if options.recursor_random else None,
         )
-        if self._query_cache is not None:
-            self._query_cache.close()
-            self._query_cache = None
-        if options.use_cache:
-            self._query_cache = QueryCache(
-                self._caller, time.monotonic, options.cache_fetch_rate
-            )
+        self.cache.clear()
+        self._query_cache.clear()
+        self._query_cache.limit(options.cache_fetch_rate)
         self._resolver = Resolver(
-            self._caller, options, self._recursor, self._unix_time, self._query_cache
+            self._caller,
+            options,
+            self._recursor,
+            self._unix_time,
+            self._query_cache if options.use_cache else None,
         )
         self._packing = Packing(
             udp_answer_limit=options.udp_answer_limit,
@@ -254,13 +221,12 @@ class DnsServer:
             self._socket.close()
         if self._tcp is not None:
             self._tcp.close()
-        if self._query_cache is not None:
-            self._query_cache.close()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         self.cache.clear()
+        self._query_cache.clear()
 
     def _read_burst(self) -> None:
         receive, send, get = self._receive, self._send_back, self.cache.get
@@ -333,6 +299,9 @@ class DnsServer:
         self, data: bytes, query: Query, client: str, *, tcp: bool
     ) -> bytes:
         recursion = self._packing.recursion_available
+        cache = (
+            self.cache
+        )  # A response for an older token must not enter a newer cache.
         try:
             resolved = await self._resolver.resolve(query, client)
         except Exception:
@@ -340,8 +309,8 @@ class DnsServer:
             return codec.error_reply(query, codec.SERVFAIL, recursion=recursion)
         if resolved is None:
             return await self._recurse(data, query, tcp=tcp)
-        if not tcp:
-            self.cache.put(data, query, resolved, time.monotonic())
+        if not tcp and cache is self.cache:
+            cache.put(data, query, resolved, time.monotonic())
         return codec.pack(query, resolved.answer, self._packing, self._random, tcp=tcp)
 
     async def _recurse(self, data: bytes, query: Query, *, tcp: bool) -> bytes:

@@ -58,13 +58,14 @@ from pyconsul.endpoints.acl import policies as acl_policies
 from pyconsul.endpoints.acl import replication_status as acl_replication_status
 from pyconsul.endpoints.acl import secondary as acl_secondary
 from pyconsul.endpoints.acl import tokens as acl_tokens
+from pyconsul.endpoints.acl.expiry import TokenReaper
 from pyconsul.endpoints.acl.leader_lookup import LeaderTokenLookup
 from pyconsul.endpoints.acl.replication import (
     PolicyReplicator,
     RoleReplicator,
     TokenReplicator,
 )
-from pyconsul.endpoints.acl.resolver import TokenResolver, accessor_of, acl_cells
+from pyconsul.endpoints.acl.resolver import TokenResolver, accessor_of
 from pyconsul.endpoints.authmethod.jwks import JwksCache
 from pyconsul.endpoints.change_history import ChangeHistory
 from pyconsul.endpoints.connect import (
@@ -290,6 +291,7 @@ class Server:
             self.cluster,
             self.replication,
             acl_bootstrap.AclInitializer(self),
+            TokenReaper(self),
             self.ca,
             self.intentions,
             self.gateways,
@@ -482,7 +484,7 @@ class Server:
     def _read(
         self, method: str, read: ReadHandler, args: QueryOptions
     ) -> Reply | Future[Reply]:
-        reply = self.evaluate(method, read, args)
+        reply = self.evaluate(method, read, args, blocks=args.min_query_index > 0)
         if not args.min_query_index or reply.index > args.min_query_index:
             return _resolve_lazy(reply)
         untimed = msgspec.structs.replace(args, min_query_index=0, max_query_time=0)
@@ -498,19 +500,23 @@ class Server:
         )
         return then(later, _resolve_lazy) if method in _LAZY_READS else later
 
-    def evaluate(self, method: str, read: ReadHandler, args: QueryOptions) -> Reply:
-        """Run a read handler against this server's current state and build its
-        reply.
+    def evaluate(
+        self, method: str, read: ReadHandler, args: QueryOptions, *, blocks: bool
+    ) -> Reply:
+        """Run a read handler against this server's current state and build its reply.
+
+        A reply that can be cached or that ``blocks`` also gets its token's watch cells.
         """
-        found = self._call_authorized(method, read, args, args.token)
-        index, cells, cacheable = found.index or 1, found.cells, found.cacheable
-        if self.options.acl.enabled and cells and not args.min_query_index:
-            # Cached responses must also be invalidated by ACL changes. Blocking queries
-            # do not watch ACLs, because every login would wake all of them.
-            cells = (*cells, *acl_cells(self.state))
-            cacheable = cacheable and self.resolver.is_cacheable(args.token)
-        reply = Reply(found.value, index, cells, cacheable=cacheable)
-        reply.filtered = found.filtered and not is_anonymous(args.token)
+        token = args.token
+        found = self._call_authorized(method, read, args, token)
+        reply = Reply(
+            found.value, found.index or 1, found.cells, cacheable=found.cacheable
+        )
+        reply.filtered = found.filtered and not is_anonymous(token)
+        if self.options.acl.enabled and (found.cells or blocks):
+            reply.cells = (*found.cells, *self.resolver.cells(token))
+            if blocks:
+                reply.authorizer = self.resolver.resolve(token)
         return self._set_consistency(reply, args)
 
     def _set_consistency(self, reply: Reply, args: QueryOptions) -> Reply:
@@ -606,7 +612,7 @@ class _BlockingRead:
 
     def evaluate(self) -> Reply:
         """Re-run the query against the current state."""
-        return self._server.evaluate(self._method, self._read, self._args)
+        return self._server.evaluate(self._method, self._read, self._args, blocks=True)
 
     def can_serve(self) -> bool:
         """Return whether this server holds the leader lease."""

@@ -8,7 +8,6 @@ the headers and body.
 from __future__ import annotations
 
 import gzip
-import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -16,10 +15,12 @@ from ipaddress import ip_address
 from pyconsul.acl.permissions import (
     NO_DATA,
 )
+from pyconsul.acl.resolver import AllowAllResolver, Resolver
+from pyconsul.calls.query_cache import QueryCache
 from pyconsul.http.cross_origin import is_cross_origin_write, is_dns_rebinding
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
-from pyconsul.http.response_cache import AgentCache, ResponseCache
+from pyconsul.http.response_cache import ResponseCache
 from pyconsul.http.routing import (
     DEFAULT_BODY_LIMIT,
     NO_QUERY,
@@ -71,20 +72,24 @@ DNS_REBINDING_MESSAGE = (
 class HttpApp:
     """The routes, options and response caches of the HTTP API, on top of a ``Caller``.
 
-    ``default_token`` (the agent's token) can be set at any time. ``response_cache`` and
-    ``agent_cache`` are response caches. The agent calls ``invalidate_cache()`` when
-    leadership, tokens or settings change.
+    ``default_token`` (the agent's token) can be set at any time. ``response_cache``
+    holds encoded responses, and ``agent_cache`` holds the replies for ``?cached``. The
+    agent calls ``invalidate_cache()`` when leadership, its tokens or settings change.
     """
 
-    def __init__(self, caller: Caller, routes: Routes, options: HttpOptions) -> None:
+    def __init__(
+        self,
+        caller: Caller,
+        routes: Routes,
+        options: HttpOptions,
+        resolver: Resolver | None = None,
+    ) -> None:
         self.caller = caller
+        self.resolver = resolver or AllowAllResolver()
         self.routes = routes
         self.response_cache = ResponseCache()
-        self.agent_cache = AgentCache(
-            time.monotonic,
-            rate=options.cache_fetch_rate,
-            burst=options.cache_fetch_burst,
-        )
+        self.agent_cache = QueryCache(caller, self.resolver)
+        self.agent_cache.limit(options.cache_fetch_rate, options.cache_fetch_burst)
         self.has_lease: Callable[[], bool] = lambda: False
         """Returns whether this agent's server holds the leader lease, so that cached
         responses can serve default reads. Called at most once per millisecond.

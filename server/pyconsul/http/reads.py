@@ -13,18 +13,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.calls.query_cache import CacheResult
 from pyconsul.http.bodies.encoding import body_response, encode
 from pyconsul.http.bodies.json_stream import JsonStream, array_stream
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.errors import error_response
-from pyconsul.http.response_cache import ANY_CONTACT
+from pyconsul.http.response_cache import ANY_CONTACT, FROM_AGENT_CACHE
 from pyconsul.http.routing import HandlerResult, Request, Response
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import (
     BadRequestError,
     ConsulError,
-    PermissionDeniedError,
 )
 from pyconsul.types.messages import NO_SOURCE, QueryOptions, QuerySource, Reply, Row
 
@@ -174,20 +174,21 @@ def wait_options(request: Request) -> dict[str, Any]:
     return options
 
 
-def cache_control(request: Request) -> bool:
-    """Validate ``Cache-Control`` and return whether it forces a cache refresh."""
-    revalidate = False
+def cache_control(request: Request) -> int | None:
+    """Validate ``Cache-Control`` and return its maximum age in seconds, if any."""
+    ages: list[int] = []
     for part in request.header(b"cache-control").lower().split(","):
         name, given, value = part.strip().partition("=")
         if name == "must-revalidate" and not given:
-            revalidate = True
+            ages.append(0)
         elif name in ("max-age", "stale-if-error") and given:
             digits = value[1:] if value[:1] in ("-", "+") else value
             if not (digits.isascii() and digits.isdigit()):
                 raise BadRequestError("Invalid Cache-Control header.")
-            if name == "max-age" and not digits.strip("0"):
-                revalidate = True
-    return revalidate
+            digits = digits.lstrip("0") or "0"
+            if name == "max-age" and (digits == "0" or value[0] != "-"):
+                ages.append(int(digits[:10]))  # ten digits are over 30 years
+    return min(ages, default=None)
 
 
 def node_meta(request: Request) -> dict[str, str] | None:
@@ -335,56 +336,34 @@ def read_cached(
     view: View,
     discovery: bool = False,
 ) -> HandlerResult:
-    """Serve a read from the agent cache.
+    """Serve a read from the agent cache, which outlives a failure of the servers."""
+    options = request.app.options
+    if args.min_query_index:
+        wait = args.max_query_time or options.default_query_time
+        args = replace(args, max_query_time=min(wait, options.max_query_time))
+    max_age_s = cache_control(request)
 
-    A stale entry is refreshed, but is still served if the RPC fails or is rate limited.
-    """
-    recent = request.app.agent_cache
-    # A blocking query and its non-blocking form share one cache entry.
-    query_key = request.query.encode(("index", "wait"))
-    key = (method, request.path, query_key, token_of(request))
-    known = recent.get(key)
-    if cache_control(request):
-        known = None
-
-    def finish(reply: Reply, age: int | None) -> HandlerResult:
+    def finish(found: CacheResult) -> HandlerResult:
+        reply, age_s = found
         headers = meta_headers(reply, _mode(args) if discovery else None)
-        if age is None:
-            headers += b"X-Cache: MISS\r\n"
-        else:
-            headers += b"X-Cache: HIT\r\nAge: %d\r\n" % age
-        return view(request, reply, headers)
+        if age_s is None:
+            return view(request, reply, headers + b"X-Cache: MISS\r\n")
+        response = view(
+            request, reply, headers + b"X-Cache: HIT\r\nAge: %d\r\n" % age_s
+        )
+        if (
+            isinstance(response, Response)
+            and found.is_current
+            and not args.min_query_index
+        ):
+            response.cells = reply.cells
+            response.max_contact_ms = FROM_AGENT_CACHE
+        return response
 
-    def fresh(reply: Reply) -> HandlerResult:
-        recent.put(key, reply)
-        return finish(reply, None if known is None else 0)
-
-    if known is not None and known.fresh and not args.min_query_index:
-        return finish(known.reply, 0)
-    if known is not None and not recent.may_fetch(known):
-        return finish(known.reply, recent.age(known))
-    try:
-        reply = request.app.caller.call(method, args)
-    except (BadRequestError, PermissionDeniedError):
-        raise
-    except ConsulError:
-        if known is None:
-            raise
-        return finish(known.reply, recent.age(known))
-    if isinstance(reply, Reply):
-        return fresh(reply)
-    if known is None:
-        return then(reply, fresh)
-    last = known
-
-    def fall_back(error: BaseException) -> HandlerResult | BaseException:
-        """Fall back to the cached reply when the RPC fails."""
-        is_client_error = isinstance(error, BadRequestError | PermissionDeniedError)
-        if is_client_error or not isinstance(error, ConsulError):
-            return error
-        return finish(last.reply, recent.age(last))
-
-    return then(reply, fresh, fall_back)
+    cache = request.app.agent_cache
+    return then(
+        cache.get(method, args, max_age_s=max_age_s, stale_if_error=True), finish
+    )
 
 
 def by_datacenter(near: View, far: View) -> View:

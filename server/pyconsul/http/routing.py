@@ -21,8 +21,9 @@ from typing import BinaryIO, Protocol, TypeAlias, TypeVar
 from urllib.parse import quote, quote_plus, unquote_to_bytes
 
 from pyconsul.acl.permissions import Permission
+from pyconsul.acl.resolver import Resolver
+from pyconsul.calls.query_cache import QueryCache
 from pyconsul.http.options import HttpOptions
-from pyconsul.http.response_cache import AgentCache
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Caller, Cell
 from pyconsul_client.limits import Limit
@@ -377,7 +378,8 @@ class AppContext(Protocol):
 
     caller: Caller
     options: HttpOptions
-    agent_cache: AgentCache
+    agent_cache: QueryCache
+    resolver: Resolver
 
     @property
     def default_token(self) -> str:

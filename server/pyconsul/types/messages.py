@@ -288,6 +288,7 @@ class Reply:
     """
 
     __slots__ = (
+        "authorizer",
         "cacheable",
         "cells",
         "consistency",
@@ -320,6 +321,8 @@ class Reply:
         self.consistency = consistency
         self.filtered = filtered
         """Whether ACLs removed results; always false for an anonymous request."""
+        self.authorizer: object = None
+        """Identifies the permissions with which this server evaluated a read."""
         self.encoded: Any = None
         """The encoded response, cached for identical waiters that share this reply."""
 

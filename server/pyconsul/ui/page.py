@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from pyconsul.calls.cache import Version
 from pyconsul.calls.watch import await_call
 from pyconsul.http.options import HttpOptions
 from pyconsul.http.routing import Query
@@ -109,6 +110,8 @@ class PageRequest:
         default_factory=list[tuple[str, QueryOptions, Reply]]
     )
     """The reads to watch for changes, as ``(method, arguments, reply)``."""
+    version: Version | None = None
+    """Watches the cells of each read, if the page is rendered for the page cache."""
     has_leader: bool = True
 
     # -- data
@@ -136,6 +139,8 @@ class PageRequest:
         self.has_leader = self.has_leader and reply.known_leader
         if follow and (reply.cells or reply.index):
             self.replies.append((method, args, reply))
+            if self.version is not None:
+                self.version.watch(reply.cells)
         return reply.value
 
     async def read_or(

@@ -2,20 +2,25 @@
 
 A cached page watches the data that it read. While a browser is long-polling, the page
 is rendered again at most once per ``MIN_RENDER_INTERVAL_S``, and the poll returns if
-the content differs.
+the content differs. A page is dropped when its token changes or expires.
 """
 
 from __future__ import annotations
 
 import asyncio
 from asyncio import Future, Task
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.resolver import Resolver
+from pyconsul.calls.cache import Cache, CacheEntry, Version
+from pyconsul.calls.token_cell import token_cells
 from pyconsul.calls.watch import Watch
-from pyconsul.types.messages import Caller, Cell, Reply
+from pyconsul.types.errors import PermissionDeniedError
+from pyconsul.types.messages import Caller, Reply
 from pyconsul.ui.page import Download, PageRequest, Redirect
 from pyconsul.ui.rendering import Rendered
 from pyconsul_client.limits import Limit
@@ -34,64 +39,77 @@ instead.
 """
 
 PageContent = Rendered | Redirect | Download
-Renderer = Callable[[bool], Awaitable[tuple[PageRequest, PageContent]]]
-"""Reads data and renders a page. The argument selects reading from the leader."""
+Renderer = Callable[[bool, Version | None], Awaitable[tuple[PageRequest, PageContent]]]
+"""Reads data and renders a page. The first argument selects reading from the leader,
+and the version, if any, watches the reads.
+"""
 
 
-class PageCache:
+@dataclass(frozen=True, slots=True)
+class PageSource:
+    """Everything that is needed to render a page and to watch its data and token."""
+
+    caller: Caller
+    resolver: Resolver
+    token: str
+    render: Renderer
+
+
+class PageCache(Cache["CachedPage"]):
     """Cached pages, keyed by everything in a request that affects the content."""
 
-    def __init__(self) -> None:
-        self._views: dict[object, CachedPage] = {}
-
-    def __len__(self) -> int:
-        return len(self._views)
-
-    async def show(self, key: object, caller: Caller, make: Renderer) -> PageContent:
+    async def show(self, key: Hashable, source: PageSource) -> PageContent:
         """Return the current content of a page, rendering it if necessary."""
-        view = self._views.get(key)
+        view = self.entries.get(key) or await self._add(key, source)
         if view is None:
-            if MAX_CACHED_PAGES.is_full(len(self._views)):
-                return (await make(False))[1]
-            view = self._views[key] = CachedPage(caller, make, lambda: self._drop(key))
+            return (await source.render(False, None))[1]
         return await view.current()
 
     async def wait(
-        self, key: object, caller: Caller, make: Renderer, index: str
+        self, key: Hashable, source: PageSource, index: str
     ) -> PageContent | None:
         """Wait until a page's index differs from ``index``; return ``None`` on
         timeout.
         """
-        view = self._views.get(key)
-        made = (view and view.content) or await self.show(key, caller, make)
+        view = self.entries.get(key)
+        made = (view and view.content) or await self.show(key, source)
         if not isinstance(made, Rendered) or made.index != index:
             return made
-        view = self._views.get(key)
-        if view is not None:
-            return await view.next()
-        await asyncio.sleep(LINGER_S)
-        return None
+        view = self.entries.get(key)
+        if view is None:
+            await asyncio.sleep(LINGER_S)
+            return None
+        changed = await view.next()
+        return changed if view.cache is not None else await self.show(key, source)
+
+    async def _add(self, key: Hashable, source: PageSource) -> CachedPage | None:
+        """Add a page, unless its token cannot be resolved or the cache is full."""
+        try:
+            cells = await token_cells(source.resolver, source.token)
+        except PermissionDeniedError:
+            return None
+        if key not in self.entries and not MAX_CACHED_PAGES.is_full(len(self)):
+            self.add(CachedPage(key, source), cells)
+        return self.entries.get(key)
 
     def invalidate(self) -> None:
         """Invalidate all pages after a write, so that the next request sees the
         write.
         """
-        for view in self._views.values():
+        for view in self.entries.values():
             view.invalidate()
 
-    def _drop(self, key: object) -> None:
-        self._views.pop(key, None)
 
+class CachedPage(CacheEntry):
+    """One rendered page, shared by identical requests and rendered again on change.
 
-class CachedPage:
-    """One rendered page, shared by identical requests and invalidated on change."""
+    The entry's own cells are those of its token.
+    """
 
-    def __init__(
-        self, caller: Caller, make: Renderer, drop: Callable[[], None]
-    ) -> None:
-        self._caller = caller
-        self._make = make
-        self._drop = drop
+    def __init__(self, key: Hashable, source: PageSource) -> None:
+        super().__init__(key)
+        self._caller = source.caller
+        self._make = source.render
         self._loop = asyncio.get_running_loop()
         self.content: PageContent | None = None
         """The most recently rendered content."""
@@ -103,7 +121,8 @@ class CachedPage:
         self._task: Task[None] | None = None
         self._render_timer: asyncio.TimerHandle | None = None
         self._due = 0.0
-        self._cells: list[Cell] = []
+        self._version = Version()
+        """Watches the data of the latest render, from the moment it is read."""
         self._calls: list[Future[Reply]] = []
         self._waiters: set[Future[PageContent | None]] = set()
         self._requests: set[Future[PageContent | None]] = set()
@@ -113,6 +132,7 @@ class CachedPage:
     async def current(self) -> PageContent:
         """Return the page's current content, rendering it if it is stale."""
         if self._is_fresh and self.content is not None:
+            self.hits += 1
             self._schedule_eviction()
             return self.content
         future: Future[PageContent | None] = self._loop.create_future()
@@ -134,7 +154,7 @@ class CachedPage:
         self._waiters.add(future)
         timer = self._loop.call_later(LONG_POLL_S, _resolve, future, None)
         if not self._is_fresh and not self._calls:
-            self.fire()
+            self._on_change()
         self._schedule(REFRESH_S)
         try:
             return await future
@@ -146,11 +166,11 @@ class CachedPage:
     def invalidate(self) -> None:
         """Invalidate the page and make its next render read from the leader."""
         self._strict = True
-        self.fire()
+        self._on_change()
 
     # -- changes
 
-    def fire(self) -> None:
+    def _on_change(self) -> None:
         """Mark the page as stale, and schedule a render if a browser is waiting."""
         self._is_fresh = False
         if self._waiters:
@@ -179,8 +199,12 @@ class CachedPage:
         pending = set(self._requests)
         strict, self._strict = self._strict, False
         self._rendered_at = self._loop.time()
+        self._unwatch()
+        version = None
+        if self.cache is not None:
+            version = self._version = Version(on_fire=self._on_change)
         try:
-            visit, made = await self._make(strict)
+            visit, made = await self._make(strict, version)
         except Exception as error:
             self._task = None
             for future in (*self._requests, *self._waiters):
@@ -207,17 +231,17 @@ class CachedPage:
         if self._requests - pending:
             # requests that arrived during the render might follow a write
             self._start()
-        elif self._waiters:
+        elif self._waiters and self.cache is not None:
             self._schedule(REFRESH_S)
 
     def _watch(self, visit: PageRequest) -> None:
-        self._unwatch()
+        if self.cache is None:
+            return
         # Only local reads have watch cells, so only they are valid until a cell fires.
-        replies = visit.replies
-        self._is_fresh = bool(replies) and all(reply.cells for _, _, reply in replies)
-        self._cells = [cell for _, _, reply in visit.replies for cell in reply.cells]
-        for cell in self._cells:
-            cell.subscribe(self)
+        is_local = bool(visit.replies) and all(one.cells for _, _, one in visit.replies)
+        self._is_fresh = is_local and not self._strict
+        if self._version.fired:
+            self._on_change()  # The data changed during the render.
         if self._waiters:
             self._start_blocking_queries(visit)
 
@@ -235,12 +259,11 @@ class CachedPage:
         if not call.cancelled() and call in self._calls:
             self._calls.remove(call)
             call.exception()
-            self.fire()
+            self._on_change()
 
     def _unwatch(self) -> None:
-        for cell in self._cells:
-            cell.unsubscribe(self)
-        self._cells = []
+        self._is_fresh = False
+        self._version.release()
         calls, self._calls = self._calls, []
         for call in calls:
             call.cancel()
@@ -252,15 +275,20 @@ class CachedPage:
             self._loop.call_later(LINGER_S, self._close)
 
     def _close(self) -> None:
-        if self._waiters or self._requests or self._task is not None:
+        if self._waiters or self._requests:
             return
         if self._loop.time() - self._idle_since < LINGER_S - 0.1:
             return  # the page was requested again in the meantime
+        self.fire()
+
+    def on_drop(self) -> None:
+        """Stop watching the page's data, and end its long polls."""
         if self._render_timer is not None:
             self._render_timer.cancel()
             self._render_timer = None
         self._unwatch()
-        self._drop()
+        for future in self._waiters:
+            _resolve(future, None)
 
 
 def _resolve(future: Future[Any], value: Any) -> None:

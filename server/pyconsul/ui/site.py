@@ -11,6 +11,7 @@ from secrets import token_urlsafe
 from typing import Any
 from urllib.parse import quote
 
+from pyconsul.calls.cache import Version
 from pyconsul.http.app import accepts_gzip
 from pyconsul.http.errors import status_of
 from pyconsul.http.reads import token_of
@@ -32,7 +33,7 @@ from pyconsul.ui.page import (
     Redirect,
     TemplateResponse,
 )
-from pyconsul.ui.page_cache import PageCache, PageContent
+from pyconsul.ui.page_cache import PageCache, PageContent, PageSource
 from pyconsul.ui.rendering import CSRF_PLACEHOLDER, THREAD, Library
 
 _POLICY = (
@@ -71,15 +72,14 @@ class Site:
         if isinstance(visit, Redirect):
             return _redirect(request, visit)
         make = partial(self._make, page, visit)
+        source = PageSource(visit.caller, request.app.resolver, visit.token, make)
         if page is None or not page.live:
             return _to_response(request, (await make(True))[1], visit)
         key = (path, request.query.encode(("index",)), visit.token, visit.theme)
-        caller, index = visit.caller, request.query.get("index")
+        index = request.query.get("index")
         if not index:
-            return _to_response(
-                request, await self.views.show(key, caller, make), visit
-            )
-        made = await self.views.wait(key, caller, make, index)
+            return _to_response(request, await self.views.show(key, source), visit)
+        made = await self.views.wait(key, source, index)
         if made is None:
             return Response(204, headers=_PAGE_HEADERS)
         return _to_response(request, made, visit)
@@ -101,7 +101,7 @@ class Site:
             return await page.act(visit, form)
 
         try:
-            _, made = await self._make(page, visit, True, act)
+            _, made = await self._make(page, visit, True, view=act)
         finally:
             self.views.invalidate()
         if isinstance(made, Redirect):
@@ -137,12 +137,14 @@ class Site:
         page: Page | None,
         visit: PageRequest,
         strict: bool,
+        version: Version | None = None,
         view: Callable[[PageRequest], Awaitable[Outcome]] | None = None,
     ) -> tuple[PageRequest, PageContent]:
         """Run a page's view and render the result, or an error page if the view
         fails.
         """
         visit.replies = []
+        visit.version = version
         visit.has_leader = True
         visit.strict = strict
         try:

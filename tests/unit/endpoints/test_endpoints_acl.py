@@ -12,6 +12,7 @@ from endpoints_fakes import Cluster, run, settle, waits
 from routing_fakes import FakePool
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.calls.cache import Version
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.acl.common import propose
 from pyconsul.endpoints.acl.legacy import assign_accessors
@@ -100,8 +101,11 @@ def test_a_token_of_this_agent_that_is_stored_has_the_rights_stored() -> None:
         )
         assert resolver.resolve(ROOT).operator_write()
         assert not resolver.resolve("own").operator_write()
-        assert resolver.is_cacheable(ROOT)
-        assert resolver.is_cacheable("own")
+        version = Version(resolver.cells("own"))
+        resolver.local_tokens = {}
+        assert version.fired
+        with pytest.raises(AclNotFoundError):
+            resolver.resolve("own")
 
     run(main)
 
@@ -177,36 +181,12 @@ def test_first_tokens_are_made_once() -> None:
     run(main)
 
 
-def test_a_kept_answer_goes_when_rights_change() -> None:
-    async def main() -> None:
-        cluster = await founded()
-        mine = await token(cluster, 'key "a" { policy = "write" }')
-        await put(cluster, "a", mine.secret_id)
-        asked = KeyRequest(key="a", token=mine.secret_id)
-        reply = await cluster.ask("KVS.Get", asked)
-        assert reply.cacheable
-        fired: list[bool] = []
-
-        class Waiter:
-            def fire(self) -> None:
-                fired.append(True)
-
-        for cell in reply.cells:
-            cell.subscribe(Waiter())
-        await token(cluster, "")
-        assert fired
-
-    run(main)
-
-
 def test_a_token_ends_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         cluster = await founded()
         rules = 'key "a" { policy = "write" }'
         mine = await token(cluster, rules, expiration_ttl=60 * 10**9)
         await put(cluster, "a", mine.secret_id)
-        reply = await cluster.ask("KVS.Get", KeyRequest(key="a", token=mine.secret_id))
-        assert not reply.cacheable
         now = time.time()
         monkeypatch.setattr(time, "time", lambda: now + 61)
         monkeypatch.setattr(time, "time_ns", lambda: int((now + 61) * 1e9))

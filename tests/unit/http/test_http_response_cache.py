@@ -1,12 +1,12 @@
 from __future__ import annotations
 
-import math
-
 from http_fakes import FakeCaller, FakeCell, ask, make_face
 
-from pyconsul.http.response_cache import AgentCache, ResponseCache
+from pyconsul.calls.cache import Signal
+from pyconsul.calls.query_cache import QueryCache
+from pyconsul.http.response_cache import ResponseCache
 from pyconsul.types.errors import BadRequestError, NoLeaderError
-from pyconsul.types.messages import Reply
+from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul.types.prepared_queries import QueryDns, QueryResult
 
 
@@ -57,20 +57,12 @@ def test_stale_answers_without_their_age_are_not_kept() -> None:
     assert list(hot.entries) == [b"told"]
 
 
-def test_recent_replies_are_bounded_and_age_once_untrue() -> None:
-    now, cell = [100.0], FakeCell()
-    recent = AgentCache(lambda: now[0], max_entries=2)
-    for key in "abc":
-        recent.put(key, Reply(key, 1, (cell,)))
-    assert recent.get("a") is None
-    assert len(cell.waiters) == 2
-    entry = recent.get("c")
-    assert entry is not None
-    now[0] = 107.5
-    assert recent.age(entry) == 0
-    cell.fire()
-    assert not entry.fresh
-    assert recent.age(entry) == 7
+def test_a_response_whose_signal_has_fired_is_not_cached() -> None:
+    cache, signal, cell = ResponseCache(), Signal(), FakeCell()
+    signal.fire()
+    for _ in range(2):
+        cache.offer(b"k", 200, b"head", b"body", [cell, signal, cell])
+    assert (cache.entries, cache.size_bytes, cell.waiters) == ({}, 0, set())
 
 
 def cached(caller: FakeCaller, answer: object) -> None:
@@ -179,20 +171,21 @@ def test_uses_of_a_kept_answer_are_told_once() -> None:
 
 
 def test_one_entry_is_fetched_no_more_often_than_allowed() -> None:
-    now, cell = [100.0], FakeCell()
-    recent = AgentCache(lambda: now[0], rate=0.5, burst=2)
+    now, caller = [100.0], FakeCaller()
+    cached(caller, Reply({}, 1, (caller.cell,)))
+    recent = QueryCache(caller, clock=lambda: now[0])
+    recent.limit(0.5, 2)
 
     def fetch() -> bool:
-        known = recent.get("k")
-        if known is not None and not recent.may_fetch(known):
-            return False
-        recent.put("k", Reply("v", 1, (cell,)))
-        return True
+        caller.calls.clear()
+        recent.get("Catalog.ListServices", EmptyRequest())
+        caller.cell.fire()
+        return bool(caller.calls)
 
     assert [fetch() for _ in range(4)] == [True, True, False, False]
     now[0] += 2.0
     assert [fetch() for _ in range(2)] == [True, False]
-    recent.limit(math.inf, 2)
+    recent.limit(float("inf"), 2)
     assert all(fetch() for _ in range(9))
 
 

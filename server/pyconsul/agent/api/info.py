@@ -11,6 +11,7 @@ from typing import Any
 
 from pyconsul import CONSUL_VERSION
 from pyconsul.acl.authorizer import ALLOW_ALL, Authorizer
+from pyconsul.acl.resolver import Resolver
 from pyconsul.agent.api.agent import Agent
 from pyconsul.agent.api.debug_config import debug_config
 from pyconsul.agent.api.registrations import Done, subscribe
@@ -45,6 +46,8 @@ class Process:
     """The process-level components and operations that the agent API needs."""
 
     delegate: AgentDelegate
+    resolver: Resolver
+    """The resolver through which caches watch ACL tokens."""
     reload: Callable[[], None]
     leave: Callable[[], Coroutine[Any, Any, object]]
     pools: Pools
@@ -64,10 +67,9 @@ class FullAgent(Agent):
         self.leaves = LeafCertCache(caller, self._authorizer_in)
         self._remote_resolvers: dict[str, CachingAclResolver] = {}
         self.proxy_settings = ProxySettings(caller, config.datacenter, self._random)
-        self.authorization = Authorization(config, caller)
-        process.delegate.set_local_tokens(self.tokens.known)
-        self.tokens.on_change.append(self._set_replication_token)
-        self._set_replication_token()
+        self.authorization = Authorization(config, caller, process.resolver)
+        self.tokens.on_change.append(self._share_tokens)
+        self._share_tokens()
         self.telemetry = Telemetry(
             telemetry_settings(config.raw, config.prometheus_retention)
         )
@@ -77,7 +79,8 @@ class FullAgent(Agent):
             host = HostGauges(config.data_dir or "/", memory_sizes)
             self.telemetry.collectors.append(host)
 
-    def _set_replication_token(self) -> None:
+    def _share_tokens(self) -> None:
+        self._process.delegate.set_local_tokens(self.tokens.known)
         self._process.delegate.set_replication_token(self.tokens.replication)
 
     # -- status

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.resolver import AllowAllResolver
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.registry import Metrics
 from pyconsul.agent.tls_files import AgentTls
@@ -74,6 +75,7 @@ class ClientDelegate:
         )
         settings = acl_cache_settings(config)
         self._resolver = CachingAclResolver(self.caller, config.datacenter, settings)
+        self.resolver = self._resolver if config.acl_enabled else AllowAllResolver()
         self.on_server = self.caller.on_server
         self.on_failure: list[Callable[[], None]] = []
         self.on_leader_change: list[Callable[[bool], None]] = []

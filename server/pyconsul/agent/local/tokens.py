@@ -31,6 +31,8 @@ _KINDS: Final = {
     "agent": "agent",
     "replication": "replication",
     "agent_master": "agent_recovery",
+    "dns": "dns",
+    "dns_token": "dns",
     "acl_token": "default",
     "acl_agent_token": "agent",
     "acl_agent_master_token": "agent_recovery",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 
+from pyconsul.acl.resolver import Resolver
 from pyconsul.calls.query_cache import QueryCache
 from pyconsul.config.model import AgentConfig
 from pyconsul.mesh.intentions import Decision, DefaultPolicy, authorize
@@ -25,9 +26,11 @@ from pyconsul.types.messages import Caller
 class Authorization:
     """Authorizes mesh connections using cached intentions."""
 
-    def __init__(self, config: AgentConfig, caller: Caller) -> None:
+    def __init__(
+        self, config: AgentConfig, caller: Caller, resolver: Resolver | None = None
+    ) -> None:
         self._config = config
-        self._cache = QueryCache(caller, _now)
+        self._cache = QueryCache(caller, resolver, _now)
 
     async def decide(self, target: str, uri: str, token: str) -> Decision:
         """Decide whether the service with certificate URI ``uri`` may call ``target``.
@@ -42,7 +45,7 @@ class Authorization:
             match=IntentionQueryMatch(type="destination", entries=[entry]),
             allow_stale=True,
         )
-        reply = await self._cache.get("Intention.Match", args, 0)
+        reply = await self._cache.read("Intention.Match", args)
         matches: list[list[Intention]] = reply.value
         default = DefaultPolicy(
             allows=config.acl_default_policy == "allow", has_acls=config.acl_enabled
@@ -51,7 +54,7 @@ class Authorization:
 
     def stop(self) -> None:
         """Stop watching intentions."""
-        self._cache.close()
+        self._cache.clear()
 
 
 def _now() -> float:

@@ -84,13 +84,18 @@ class AclInitializer:
             )
             policy = replace(policy, hash=hash_of(policy, "id", "rules"))
             _log_failure(propose(server, POLICIES, "Policies", [policy]))
-        if server.state.table_index(BOOTSTRAP) <= 1:
+        is_bootstrapped = server.state.table_index(BOOTSTRAP) > 1
+        if not is_bootstrapped:
             # Create these before the token that completes the bootstrap, so that an
             # interrupted start skips none of them.
             for first in options.acl.initial_tokens:
                 self._create_configured_token(first)
         secret = options.acl.initial_management
-        if secret and not tokens.where("SecretID", secret):
+        # As in Consul, a new leader recreates a missing management token. With
+        # first_tokens, which secure-init writes, it is created only at bootstrap:
+        # its secret stays in every server's configuration after the token is rotated.
+        is_final = is_bootstrapped and bool(options.acl.initial_tokens)
+        if secret and not is_final and not tokens.where("SecretID", secret):
             _log_failure(self._create_management_token(secret))
         if tokens.find(ANONYMOUS_ID) is None:
             token = _token(ANONYMOUS_ID, ANONYMOUS, "Anonymous Token", "")

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 from asyncio import Future
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Final, TypeVar
 
@@ -13,13 +12,15 @@ from msgspec import Struct
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.token_rules import TokenRules
+from pyconsul.calls.cache import Cache, CacheEntry, Signal
+from pyconsul.calls.token_cell import TokenCell, expiration_s
 from pyconsul.state.memdb.schema import Schema
-from pyconsul.state.memdb.watch import Cell
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import POLICIES, ROLES, TOKENS
 from pyconsul.types.acl import ACLPolicy, ACLRole, ACLToken
 from pyconsul.types.errors import AclNotFoundError
 from pyconsul.types.gomsgpack import Plain, from_plain
+from pyconsul.types.messages import Cell
 
 T = TypeVar("T", bound=Struct)
 
@@ -27,13 +28,7 @@ ANONYMOUS: Final = "anonymous"
 """The secret ID of the anonymous token, used by requests without a token."""
 ANONYMOUS_ID: Final = "00000000-0000-0000-0000-000000000002"
 _CACHE_MAX: Final = 10_000
-"""Maximum number of cached tokens. A full cache is cleared."""
-
-
-def acl_cells(state: StateStore) -> tuple[Cell, ...]:
-    """Return the watch cells that fire when any token's permissions may change."""
-    kinds = (TOKENS, POLICIES, ROLES)
-    return tuple(c for kind in kinds for c in state.table(kind).as_read(None).cells)
+"""Maximum number of cached tokens. The oldest is evicted first."""
 
 
 def accessor_of(state: StateStore, secret: str) -> str:
@@ -42,20 +37,30 @@ def accessor_of(state: StateStore, secret: str) -> str:
     return str(found[0]["AccessorID"]) if found else ""
 
 
-@dataclass(slots=True)
-class _CacheEntry:
-    """A token's authorizer, cached until any token, policy or role changes."""
+class _ResolvedToken(CacheEntry):
+    """A token's authorizer, cached until the token's cell fires."""
 
-    authorizer: Authorizer
-    expires_at: float
-    """The token's expiration as a Unix time in seconds."""
+    __slots__ = ("authorizer", "cell")
+
+    def __init__(self, secret: str, authorizer: Authorizer, cell: TokenCell) -> None:
+        super().__init__(secret)
+        self.authorizer = authorizer
+        self.cell = cell
 
 
-def token_rules_of(state: StateStore, token: ACLToken, datacenter: str) -> TokenRules:
-    """Collect a token's policies, roles and identities from the state store."""
+def token_rules_of(
+    state: StateStore, token: ACLToken, datacenter: str, cells: list[Cell] | None = None
+) -> TokenRules:
+    """Collect a token's policies, roles and identities from the state store.
+
+    The watch cells of the linked records are appended to ``cells``.
+    """
 
     def find(kind: Schema[Plain], key: str, record: type[T]) -> T | None:
-        found = state.table(kind).find(key)
+        table = state.table(kind)
+        if cells is not None:
+            cells.append(table.row_cell(key))
+        found = table.find(key)
         return None if found is None else from_plain(found, record)
 
     return TokenRules(
@@ -83,12 +88,8 @@ class TokenResolver:
         now: Callable[[], float] = time.time,
     ) -> None:
         """``default_allow`` is true if the default ACL policy is ``allow``."""
-        self.local_tokens: Mapping[str, Authorizer] = {}
-        """Authorizers of tokens that are configured only on this server.
-
-        If the same secret is also a stored token, as the bootstrap token often is, the
-        stored token's permissions apply.
-        """
+        self._local_tokens: Mapping[str, Authorizer] = {}
+        self._local_tokens_changed = Signal()
         self.lookup_remote: Callable[[str], Future[Authorizer] | None] = lambda token: (
             None
         )
@@ -97,9 +98,23 @@ class TokenResolver:
         self._datacenter = datacenter
         self._default_allow = default_allow
         self._now = now
-        self._version: tuple[object, int] = (None, 0)
-        self._tokens: dict[str, _CacheEntry] = {}
+        self._cache = Cache[_ResolvedToken](max_entries=_CACHE_MAX)
         self._authorizers: dict[tuple[object, ...], Authorizer] = {}
+
+    @property
+    def local_tokens(self) -> Mapping[str, Authorizer]:
+        """Authorizers of tokens that are configured only on this server.
+
+        If the same secret is also a stored token, as the bootstrap token often is, the
+        stored token's permissions apply.
+        """
+        return self._local_tokens
+
+    @local_tokens.setter
+    def local_tokens(self, tokens: Mapping[str, Authorizer]) -> None:
+        self._local_tokens = tokens
+        changed, self._local_tokens_changed = self._local_tokens_changed, Signal()
+        changed.fire()
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
         """Start a remote lookup if the token is unknown, because it may be very new."""
@@ -108,8 +123,8 @@ class TokenResolver:
     def has(self, token: str) -> bool:
         """Return whether this server can resolve the token locally."""
         return (
-            token in self._tokens
-            or token in self.local_tokens
+            token in self._cache.entries
+            or token in self._local_tokens
             or self._is_stored(token)
         )
 
@@ -118,45 +133,50 @@ class TokenResolver:
 
     def resolve(self, token: str) -> Authorizer:
         """Return a token's authorizer; raises ``AclNotFoundError`` if it is invalid."""
-        version = (
-            self._state.table(TOKENS),
-            self._state.table_index(TOKENS.name, POLICIES.name, ROLES.name),
-        )
-        if version != self._version:
-            self._version = version
-            self._tokens.clear()
-        known = self.local_tokens.get(token)
-        if known is not None and not self._is_stored(token):
-            return known
-        token = token or ANONYMOUS
-        entry = self._tokens.get(token)
+        return self._entry(token).authorizer
+
+    def cells(self, token: str) -> Sequence[Cell]:
+        """Return the cell that fires when the token, a role or a policy of it changes.
+
+        Writes to other ACL records, such as logins, do not fire it.
+        """
+        return (self._entry(token).cell,)
+
+    def _entry(self, token: str) -> _ResolvedToken:
+        secret = token or ANONYMOUS
+        entry = self._cache.entries.get(secret)
         if entry is None:
-            if len(self._tokens) >= _CACHE_MAX:
-                self._tokens.clear()
-            entry = self._tokens[token] = self._find(token)
-        if entry.expires_at <= self._now():
+            entry = self._find(secret)
+            self._cache.add(entry, (entry.cell,))
+        if entry.cell.expires_at <= self._now():
             raise AclNotFoundError
-        return entry.authorizer
+        return entry
 
-    def is_cacheable(self, token: str) -> bool:
-        """Return whether a resolved token has no expiration time."""
-        entry = self._tokens.get(token or ANONYMOUS)
-        return token in self.local_tokens if entry is None else entry.expires_at == inf
+    def _find(self, secret: str) -> _ResolvedToken:
+        table = self._state.table(TOKENS)
+        found = table.where("SecretID", secret)
+        if not found:
+            authorizer = self._local_tokens.get(secret)
+            if authorizer is None and secret == ANONYMOUS:
+                authorizer = self.authorizer_for(ACLToken())
+            if authorizer is None:
+                raise AclNotFoundError
+            # Any token that is stored later could have this secret.
+            sources = (*table.as_read(None).cells, self._local_tokens_changed)
+            return _ResolvedToken(
+                secret, authorizer, TokenCell(sources, inf, self._now)
+            )
+        token = from_plain(found[0], ACLToken)
+        cells: list[Cell] = [table.row_cell(TOKENS.key(found[0]))]
+        authorizer = self.authorizer_for(token, cells)
+        cell = TokenCell(cells, expiration_s(token), self._now)
+        return _ResolvedToken(secret, authorizer, cell)
 
-    def _find(self, secret: str) -> _CacheEntry:
-        found = self._state.table(TOKENS).where("SecretID", secret)
-        if found:
-            token = from_plain(found[0], ACLToken)
-        elif secret == ANONYMOUS:
-            token = ACLToken()
-        else:
-            raise AclNotFoundError
-        end = token.expiration_time
-        return _CacheEntry(self.authorizer_for(token), end / 1e9 if end else inf)
-
-    def authorizer_for(self, token: ACLToken) -> Authorizer:
+    def authorizer_for(
+        self, token: ACLToken, cells: list[Cell] | None = None
+    ) -> Authorizer:
         """Return the authorizer for a token's policies, roles and identities."""
-        rules = token_rules_of(self._state, token, self._datacenter)
+        rules = token_rules_of(self._state, token, self._datacenter, cells)
         return rules.shared_authorizer(
             self._authorizers, default_allow=self._default_allow
         )

@@ -10,7 +10,7 @@ resolved by the primary.
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from pyconsul.acl.authorizer import Authorizer
@@ -23,6 +23,7 @@ from pyconsul.state.store import StateStore
 from pyconsul.state.tables.declared import POLICIES, TOKENS
 from pyconsul.types.acl import ACLTokenGetRequest, ACLTokenSetRequest
 from pyconsul.types.errors import ConsulError
+from pyconsul.types.messages import Cell
 
 DISABLED: Final = "Local tokens are disabled: they need acl.enable_token_replication"
 
@@ -68,9 +69,11 @@ class SecondaryAclResolver:
             return self._local.resolve(token)
         return self._primary.resolve(token)
 
-    def is_cacheable(self, token: str) -> bool:
-        """Return whether the token was resolved locally and does not expire."""
-        return _resolves_locally(self._state, token) and self._local.is_cacheable(token)
+    def cells(self, token: str) -> Sequence[Cell]:
+        """Return the token's watch cells, from the source that resolves it."""
+        if token in self.local_tokens or _resolves_locally(self._state, token):
+            return self._local.cells(token)
+        return self._primary.cells(token)
 
 
 # -- routing of requests that do not specify another datacenter

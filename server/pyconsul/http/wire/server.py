@@ -14,9 +14,14 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import cast
 
+from pyconsul.acl.resolver import Resolver
 from pyconsul.http.app import STATUS_LINES, HttpApp
 from pyconsul.http.options import HttpOptions
-from pyconsul.http.response_cache import CachedResponse, RequestCounter
+from pyconsul.http.response_cache import (
+    FROM_AGENT_CACHE,
+    CachedResponse,
+    RequestCounter,
+)
 from pyconsul.http.routing import Request, Routes
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
 from pyconsul.http.wire.coalescing import SLOW_S, CoalescedRead, RequestCoalescer
@@ -48,8 +53,14 @@ class HttpServer:
     the port is in use. ``stop`` closes all listeners and connections.
     """
 
-    def __init__(self, caller: Caller, routes: Routes, options: HttpOptions) -> None:
-        self.app = HttpApp(caller, routes, options)
+    def __init__(
+        self,
+        caller: Caller,
+        routes: Routes,
+        options: HttpOptions,
+        resolver: Resolver | None = None,
+    ) -> None:
+        self.app = HttpApp(caller, routes, options, resolver)
         self.loop: asyncio.AbstractEventLoop = cast("asyncio.AbstractEventLoop", None)
         self._servers: list[asyncio.Server] = []
         self._tls: list[TlsListener] = []
@@ -139,6 +150,8 @@ class HttpServer:
             with contextlib.suppress(OSError):
                 os.unlink(path)
         self._sockets.clear()
+        self.app.agent_cache.clear()
+        self.app.response_cache.clear()
 
     def _begin(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -221,7 +234,9 @@ class HttpServer:
             self._contact_ms = self.app.contact_ms()
         lead = self.status_prefix(answer.status)
         if answer.tail is None:
-            return lead + answer.head if self._has_lease else None
+            if self._has_lease or answer.max_contact_ms == FROM_AGENT_CACHE:
+                return lead + answer.head
+            return None
         contact = self._contact_ms
         if not 0 <= contact <= answer.max_contact_ms:
             return None

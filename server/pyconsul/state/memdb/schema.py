@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pyconsul.state.memdb.journal import Journal
-from pyconsul.state.memdb.watch import Read
+from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain, pack, to_plain
 from pyconsul.types.messages import Row
 
@@ -127,6 +127,10 @@ class Table(Generic[R]):
         name, journal = self.schema.name, self.journal
         return Read(value, journal.index(name), journal.table_cells(name))
 
+    def row_cell(self, key: Any) -> Cell:
+        """Return the cell that fires when the record with this key is written."""
+        return Cell(self.journal.watch.rows, f"{self.schema.name}/{key}")
+
     # -- writes
 
     def put(self, index: int, record: R) -> R:
@@ -170,6 +174,9 @@ class Table(Generic[R]):
     def _changed(self, index: int, key: Any, record: R) -> None:
         if key in self._verbatim:
             self.journal.remove(self._verbatim, key)
+        watch = self.journal.watch
+        if watch.rows.waiting:
+            watch.touch(watch.rows, f"{self.schema.name}/{key}")
         self.journal.bump(self.schema.name, index)
         for name in self.schema.also_bumps(record):
             self.journal.bump(name, index)

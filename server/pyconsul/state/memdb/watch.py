@@ -129,7 +129,7 @@ class Cell:
 class WatchSet:
     """All watch cells of a state store."""
 
-    __slots__ = ("connect", "keys", "prefixes", "services", "tables", "touched")
+    __slots__ = ("connect", "keys", "prefixes", "rows", "services", "tables", "touched")
 
     def __init__(self) -> None:
         self.keys = CellIndex()
@@ -137,6 +137,7 @@ class WatchSet:
         self.services = CellIndex()
         self.connect = CellIndex()
         self.tables = CellIndex()
+        self.rows = CellIndex()
         self.touched: list[tuple[CellIndex, str]] = []
 
     def touch_key(self, key: str) -> None:
@@ -195,6 +196,13 @@ class WatchSet:
 
     def fire_all(self) -> None:
         """Fire every waiter of every cell, after the whole state was replaced."""
-        spaces = (self.keys, self.prefixes, self.services, self.connect, self.tables)
+        spaces = (
+            self.keys,
+            self.prefixes,
+            self.services,
+            self.connect,
+            self.tables,
+            self.rows,
+        )
         self.touched = [(space, name) for space in spaces for name in space.waiting]
         self.commit()

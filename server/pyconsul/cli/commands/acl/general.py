@@ -25,6 +25,7 @@ _TYPES = {
     "master": "agent_master",
     "recovery": "agent_master",
     "replication": "replication",
+    "dns": "dns",
 }
 
 
@@ -122,7 +123,8 @@ SET_AGENT_TOKEN = Command(
     "    default      used for requests that carry no token\n"
     "    agent        used for the agent's own requests\n"
     "    recovery     manages the agent while no server is reachable (also: master)\n"
-    "    replication  used to replicate from the primary datacenter",
+    "    replication  used to replicate from the primary datacenter\n"
+    "    dns          used for DNS queries",
     _set_agent_token,
     operand=words(*_TYPES),
     server=True,

@@ -65,22 +65,25 @@ class _Events:
         """List received events, blocking while the list's index equals ``?index``."""
         options = wait_options(request)
         index: int = options.get("min_query_index", 0)
-        name = request.query.get("name")
-        if not index or list_index(self._agent.events(name)) != index:
-            return self._list_response(request, name, authz)
-        wait: int = options.get("max_query_time", 0)
-        seconds = min(wait / SECOND, DEFAULT_WAIT_S) if wait else DEFAULT_WAIT_S
 
         def changed() -> bool:
-            return list_index(self._agent.events(name)) != index
+            return list_index(self._readable(request, authz)) != index
 
+        if not index or changed():
+            return self._list_response(request, authz)
+        wait: int = options.get("max_query_time", 0)
+        seconds = min(wait / SECOND, DEFAULT_WAIT_S) if wait else DEFAULT_WAIT_S
         waiting = wait_for(self._agent.on_event, changed, seconds)
-        return then(waiting, lambda _: self._list_response(request, name, authz))
+        # The token can be deleted, changed or expire during the wait.
+        respond = with_authorizer(self._agent, self._list_response)
+        return then(waiting, lambda _: respond(request))
 
-    def _list_response(
-        self, request: Request, name: str, authz: Authorizer
-    ) -> Response:
-        events = [one for one in self._agent.events(name) if authz.event_read(one.name)]
+    def _readable(self, request: Request, authz: Authorizer) -> list[UserEvent]:
+        events = self._agent.events(request.query.get("name"))
+        return [one for one in events if authz.event_read(one.name)]
+
+    def _list_response(self, request: Request, authz: Authorizer) -> Response:
+        events = self._readable(request, authz)
         line = b"X-Consul-Index: %d\r\n" % list_index(events)
         return json_response(request, [event_view(event) for event in events], line)
 

@@ -25,6 +25,7 @@ from pyconsul.http.routes.agent.api import (
     require,
     with_authorizer,
 )
+from pyconsul.http.routes.agent.guarded_stream import guarded_stream
 from pyconsul.http.routes.agent.schemas import TOKEN
 from pyconsul.http.routing import (
     HandlerResult,
@@ -82,7 +83,7 @@ class _Info:
     def metrics_stream(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Stream the metrics of each interval as it ends."""
         require(authz.agent_read(self._agent.node_name))
-        return Response(200, stream=self._agent.metrics_stream())
+        return guarded_stream(request, self._agent.metrics_stream(), self._can_read)
 
     def host(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Return information about the host."""
@@ -100,7 +101,11 @@ class _Info:
         if level.lower() not in LEVELS:
             raise BadRequestError(f"Bad request: Unknown log level: {level}")
         as_json = "logjson" in request.query
-        return Response(200, stream=self._agent.monitor(level.upper(), as_json))
+        stream = self._agent.monitor(level.upper(), as_json)
+        return guarded_stream(request, stream, self._can_read)
+
+    def _can_read(self, authz: Authorizer) -> bool:
+        return authz.agent_read(self._agent.node_name)
 
     def maintenance(self, request: Request, authz: Authorizer) -> HandlerResult:
         """Enable or disable maintenance mode for the node."""

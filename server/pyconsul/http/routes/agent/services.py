@@ -165,7 +165,7 @@ class _Services:
         service = self._agent.service(name)
         require(service is None or authz.service_read(service.service))
         if service is None:
-            return self._service_response(request)
+            return self._service_response(request, authz)
 
         def changed() -> bool:
             now = self._agent.service(name)
@@ -175,16 +175,19 @@ class _Services:
 
         def answer(_: object) -> HandlerResult:
             if not wanted or changed():
-                return self._service_response(request)
+                return self._service_response(request, authz)
             waiting = wait_for(self._agent.on_service_change, changed, seconds)
-            return then(waiting, lambda _: self._service_response(request))
+            # The token can be deleted, changed or expire during the wait.
+            respond = with_authorizer(self._agent, self._service_response)
+            return then(waiting, lambda _: respond(request))
 
         return then(self._agent.configured(service), answer)
 
-    def _service_response(self, request: Request) -> Response:
+    def _service_response(self, request: Request, authz: Authorizer) -> Response:
         service = self._agent.service(request.argument)
         if service is None:
             raise NotFoundError(f"unknown service ID: {request.argument}")
+        require(authz.service_read(service.service))
         service = self._agent.configured_now(service)
         known = content_hash(service)
         view = agent_service_view(service, self._agent.datacenter, known)

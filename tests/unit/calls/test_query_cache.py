@@ -1,4 +1,4 @@
-"""``dns_config.use_cache`` on a client agent: replies that are followed."""
+"""The agent cache of replies that come from another server."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from dnslib import DNSRecord
+from msgspec.structs import replace
 
 from pyconsul.calls import query_cache
 from pyconsul.calls.query_cache import QueryCache
@@ -16,7 +17,7 @@ from pyconsul.dns.codec import parse_query
 from pyconsul.dns.options import DnsOptions
 from pyconsul.dns.recursor import Recursor
 from pyconsul.dns.resolver import Resolver
-from pyconsul.types.errors import NoLeaderError
+from pyconsul.types.errors import NoLeaderError, PermissionDeniedError
 from pyconsul.types.messages import Reply, ServiceSpecificRequest
 from pyconsul_client.limits import Limit
 
@@ -72,11 +73,11 @@ def follows(test: Test) -> Callable[[], None]:
     async def run() -> None:
         now = [1000.0]
         servers = Servers()
-        reads = QueryCache(servers, lambda: now[0])
+        reads = QueryCache(servers, clock=lambda: now[0])
         try:
             await test(servers, reads, now)
         finally:
-            reads.close()
+            reads.clear()
 
     def main() -> None:
         asyncio.run(run())
@@ -85,8 +86,8 @@ def follows(test: Test) -> Callable[[], None]:
     return main
 
 
-async def ask(reads: QueryCache, max_age_s: float = 0.0) -> Reply:
-    return await reads.get("Health.ServiceNodes", ARGS, max_age_s)
+async def ask(reads: QueryCache, max_age_s: float | None = None) -> Reply:
+    return await reads.read("Health.ServiceNodes", ARGS, max_age_s)
 
 
 @follows
@@ -122,7 +123,9 @@ async def test_without_servers_a_reply_ages(
     await until(lambda: waiter.fired == 1)
     now[0] += 10
     known = await ask(reads, max_age_s=10)
-    assert (known.cells, servers.plain) == ((), 1)
+    assert servers.plain == 1
+    known.cells[0].subscribe(waiter)  # a stale reply cannot be cached further
+    assert waiter.fired == 2
     now[0] += 1
     await ask(reads, max_age_s=10)
     assert servers.plain == 2
@@ -145,12 +148,12 @@ def test_what_is_followed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(query_cache, "CACHED_QUERIES_MAX", Limit(1, "of_a_test"))
 
     async def run() -> None:
-        reads = QueryCache(Servers(), lambda: 0.0)
+        reads = QueryCache(Servers(), clock=lambda: 0.0)
         await ask(reads)
         other = ServiceSpecificRequest(service_name="db", allow_stale=True)
-        reply = await reads.get("Health.ServiceNodes", other, 0.0)
+        reply = await reads.read("Health.ServiceNodes", other)
         assert (reply.cells, len(reads)) == ((), 1)
-        reads.close()
+        reads.clear()
 
     asyncio.run(run())
 
@@ -158,7 +161,7 @@ def test_what_is_followed_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_answers_of_a_client_agent_can_be_kept() -> None:
     async def run() -> None:
         servers = Servers()
-        reads = QueryCache(servers, lambda: 0.0)
+        reads = QueryCache(servers, clock=lambda: 0.0)
         options = DnsOptions(datacenter="dc1", node_name="n", use_cache=True)
         resolver = Resolver(
             servers, options, Recursor((), 1.0), lambda: 0.0, followed=reads
@@ -171,6 +174,52 @@ def test_answers_of_a_client_agent_can_be_kept() -> None:
         resolved = await plain.resolve(parse_query(wire))
         assert resolved is not None
         assert resolved.cells is None
-        reads.close()
+        reads.clear()
 
     asyncio.run(run())
+
+
+@follows
+async def test_a_rejected_refresh_drops_the_reply(servers, reads, now):
+    await ask(reads)
+    await until(lambda: bool(servers.waiting))
+    servers.waiting[0][1].set_exception(PermissionDeniedError())
+    await until(lambda: len(reads) == 0)
+
+
+@follows
+async def test_blocking_queries_wait_on_the_one_background_query(servers, reads, now):
+    await ask(reads)
+    blocking = replace(ARGS, min_query_index=5)
+    waits = [reads.get("Health.ServiceNodes", blocking) for _ in range(3)]
+    await until(lambda: bool(servers.waiting))
+    short = replace(blocking, max_query_time=1_000_000)
+    assert (await reads.read("Health.ServiceNodes", short)).index == 5
+    assert (len(servers.waiting), [one.done() for one in waits]) == (1, [False] * 3)
+    servers.news()
+    assert [(await one).reply.index for one in waits] == [6, 6, 6]
+    assert servers.plain == 1
+
+
+@follows
+async def test_a_method_that_cannot_block_is_cached_briefly(servers, reads, now):
+    async def fetches_after(seconds, max_age_s=None):
+        now[0] += seconds
+        before = servers.plain
+        await reads.read("PreparedQuery.Execute", ARGS, max_age_s)
+        return servers.plain - before
+
+    assert [await fetches_after(s) for s in (0, 0.5, 1)] == [1, 0, 1]
+    assert [await fetches_after(s, 3600) for s in (20, 20)] == [0, 1]
+    assert not servers.waiting
+
+
+@follows
+async def test_another_feed_replaces_the_blocking_query(servers, reads, now):
+    async def feed(method, args, index, on_error):
+        yield Reply(["streamed"], index + 1)
+        await asyncio.Event().wait()
+
+    reads.feed = feed
+    reply = await reads.read("Health.ServiceNodes", replace(ARGS, min_query_index=5))
+    assert (reply.value, servers.waiting) == (["streamed"], [])

@@ -1,0 +1,226 @@
+"""The cache that holds HTTP responses, DNS responses, RPC replies and UI pages.
+
+There is one invalidation rule: an entry is valid until one of its watch cells fires.
+The cells of a read cover both the data and the ACL token (``token_cell.py``), so they
+fire when the data changes, the token's permissions change, or the token expires. A hit
+therefore needs no validation and costs one dict lookup.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any, Generic, Protocol, TypeVar
+
+from pyconsul.types.messages import Cell
+
+
+class Signal:
+    """A watch cell for a value that is not in the state store; it fires only once.
+
+    A waiter that subscribes after the signal has fired is notified immediately, so the
+    cell can be held across an ``await``.
+    """
+
+    __slots__ = ("fired", "waiters")
+
+    def __init__(self) -> None:
+        self.fired = False
+        self.waiters: dict[Any, None] = {}
+
+    def subscribe(self, waiter: Any) -> None:
+        """Call ``waiter.fire()`` when the signal fires, or now if it has fired."""
+        if self.fired:
+            waiter.fire()
+            return
+        is_first = not self.waiters
+        self.waiters[waiter] = None
+        if is_first:
+            self._activate()
+
+    def unsubscribe(self, waiter: Any) -> None:
+        """Stop notifying ``waiter``."""
+        if waiter in self.waiters:
+            del self.waiters[waiter]
+            if not self.waiters:
+                self._deactivate()
+
+    def fire(self) -> None:
+        """Notify and remove all waiters."""
+        self.fired = True
+        waiters, self.waiters = self.waiters, {}
+        if waiters:
+            self._deactivate()
+        for waiter in waiters:
+            waiter.fire()
+
+    def _activate(self) -> None:
+        """Start detecting changes, when the first waiter subscribes."""
+
+    def _deactivate(self) -> None:
+        """Stop detecting changes, when no waiter is left."""
+
+
+class Version(Signal):
+    """The validity of one result, which ends when a cell that it watches fires.
+
+    An entry that outlives a change of its data, to serve it during an outage or to
+    refresh it, watches the data through a version.
+    """
+
+    __slots__ = ("_on_fire", "_sources")
+
+    def __init__(
+        self, cells: Iterable[Cell] = (), on_fire: Callable[[], object] | None = None
+    ) -> None:
+        super().__init__()
+        self._on_fire = on_fire
+        self._sources: list[Cell] = []
+        self.watch(cells)
+
+    def watch(self, cells: Iterable[Cell]) -> None:
+        """Also fire when one of these cells fires."""
+        for cell in cells:
+            if self.fired:
+                return
+            self._sources.append(cell)
+            cell.subscribe(self)
+
+    def release(self) -> None:
+        """End the version without calling ``on_fire``."""
+        self._on_fire = None
+        self.fire()
+
+    def fire(self) -> None:
+        """Unsubscribe from the cells, and notify the waiters and ``on_fire`` once."""
+        sources, self._sources = self._sources, []
+        on_fire, self._on_fire = self._on_fire, None
+        for cell in sources:
+            cell.unsubscribe(self)
+        super().fire()
+        if on_fire is not None:
+            on_fire()
+
+
+class HitCounter(Protocol):
+    """Receives the hits of a cache entry in batches."""
+
+    def add_many(self, count: int, value: float) -> None:
+        """Add ``count`` requests that took ``value`` milliseconds each."""
+        ...
+
+
+class CacheEntry:
+    """The base class of cached values: a key, a size in bytes and watch cells.
+
+    The code that serves an entry increments ``hits``, and can sample its duration in
+    ``seconds``. Both are reported to ``counter``, at the latest on removal.
+    """
+
+    __slots__ = (
+        "_reported_hits",
+        "cache",
+        "cells",
+        "counter",
+        "hits",
+        "key",
+        "seconds",
+        "size",
+    )
+
+    def __init__(
+        self, key: Hashable, size: int = 0, counter: HitCounter | None = None
+    ) -> None:
+        self.key = key
+        self.size = size
+        self.counter = counter
+        self.cache: Cache[Any] | None = None
+        """The cache that holds this entry, or ``None`` if it is not cached."""
+        self.cells: list[Cell] = []
+        self.hits = self._reported_hits = 0
+        self.seconds = 0.0
+
+    def watch(self, cells: Iterable[Cell]) -> None:
+        """Make a cached entry depend on additional cells."""
+        for cell in cells:
+            if self.cache is None:
+                return  # A signal that had already fired removed the entry.
+            self.cells.append(cell)
+            cell.subscribe(self)
+
+    def fire(self) -> None:
+        """Remove the entry from its cache, because one of its cells fired."""
+        if self.cache is not None:
+            self.cache.drop(self)
+
+    def on_drop(self) -> None:
+        """Release the entry's resources after it was removed from the cache."""
+
+    def report_hits(self) -> None:
+        """Report the hits since the last report to ``counter``."""
+        count = self.hits - self._reported_hits
+        if count and self.counter is not None:
+            self._reported_hits = self.hits
+            self.counter.add_many(count, self.seconds * 1000)
+
+
+E = TypeVar("E", bound=CacheEntry)
+
+
+class Cache(Generic[E]):
+    """Entries by key, limited in number and size and evicted oldest first."""
+
+    def __init__(
+        self, *, max_entries: float = math.inf, max_bytes: float = math.inf
+    ) -> None:
+        self.entries: dict[Any, E] = {}
+        """The valid entries. Hot paths read this dict directly."""
+        self.size_bytes = 0
+        self.max_bytes = max_bytes
+        self._max_entries = max_entries
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def add(self, entry: E, cells: Iterable[Cell]) -> None:
+        """Cache an entry until one of ``cells`` fires.
+
+        A cell of the state store does not remember earlier changes, so call this in the
+        same event loop iteration as the read that returned the cells.
+        """
+        if entry.size > self.max_bytes:
+            return
+        entries = self.entries
+        if (old := entries.get(entry.key)) is not None:
+            self.drop(old)
+        while (
+            len(entries) >= self._max_entries
+            or self.size_bytes + entry.size > self.max_bytes
+        ):
+            self.drop(next(iter(entries.values())))
+        entries[entry.key] = entry
+        entry.cache = self
+        self.size_bytes += entry.size
+        entry.watch(cells)
+
+    def drop(self, entry: E) -> None:
+        """Remove an entry, if it is still cached, and unsubscribe it from its cells."""
+        if entry.cache is not self:
+            return
+        entry.cache = None
+        del self.entries[entry.key]
+        self.size_bytes -= entry.size
+        for cell in entry.cells:
+            cell.unsubscribe(entry)
+        entry.report_hits()
+        entry.on_drop()
+
+    def clear(self) -> None:
+        """Remove all entries, after a change that has no cell, such as a reload."""
+        for entry in list(self.entries.values()):
+            self.drop(entry)
+
+    def report_hits(self) -> None:
+        """Report the hits of all entries. Called once per metrics interval."""
+        for entry in self.entries.values():
+            entry.report_hits()

@@ -1,0 +1,73 @@
+"""The watch cell that fires when an ACL token's permissions change or it expires."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from asyncio import TimerHandle
+from collections.abc import Callable, Sequence
+
+from pyconsul.acl.resolver import Resolver
+from pyconsul.calls.cache import Signal
+from pyconsul.types.acl import ACLToken
+from pyconsul.types.messages import Cell
+
+CLOCK_CHECK_S = 10.0
+"""The longest expiry timer in seconds. Timers use the monotonic clock, so this bounds
+the delay after the system clock is set forward.
+"""
+
+
+def expiration_s(token: ACLToken) -> float:
+    """Return a token's expiration as a Unix time in seconds, or infinity."""
+    return token.expiration_time / 1e9 if token.expiration_time else math.inf
+
+
+async def token_cells(resolver: Resolver, token: str) -> Sequence[Cell]:
+    """Resolve a token and return its cells; raises ``PermissionDeniedError``."""
+    if (lookup := resolver.prepare(token)) is not None:
+        await lookup
+    return resolver.cells(token)
+
+
+class TokenCell(Signal):
+    """Fires at ``expires_at`` (Unix time), or when one of ``sources`` fires.
+
+    It holds a timer and subscriptions only while it has waiters.
+    """
+
+    __slots__ = ("_sources", "_timer", "_unix_time", "expires_at")
+
+    def __init__(
+        self,
+        sources: Sequence[Cell],
+        expires_at: float,
+        unix_time: Callable[[], float],
+    ) -> None:
+        super().__init__()
+        self.expires_at = expires_at
+        self._sources = sources
+        self._unix_time = unix_time
+        self._timer: TimerHandle | None = None
+
+    def _activate(self) -> None:
+        for cell in self._sources:
+            cell.subscribe(self)
+        if self.waiters and self.expires_at != math.inf:
+            self._check_expiry()
+
+    def _deactivate(self) -> None:
+        for cell in self._sources:
+            cell.unsubscribe(self)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _check_expiry(self) -> None:
+        left_s = self.expires_at - self._unix_time()
+        if left_s <= 0:
+            self.fire()
+            return
+        # uvloop rounds shorter delays down to zero.
+        delay_s = min(max(left_s, 0.001), CLOCK_CHECK_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._check_expiry)

@@ -1,0 +1,107 @@
+"""The leader routine that deletes expired ACL tokens.
+
+An expired token is rejected whether or not it has been deleted. The deletion only frees
+its memory and removes it from snapshots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from asyncio import Task
+from collections.abc import Callable
+from typing import Final
+
+from pyconsul.calls.token_cell import expiration_s
+from pyconsul.endpoints.acl.common import propose_deletion
+from pyconsul.endpoints.context import Context
+from pyconsul.lib.timeslice import SlicedWork, await_sliced
+from pyconsul.state.tables.declared import TOKENS
+from pyconsul.types.acl import ACLToken
+from pyconsul.types.errors import ConsulError
+from pyconsul.types.gomsgpack import MsgpackError, Plain, from_plain
+
+_log = logging.getLogger("server.acl")
+
+SCAN_INTERVAL_S: Final = 30.0
+"""Seconds between scans of the token table. A token lives for at least a minute, so a
+scan finds it before it expires.
+"""
+DELETE_INTERVAL_S: Final = 1.0
+"""Tokens that expire within this many seconds are deleted together."""
+BATCH: Final = 256
+"""Tokens per Raft command, and per time slice of a scan."""
+
+
+class TokenReaper:
+    """Deletes tokens shortly after they expire.
+
+    A secondary datacenter deletes only its local tokens. Replication removes the global
+    tokens that the primary datacenter deletes.
+    """
+
+    def __init__(
+        self, server: Context, unix_time: Callable[[], float] = time.time
+    ) -> None:
+        self._server = server
+        self._unix_time = unix_time
+        self._task: Task[None] | None = None
+
+    def start(self) -> None:
+        """Start or restart the routine if ACLs are enabled."""
+        self.stop()
+        if self._server.options.acl.enabled:
+            self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def stop(self) -> None:
+        """Stop the routine."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    async def _run(self) -> None:
+        while True:
+            next_scan = self._server.now() + SCAN_INTERVAL_S
+            expiring = await await_sliced(self._scan())
+            try:
+                while expiring and self._server.now() < next_scan:
+                    if not await self._delete_batch(expiring):
+                        await asyncio.sleep(DELETE_INTERVAL_S)
+            except ConsulError as error:
+                _log.warning('failed to delete expired ACL tokens: error="%s"', error)
+            await asyncio.sleep(next_scan - self._server.now())
+
+    def _scan(self) -> SlicedWork[list[tuple[float, Plain]]]:
+        """Return the tokens that expire before the next scan, the earliest last."""
+        options = self._server.options
+        is_primary = options.primary_datacenter in ("", options.datacenter)
+        horizon = self._unix_time() + SCAN_INTERVAL_S
+        rows = list(self._server.state.table(TOKENS).rows.values())
+        expiring: list[tuple[float, Plain]] = []
+        for at, row in enumerate(rows):
+            record: Plain = row.record
+            if record.get("ExpirationTime") and (is_primary or record.get("Local")):
+                try:
+                    expires_at = expiration_s(from_plain(record, ACLToken))
+                except MsgpackError:
+                    continue  # Nobody can use a token that cannot be decoded.
+                if expires_at <= horizon:
+                    expiring.append((expires_at, record))
+            if not at % BATCH:
+                yield
+        expiring.sort(key=lambda pair: -pair[0])
+        return expiring
+
+    async def _delete_batch(self, expiring: list[tuple[float, Plain]]) -> bool:
+        """Delete expired tokens from the end of the list; return whether it had any."""
+        now, table = self._unix_time(), self._server.state.table(TOKENS)
+        due: list[Plain] = []
+        while expiring and expiring[-1][0] <= now and len(due) < BATCH:
+            due.append(expiring.pop()[1])
+        # Since the scan, an accessor ID might have been reused for a new token.
+        keys = [TOKENS.key(one) for one in due if table.find(TOKENS.key(one)) is one]
+        if keys:
+            await propose_deletion(self._server, TOKENS, "TokenIDs", keys)
+            _log.debug("deleted expired ACL tokens: amount=%d", len(keys))
+        return bool(due)

@@ -1,0 +1,47 @@
+"""Streaming responses that end when their ACL token loses its permission."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.calls.cache import Version
+from pyconsul.calls.token_cell import token_cells
+from pyconsul.http.reads import token_of
+from pyconsul.http.routing import Request, Response, StreamSink
+from pyconsul.types.errors import PermissionDeniedError
+
+
+def guarded_stream(
+    request: Request,
+    stream: Callable[[StreamSink], None],
+    is_allowed: Callable[[Authorizer], bool],
+) -> Response:
+    """Return a response that streams for as long as the token ``is_allowed``."""
+    resolver, token = request.app.resolver, token_of(request)
+
+    async def guard(sink: StreamSink) -> None:
+        with suppress(PermissionDeniedError):
+            while True:
+                changed = asyncio.Event()
+                version = Version(await token_cells(resolver, token), changed.set)
+                try:
+                    if not is_allowed(resolver.resolve(token)):
+                        break
+                    await changed.wait()
+                finally:
+                    version.release()
+        sink.close()
+
+    def start(sink: StreamSink) -> None:
+        task = asyncio.get_running_loop().create_task(guard(sink))
+
+        def stop() -> None:
+            task.cancel()
+
+        sink.on_close(stop)
+        stream(sink)
+
+    return Response(200, stream=start)

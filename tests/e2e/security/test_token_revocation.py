@@ -1,0 +1,150 @@
+"""Deleted and narrowed tokens stop working in every cache, on servers and clients."""
+
+from __future__ import annotations
+
+import http.client
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from dnslib import DNSRecord
+
+from pyconsul.testing import run_cluster
+
+ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
+READ = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+ADDRESS = "127.0.9.1"
+PAYMENTS = {"Node": "n1", "Address": ADDRESS, "Service": {"Service": "payments"}}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    settings = {
+        "acl": {"token_ttl": "1s"},
+        "dns_config": {"use_cache": True},
+        "ui_config": {"enabled": True},
+        "services": [{"name": "local", "port": 1}],
+    }
+    with run_cluster(1, 1, settings=settings, token=ROOT, election_timeout=1) as made:
+        made.servers[0].request("PUT", "/v1/catalog/register", PAYMENTS)
+        yield made
+
+
+@pytest.fixture(params=["servers", "clients"])
+def agent(cluster, request):
+    return getattr(cluster, request.param)[0]
+
+
+class Token:
+    def __init__(self, agent, rules=READ):
+        self._agent = agent
+        body = {"Name": uuid.uuid4().hex, "Rules": rules}
+        self._policy = agent.request("PUT", "/v1/acl/policy", body)
+        links = {"Policies": [{"ID": self._policy["ID"]}]}
+        token = agent.request("PUT", "/v1/acl/token", links)
+        self.secret, self._accessor = token["SecretID"], token["AccessorID"]
+
+    def delete(self):
+        self._agent.request("DELETE", f"/v1/acl/token/{self._accessor}")
+
+    def narrow(self):
+        path = f"/v1/acl/policy/{self._policy['ID']}"
+        self._agent.request("PUT", path, self._policy | {"Rules": ""})
+
+
+def get(agent, path, token):
+    connection = http.client.HTTPConnection(agent.address, timeout=60)
+    try:
+        connection.request("GET", path, headers={"X-Consul-Token": token.secret})
+        response = connection.getresponse()
+        return response.status, response.headers, response.read().decode()
+    finally:
+        connection.close()
+
+
+def dig(agent):
+    question = DNSRecord.question("payments.service.consul")
+    return str(DNSRecord.parse(question.send(*agent.dns_address, timeout=30)))
+
+
+def until(condition):
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+@pytest.mark.parametrize("change", ["delete", "narrow"])
+def test_cached_responses_end_with_their_token(cluster, agent, change):
+    token = Token(agent)
+    agent.request("PUT", "/v1/agent/token/dns", {"Token": token.secret})
+    paths = (
+        "/v1/health/service/payments",
+        "/v1/health/service/payments?cached",
+        "/v1/catalog/service/payments?cached&stale",
+        "/ui/dc1/nodes",
+        "/ui/dc1/nodes?index=old",
+    )
+
+    def visible():
+        bodies = [get(agent, path, token)[2] for path in paths]
+        return [ADDRESS in body for body in (*bodies, dig(agent))]
+
+    for _ in range(4):
+        assert all(visible())
+    getattr(token, change)()
+    if agent in cluster.clients:
+        until(lambda: not any(visible()))
+    assert not any(visible())
+
+
+def test_cached_reads_of_a_client_do_not_reach_the_server(cluster):
+    (server,), (client,) = cluster.servers, cluster.clients
+    token, path = Token(server), "/v1/health/service/orders?cached"
+    _, headers, body = get(client, path, token)
+    assert (headers["X-Cache"], body.strip()) == ("MISS", "[]")
+    with ThreadPoolExecutor() as pool:
+        blocking = f"{path}&index={headers['X-Consul-Index']}"
+        waiting = pool.submit(get, client, blocking, token)
+        orders = {
+            "Node": "n2",
+            "Address": "127.0.9.2",
+            "Service": {"Service": "orders"},
+        }
+        server.request("PUT", "/v1/catalog/register", orders)
+        assert "127.0.9.2" in waiting.result()[2]
+    for _ in range(4):
+        _, headers, body = get(client, path, token)
+        assert (headers["X-Cache"], headers["Age"]) == ("HIT", "0")
+        assert "127.0.9.2" in body
+
+
+def test_waits_on_the_agent_check_their_token_again(agent):
+    token = Token(agent, READ + ' event "deploy" { policy = "read" }')
+    for name in ("deploy", "payroll"):
+        fired = agent.request("PUT", f"/v1/event/fire/{name}")
+        agent.wait_for("/v1/event/list", lambda all, one=fired: one["ID"] in str(all))
+    index = get(agent, "/v1/event/list", token)[1]["X-Consul-Index"]
+    known = get(agent, "/v1/agent/service/local", token)[1]["X-Consul-ContentHash"]
+    paths = (f"/v1/event/list?index={index}", f"/v1/agent/service/local?hash={known}")
+    with ThreadPoolExecutor() as pool:
+        waits = [pool.submit(get, agent, f"{path}&wait=3s", token) for path in paths]
+        # A round trip with a wait, so that both requests are blocking by now.
+        get(agent, f"{paths[0]}&wait=200ms", token)
+        token.delete()
+        assert [wait.result()[0] for wait in waits] == [403, 403]
+
+
+def test_a_log_stream_ends_with_its_token(agent):
+    token = Token(agent, 'agent_prefix "" { policy = "read" }')
+    connection = http.client.HTTPConnection(agent.address, timeout=30)
+    try:
+        connection.request("GET", f"/v1/agent/monitor?token={token.secret}")
+        response = connection.getresponse()
+        assert response.status == 200
+        token.narrow()
+        response.read()
+        assert response.isclosed()
+    finally:
+        connection.close()
