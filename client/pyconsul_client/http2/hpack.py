@@ -1,0 +1,235 @@
+"""HPACK header compression (RFC 7541).
+
+The decoder is complete. The encoder uses only the static table and plain literals, so
+it has no state: an encoded field can be cached and sent on any connection, and the size
+of a message reveals nothing about a token in another message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ..limits import Limit
+from . import huffman
+from .errors import ErrorCode, RemoteProtocolError
+
+Field = tuple[bytes, bytes]
+
+HEADER_BYTES_MAX = Limit(1 << 20, "http2_header_bytes")
+"""Headers of one HTTP/2 message, before and after decompression (on the agent,
+`http_config.max_header_bytes`); the connection is closed."""
+TABLE_BYTES = 4096
+"""The default size of the dynamic table, which our settings never change."""
+EMPTY_TABLE = b"\x20"
+"""The instruction that sets the size of the peer's dynamic table to zero."""
+
+_FIELD_OVERHEAD = 32  # RFC 7541, section 4.1
+_STATIC: tuple[Field, ...] = (
+    (b":authority", b""),
+    (b":method", b"GET"),
+    (b":method", b"POST"),
+    (b":path", b"/"),
+    (b":path", b"/index.html"),
+    (b":scheme", b"http"),
+    (b":scheme", b"https"),
+    (b":status", b"200"),
+    (b":status", b"204"),
+    (b":status", b"206"),
+    (b":status", b"304"),
+    (b":status", b"400"),
+    (b":status", b"404"),
+    (b":status", b"500"),
+    (b"accept-charset", b""),
+    (b"accept-encoding", b"gzip, deflate"),
+    (b"accept-language", b""),
+    (b"accept-ranges", b""),
+    (b"accept", b""),
+    (b"access-control-allow-origin", b""),
+    (b"age", b""),
+    (b"allow", b""),
+    (b"authorization", b""),
+    (b"cache-control", b""),
+    (b"content-disposition", b""),
+    (b"content-encoding", b""),
+    (b"content-language", b""),
+    (b"content-length", b""),
+    (b"content-location", b""),
+    (b"content-range", b""),
+    (b"content-type", b""),
+    (b"cookie", b""),
+    (b"date", b""),
+    (b"etag", b""),
+    (b"expect", b""),
+    (b"expires", b""),
+    (b"from", b""),
+    (b"host", b""),
+    (b"if-match", b""),
+    (b"if-modified-since", b""),
+    (b"if-none-match", b""),
+    (b"if-range", b""),
+    (b"if-unmodified-since", b""),
+    (b"last-modified", b""),
+    (b"link", b""),
+    (b"location", b""),
+    (b"max-forwards", b""),
+    (b"proxy-authenticate", b""),
+    (b"proxy-authorization", b""),
+    (b"range", b""),
+    (b"referer", b""),
+    (b"refresh", b""),
+    (b"retry-after", b""),
+    (b"server", b""),
+    (b"set-cookie", b""),
+    (b"strict-transport-security", b""),
+    (b"transfer-encoding", b""),
+    (b"user-agent", b""),
+    (b"vary", b""),
+    (b"via", b""),
+    (b"www-authenticate", b""),
+)
+_FIELD_INDEX: dict[Field, int] = {
+    field: index for index, field in enumerate(_STATIC, 1)
+}
+_NAME_INDEX = {name: index for (name, _), index in _FIELD_INDEX.items()}
+
+
+def encode(fields: Iterable[Field]) -> bytes:
+    """Return the header block for ``fields``, whose names must be in lower case."""
+    return b"".join([encode_field(name, value) for name, value in fields])
+
+
+def encode_field(name: bytes, value: bytes) -> bytes:
+    """Return one encoded field. A header block is a concatenation of these."""
+    index = _FIELD_INDEX.get((name, value))
+    if index is not None:
+        return bytes((0x80 | index,))
+    index = _NAME_INDEX.get(name)
+    if index is None:
+        return b"\0" + _encode_string(name) + _encode_string(value)
+    return _encode_integer(index, 0x0F) + _encode_string(value)
+
+
+def _encode_string(text: bytes) -> bytes:
+    return _encode_integer(len(text), 0x7F) + text
+
+
+def _encode_integer(number: int, mask: int) -> bytes:
+    if number < mask:
+        return bytes((number,))
+    encoded = bytearray((mask,))
+    number -= mask
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
+class Decoder:
+    """Decodes the header blocks of one connection, in the order of their arrival."""
+
+    __slots__ = ("_capacity", "_max_bytes", "_size", "_table")
+
+    def __init__(self, max_bytes: int = HEADER_BYTES_MAX) -> None:
+        self._max_bytes = max_bytes
+        self._capacity = TABLE_BYTES
+        self._size = 0
+        # Index 1 is the first static entry. The dynamic entries follow, newest first.
+        self._table: list[Field] = [(b"", b""), *_STATIC]
+
+    def decode(self, block: bytes) -> list[Field]:
+        """Return the fields of a header block. Raises ``RemoteProtocolError``."""
+        try:
+            return self._decode(block)
+        except IndexError:
+            raise _invalid("truncated header block or unknown index") from None
+
+    def _decode(self, block: bytes) -> list[Field]:
+        table = self._table
+        fields: list[Field] = []
+        room = self._max_bytes
+        at, end = 0, len(block)
+        while at < end:
+            first = block[at]
+            at += 1
+            if first & 0x80:
+                index = first & 0x7F
+                if index == 0x7F:
+                    index, at = _decode_integer(block, at, index)
+                elif not index:
+                    raise _invalid("header index 0")
+                field = table[index]
+            elif first & 0x60 == 0x20:
+                # An encoder needs at most two updates (RFC 7541, section 4.2).
+                if fields or at > 8:
+                    raise _invalid("misplaced table size update")
+                at = self._resize(block, at, first & 0x1F)
+                continue
+            else:
+                mask = 0x3F if first & 0x40 else 0x0F
+                index = first & mask
+                if index == mask:
+                    index, at = _decode_integer(block, at, index)
+                if index:
+                    name = table[index][0]
+                else:
+                    name, at = _decode_string(block, at)
+                value, at = _decode_string(block, at)
+                field = (name, value)
+                if first & 0x40:
+                    table.insert(len(_STATIC) + 1, field)
+                    self._size += len(name) + len(value) + _FIELD_OVERHEAD
+                    self._evict()
+            room -= len(field[0]) + len(field[1]) + _FIELD_OVERHEAD
+            if room < 0:
+                raise headers_too_large(self._max_bytes)
+            fields.append(field)
+        return fields
+
+    def _resize(self, block: bytes, at: int, capacity: int) -> int:
+        if capacity == 0x1F:
+            capacity, at = _decode_integer(block, at, capacity)
+        if capacity > TABLE_BYTES:
+            raise _invalid("header table larger than allowed")
+        self._capacity = capacity
+        self._evict()
+        return at
+
+    def _evict(self) -> None:
+        while self._size > self._capacity:
+            name, value = self._table.pop()
+            self._size -= len(name) + len(value) + _FIELD_OVERHEAD
+
+
+def headers_too_large(max_bytes: int) -> RemoteProtocolError:
+    """Count a message whose headers exceed the limit, and return the error for it."""
+    HEADER_BYTES_MAX.reached()
+    text = f"headers exceed {max_bytes} bytes"
+    return RemoteProtocolError(text, ErrorCode.ENHANCE_YOUR_CALM)
+
+
+def _decode_string(block: bytes, at: int) -> tuple[bytes, int]:
+    first = block[at]
+    at += 1
+    length = first & 0x7F
+    if length == 0x7F:
+        length, at = _decode_integer(block, at, length)
+    text = block[at : at + length]
+    if len(text) < length:
+        raise _invalid("truncated header block")
+    return huffman.decode(text) if first & 0x80 else text, at + length
+
+
+def _decode_integer(block: bytes, at: int, number: int) -> tuple[int, int]:
+    """Add the continuation bytes at ``at`` to a prefix. Also return the next offset."""
+    for shift in (0, 7, 14, 21):
+        byte = block[at]
+        at += 1
+        number += (byte & 0x7F) << shift
+        if not byte & 0x80:
+            return number, at
+    raise _invalid("integer too large in header block")
+
+
+def _invalid(text: str) -> RemoteProtocolError:
+    return RemoteProtocolError(text, ErrorCode.COMPRESSION_ERROR)
