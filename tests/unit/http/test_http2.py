@@ -1,4 +1,4 @@
-"""HTTP/2: what HTTP/1.1 does, for many requests on one connection."""
+"""The agent's HTTP/2 connections, with the ``h2`` package as the client."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from certificates import server_files
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import (
+    ConnectionTerminated,
     DataReceived,
     Event,
     RemoteSettingsChanged,
+    ResponseReceived,
     StreamEnded,
     StreamReset,
 )
@@ -46,7 +48,7 @@ class Room:
         self.server = HttpServer(self.caller, build_routes(settings), settings)
         self.server.app.has_lease = lambda: True
         self.files = files
-        self.port = 0
+        self.port = self.plain_port = 0
         self.writers: list[asyncio.StreamWriter] = []
 
     def trusting(self) -> ssl.SSLContext:
@@ -85,6 +87,20 @@ class Streams:
         room.writers.append(self.writer)
         self.http.initiate_connection()
 
+    async def connect_plain(self, room: Room) -> None:
+        address = "127.0.0.1", room.plain_port
+        self._reader, self.writer = await asyncio.open_connection(*address)
+        room.writers.append(self.writer)
+        self.http.initiate_connection()
+
+    async def response(self) -> tuple[int, dict[bytes, bytes], bytes]:
+        """Return the stream, headers and body of the next response with a body."""
+        head = await self.until(ResponseReceived)
+        body = b""
+        while len(body) < int(dict(head.headers)[b"content-length"]):
+            body += (await self.until(DataReceived)).data
+        return head.stream_id, dict(head.headers), body
+
     def ask(self, path: str, method: str = "GET", end: bool = True) -> int:
         """Begin a request; return the number of its stream."""
         number = self.http.get_next_available_stream_id()
@@ -120,6 +136,7 @@ def run(files: TlsFiles, work: Callable[[Room], Awaitable[None]]) -> None:
         room = Room(files)
         context = files.https_context()
         _, room.port = await room.server.start("127.0.0.1", 0, context)
+        _, room.plain_port = await room.server.start("127.0.0.1", 0)
         try:
             await asyncio.wait_for(work(room), 60)
         finally:
@@ -264,5 +281,138 @@ def test_begun_bodies_are_bounded(
         client.http.send_data(again, b"x" * 900, end_stream=True)
         client.flush()
         assert (await client.until(StreamEnded)).stream_id == again
+
+    run(files, work)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+
+
+def test_the_http_port_accepts_prior_knowledge_and_counts_one_connection(files):
+    async def work(room):
+        room.caller.put("a", b"1")
+        client = Streams()
+        await client.connect_plain(room)
+        client.ask("/v1/kv/a?raw")
+        _, headers, body = await client.response()
+        assert (headers[b":status"], headers[b"x-consul-index"]) == (b"200", b"1")
+        assert body == b"1"
+        assert (room.server.connections, room.server.most_connections) == (1, 1)
+        client.writer.write(bytes(9))  # DATA on stream 0
+        ended = await client.until(ConnectionTerminated)
+        assert ended.error_code == ErrorCodes.PROTOCOL_ERROR
+        await until(lambda: room.server.most_connections == 0)
+
+    run(files, work)
+
+
+@pytest.mark.parametrize("value", [b"a\r\n\r\nb", b"large" * 2000], ids=len)
+@pytest.mark.parametrize("query", ["raw", "raw&stale"])
+def test_responses_are_cached_until_the_data_changes(files, value, query):
+    async def work(room):
+        room.server.app.contact_ms = lambda: 0
+        room.caller.put("a", value)
+        client = Streams()
+        await client.connect_plain(room)
+        responses = []
+        for _ in range(4):
+            client.ask(f"/v1/kv/a?{query}")
+            _, headers, body = await client.response()
+            responses.append((headers | {b"date": b""}, body))
+        assert responses == [(responses[0][0], value)] * 4
+        assert len(room.caller.calls) == 2
+        room.caller.put("a", b"new")
+        room.caller.cell.fire()
+        client.ask(f"/v1/kv/a?{query}")
+        assert (await client.response())[2] == b"new"
+
+    run(files, work)
+
+
+def test_a_cached_response_is_not_served_to_another_token(files):
+    async def work(room):
+        async with room.client() as client:
+            for token in "aaab":
+                await client.get("kv/a", headers={"X-Consul-Token": token})
+        assert [args.token for _, args in room.caller.calls] == ["a", "a", "b"]
+
+    run(files, work)
+
+
+def test_identical_blocking_queries_share_one_read_with_http_1(files):
+    async def work(room):
+        target = "/v1/kv/a?raw&index=1"
+        client = Streams()
+        await client.connect_plain(room)
+        first, second, *others = (client.ask(target) for _ in range(5))
+        await room.held(1)
+        reader, writer = await asyncio.open_connection("127.0.0.1", room.plain_port)
+        room.writers.append(writer)
+        writer.write(f"GET {target} HTTP/1.1\r\nhost: localhost\r\n\r\n".encode())
+        await until(lambda: room.server.coalescer.subscribers == 5)
+        # A subscriber takes over when the request that runs the read is cancelled.
+        client.http.reset_stream(second)
+        client.http.reset_stream(first)
+        client.flush()
+        await room.held(2)
+        assert [held.cancelled() for held in room.caller.held] == [True, False]
+        room.caller.put("a", b"shared")
+        room.caller.held[1].set_result(Reply(room.caller.rows["a"], 9))
+        responses = [await client.response() for _ in others]
+        assert {one: body for one, _, body in responses} == dict.fromkeys(
+            others, b"shared"
+        )
+        assert (await reader.readuntil(b"shared")).startswith(b"HTTP/1.1 200")
+        assert len(room.caller.held) == 2
+
+    run(files, work)
+
+
+def test_a_disconnect_ends_all_coalesced_queries_of_the_connection(files):
+    async def work(room):
+        client = Streams()
+        await client.connect_plain(room)
+        for _ in range(5):
+            client.ask("/v1/kv/a?index=1")
+        await until(lambda: room.server.coalescer.subscribers == 4)
+        client.writer.close()
+        await until(lambda: room.server.connections == 0)
+        assert [held.cancelled() for held in room.caller.held] == [True]
+        assert room.server.coalescer.subscribers == 0
+
+    run(files, work)
+
+
+def test_a_client_that_does_not_read_counts_as_slow_and_can_catch_up(files):
+    async def work(room):
+        room.caller.put("a", bytes(400_000))
+        client = Streams()
+        await client.connect_plain(room)
+        client.ask("/v1/kv/a?raw")
+        await until(lambda: room.server.write_backlog.size == 400_000 - 65_535)
+        client.http.increment_flow_control_window(1 << 20)
+        client.http.increment_flow_control_window(1 << 20, 1)
+        client.flush()
+        assert (await client.response())[2] == bytes(400_000)
+        await until(lambda: room.server.write_backlog.size == 0)
+
+    run(files, work)
+
+
+def test_unfinished_headers_time_out(files):
+    async def work(room):
+        client = Streams()
+        await client.connect_plain(room)
+        client.ask("/v1/kv/a")
+        await client.until(StreamEnded)
+        (connection,) = room.server._connections
+        assert not connection.overdue(1.0)
+        assert not connection.overdue(1000.0)
+        client.writer.write(bytes.fromhex("000000 01 00 00000003"))
+        await until(lambda: connection.core.is_reading_headers)
+        assert not connection.overdue(1000.0)
+        assert connection.overdue(1061.0)
 
     run(files, work)

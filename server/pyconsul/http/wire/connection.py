@@ -26,6 +26,7 @@ from pyconsul.http.routing import TEXT, Request, Response, text_response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
 from pyconsul.http.wire.coalescing import CoalescedRead, RequestCoalescer
 from pyconsul.http.wire.header_cache import HeaderCache
+from pyconsul.http.wire.http2_format import HeadEncoder
 from pyconsul.http.wire.request_line import normalize_request_line
 from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.stream import Stream
@@ -47,6 +48,7 @@ LINGER_SECONDS = 5.0
 
 _DRAIN = 1 << 20
 _MAX_JOINED_BODY = 4096
+_HTTP2_PREFACE = b"PRI *"
 _CLOSE = b"Connection: close\r\n"
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _HOST_CHARS = (
@@ -88,6 +90,7 @@ class ServerContext(Protocol):
 
     app: HttpApp
     coalescer: RequestCoalescer
+    head_encoder: HeadEncoder
     header_cache: HeaderCache
     loop: asyncio.AbstractEventLoop
     measure: RequestMetrics | None
@@ -99,6 +102,10 @@ class ServerContext(Protocol):
 
     def leave(self, connection: Client, remote: str) -> None:
         """Unregister a connection that was admitted."""
+        ...
+
+    def start_http2(self, transport: asyncio.Transport, data: bytes) -> None:
+        """Serve HTTP/2 on a connection that has started with ``data``."""
         ...
 
     def begin_coalescing(
@@ -324,6 +331,8 @@ class Connection(asyncio.Protocol):
         else:
             self._raw_bytes = self._head_bytes = len(data)
         if self.parser is None:
+            if idle and data.startswith(_HTTP2_PREFACE) and self._start_http2(data):
+                return
             self.parser = httptools.HttpRequestParser(self)
         try:
             try:
@@ -354,6 +363,14 @@ class Connection(asyncio.Protocol):
         if self._in_message and self._over_limits():
             return
         self._pump()
+
+    def _start_http2(self, data: bytes) -> bool:
+        """Switch to HTTP/2 unless this is a TLS connection, which must use ALPN."""
+        if self._paused or self._transport.get_extra_info("ssl_object") is not None:
+            return False
+        self.connection_lost(None)
+        self._server.start_http2(self._transport, data)
+        return True
 
     def _parse(self, data: bytes) -> None:
         """Parse data, ignoring protocol upgrade requests and staying on HTTP/1.1.
@@ -663,23 +680,11 @@ class Connection(asyncio.Protocol):
             if flight is not None:
                 flight.lost()
             return
-        if self._server.measure is not None:
-            self._server.measure(request, self._began)
-        head, body = self._app.render(request, response)
-        lead = self._server.status_prefix(response.status)
+        server = self._server
+        head, body = render_response(server, request, response, key, self._began)
+        lead = server.status_prefix(response.status)
         if self._final and not self._backlog:
             keep_alive = False
-        whole = response.stream is None and response.status in (200, 404)
-        if key is not None and response.cells and whole:
-            self._app.response_cache.offer(
-                key,
-                response.status,
-                head + b"\r\n",
-                body,
-                response.cells,
-                response.max_contact_ms,
-                self._server.tally(request),
-            )
         if flight is not None and response.stream is not None:
             flight.complete(request, response)
         elif flight is not None:
@@ -734,6 +739,31 @@ class Connection(asyncio.Protocol):
 
         self._stream = Stream(self._transport, not is_http10, ended)
         response.stream(self._stream)
+
+
+def render_response(
+    server: ServerContext,
+    request: Request,
+    response: Response,
+    key: bytes | None,
+    began: float,
+) -> tuple[bytes, bytes]:
+    """Record a response in the metrics and cache; return its header lines and body."""
+    if server.measure is not None:
+        server.measure(request, began)
+    head, body = server.app.render(request, response)
+    is_whole = response.stream is None and response.status in (200, 404)
+    if key is not None and response.cells and is_whole:
+        server.app.response_cache.offer(
+            key,
+            response.status,
+            head + b"\r\n",
+            body,
+            response.cells,
+            response.max_contact_ms,
+            server.tally(request),
+        )
+    return head, body
 
 
 def outcome(done: asyncio.Future[Response]) -> Response:

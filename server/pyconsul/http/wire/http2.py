@@ -1,58 +1,48 @@
-"""HTTP/2 server connections over TLS.
+"""HTTP/2 server connections, negotiated with ALPN or started with prior knowledge.
 
-Go clients use HTTP/2 when it is offered. Without it, a client that watches hundreds of
-services would need as many connections and hit the connection limit.
+A client that watches hundreds of services would otherwise need as many connections and
+hit the connection limit. The protocol is in ``pyconsul_client.http2``. Requests take
+the same path as in ``connection.py``: the response cache, coalescing, then the handler.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from typing import cast
 
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.errors import ErrorCodes
-from h2.events import (
-    DataReceived,
-    Event,
-    RequestReceived,
-    StreamEnded,
-    StreamReset,
-    WindowUpdated,
-)
-from h2.exceptions import ProtocolError
-from h2.settings import SettingCodes, Settings
-
+from pyconsul.http.response_cache import MAX_REQUEST, TIMED_HITS
 from pyconsul.http.routing import Request, Response
-from pyconsul.http.wire.connection import Connection, ServerContext, outcome
+from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
+from pyconsul.http.wire.coalescing import CoalescedRead
+from pyconsul.http.wire.connection import (
+    HEAD_SECONDS,
+    Connection,
+    ServerContext,
+    outcome,
+    render_response,
+)
+from pyconsul.http.wire.http2_format import request_key
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
 from pyconsul.lib.futures import when_done
+from pyconsul_client.http2 import core, hpack
+from pyconsul_client.http2.errors import ErrorCode, RemoteProtocolError
+from pyconsul_client.http2.messages import Headers
 from pyconsul_client.limits import Limit
 from pyconsul_client.system.listen import peer_address
 
-# hpack's debug log includes every header, even tokens, and doubles the request time.
-logging.getLogger("hpack").setLevel(logging.WARNING)
-
-REQUESTS_MAX = 250
-"""Maximum concurrent streams per connection, as observed in Consul."""
-WINDOW_BYTES = 1 << 20
-"""The flow-control window for data from the client."""
 BODIES_BYTES_MAX = Limit(8 << 20, "http2_body_bytes")
 """Request bodies buffered on one HTTP/2 connection, unless there is only one; the
 stream is refused and can be retried.
 """
-CONTROL_BYTES_MAX = 1 << 20
-"""Bytes of unread headers and control frames at which a client is disconnected."""
-_TIME_SLICE_S = 0.02
-_PARSE_STEP_BYTES = 1 << 10
-"""Bytes parsed per step. Even this much can contain dozens of requests."""
+_TIME_SLICE_S = 0.005
+_FRAMES_PER_STEP = 8
 _SLOW_BYTES = 1 << 16
+"""The amount of queued data at which a streamed response pauses."""
+_CONTINUE = hpack.encode([(b":status", b"100")])
 
 
 class Http2Connection(asyncio.Protocol):
@@ -63,86 +53,95 @@ class Http2Connection(asyncio.Protocol):
         self._app = server.app
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self._remote = ""
-        self._admitted = False
-        self._paused = False
-        self._received = bytearray()
+        self._is_admitted = False
+        self._is_paused = False
         self._is_reading = True
-        self._is_closed = False
-        self._unsent_bytes = 0
+        self._has_input = False  # frames are left for the next time slice
+        self._will_flush = False
+        self._stalled_since = 0.0
         self._body_bytes = 0
         self._exchanges: dict[int, Exchange] = {}
-        self._http = H2Connection(
-            H2Configuration(
-                client_side=False,
-                header_encoding=None,
-                validate_outbound_headers=False,
-                normalize_outbound_headers=False,
-            )
+        self.core = core.Connection(
+            self, is_client=False, max_header_bytes=self._app.options.max_head_bytes
         )
 
     # --- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the HTTP/2 settings, and close if the client has too many
-        connections.
-        """
+        """Register the connection, or send GOAWAY if the client has too many."""
         self._transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
             self._remote = peer_address(cast("tuple[object, ...]", peer))
-        http, head_bytes = self._http, self._app.options.max_head_bytes
-        http.local_settings = Settings(
-            client=False,
-            initial_values={
-                SettingCodes.MAX_CONCURRENT_STREAMS: REQUESTS_MAX,
-                SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
-                SettingCodes.MAX_HEADER_LIST_SIZE: head_bytes,
-            },
-        )
-        http.decoder.max_header_list_size = head_bytes
-        http.initiate_connection()
-        http.increment_flow_control_window(WINDOW_BYTES)
-        self._admitted = self._server.admit(self, self._remote)
-        if not self._admitted:
-            self._end(ErrorCodes.ENHANCE_YOUR_CALM)
-        self.flush()
+        self._is_admitted = self._server.admit(self, self._remote)
+        if self._is_admitted:
+            self._flush()
+        else:
+            self.core.close(ErrorCode.ENHANCE_YOUR_CALM, "too many connections")
+            self._close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the client's pending requests and release their resources."""
-        if self._admitted:
+        if self._is_admitted:
             self._server.leave(self, self._remote)
-        for exchange in list(self._exchanges.values()):
-            self._discard(exchange)
+        self.core.close()
+        exchanges = list(self._exchanges.values())
+        # Subscribers go first, so that none of them takes over a coalesced read.
+        exchanges.sort(key=lambda exchange: exchange.subscribed_to is None)
+        for exchange in exchanges:
+            self._release(exchange)
         self._server.write_backlog.remove(self)
 
     def data_received(self, data: bytes) -> None:
-        """Buffer data from the client and handle the complete requests."""
-        self._received += data
-        if self._is_reading:
-            self._read()
+        """Handle the frames in ``data``."""
+        self.core.feed(data)
+        if not self._has_input:
+            self._process()
 
-    def _read(self) -> None:
-        """Parse buffered data for one time slice, so that other clients are not
-        starved.
-        """
-        ends = time.perf_counter() + _TIME_SLICE_S
-        received = self._received
+    def pause_writing(self) -> None:
+        """Stop sending bodies and accepting requests, because the client is slow."""
+        self._is_paused = True
+        self._update_reading()
+
+    def resume_writing(self) -> None:
+        """Continue after the write buffer has drained."""
+        self._is_paused = False
+        self._update_reading()
+        self._flush_soon()
+
+    def overdue(self, now: float) -> bool:
+        """Return whether the client has exceeded the timeout for sending headers."""
+        if not self.core.is_reading_headers:
+            self._stalled_since = 0.0
+            return False
+        self._stalled_since = self._stalled_since or now
+        return now - self._stalled_since > HEAD_SECONDS
+
+    def abort(self) -> None:
+        """Drop the connection."""
+        self._transport.abort()
+
+    # --- input and output
+
+    def _process(self) -> None:
+        """Handle frames for one time slice, and write all responses together."""
+        loop = self._server.loop
+        now, ends = loop.time(), time.perf_counter() + _TIME_SLICE_S
+        self._has_input, self._will_flush = False, True
         try:
-            while received and not self._is_closed:
-                part = bytes(received[:_PARSE_STEP_BYTES])
-                del received[:_PARSE_STEP_BYTES]
-                for event in self._http.receive_data(part):
-                    self._handle_event(event)
-                if received and time.perf_counter() > ends:
-                    self._server.loop.call_soon(self._read)
+            while self.core.process(now, _FRAMES_PER_STEP):
+                if time.perf_counter() > ends:
+                    self._has_input = True
+                    loop.call_soon(self._process)
                     break
-        except ProtocolError:
-            self._end(None)  # h2 has already queued a GOAWAY frame.
-        self.flush()
-        self._set_reading(not received)
+        except RemoteProtocolError:
+            self._close()
+            return
+        self._flush()
+        self._update_reading()
 
-    def _set_reading(self, wanted: bool) -> None:
-        """Pause or resume reading from the transport."""
+    def _update_reading(self) -> None:
+        wanted = not (self._has_input or self._is_paused)
         if wanted != self._is_reading and not self._transport.is_closing():
             self._is_reading = wanted
             if wanted:
@@ -150,316 +149,298 @@ class Http2Connection(asyncio.Protocol):
             else:
                 self._transport.pause_reading()
 
-    def pause_writing(self) -> None:
-        """Stop sending response bodies because the client is reading slowly."""
-        self._paused = True
+    def _flush_soon(self) -> None:
+        if not self._will_flush:
+            self._will_flush = True
+            self._server.loop.call_soon(self._flush)
 
-    def resume_writing(self) -> None:
-        """Resume sending responses after the write buffer has drained."""
-        self._paused = False
-        self._resume_sending()
+    def _flush(self) -> None:
+        self._will_flush = False
+        transport, connection = self._transport, self.core
+        if transport.is_closing():
+            return
+        if data := connection.data_to_send(is_paused=self._is_paused):
+            transport.write(data)
+            if connection.has_output:
+                self._flush_soon()
+        unsent = connection.queued_bytes
+        if self._is_paused:
+            unsent += transport.get_write_buffer_size()
+        if unsent:
+            self._server.write_backlog.add(self, unsent)
+        else:
+            self._server.write_backlog.remove(self)
 
-    def overdue(self, now: float) -> bool:
-        """Return ``False``: the header timeout does not apply to HTTP/2."""
-        return False
-
-    def abort(self) -> None:
-        """Drop the connection."""
-        self._transport.abort()
-
-    def _end(self, code: ErrorCodes | None) -> None:
-        self._is_closed = True
-        self._received.clear()
-        if code is not None:
-            self._http.close_connection(code)
-        self.flush()
+    def _close(self) -> None:
+        self._flush()
         self._transport.close()
 
-    def flush(self) -> None:
-        """Write the pending HTTP/2 frames to the transport."""
-        data = self._http.data_to_send()
-        if data and not self._transport.is_closing():
-            self._transport.write(data)
-            # Bodies are held back while paused, so only control data accumulates.
-            if self._paused:
-                size = self._transport.get_write_buffer_size()
-                if size > CONTROL_BYTES_MAX:
-                    self._transport.abort()
+    # --- the core's callbacks
 
-    # --- requests
-
-    def _handle_event(self, event: Event) -> None:
-        if isinstance(event, RequestReceived):
-            self._open(event)
-        elif isinstance(event, DataReceived):
-            size = event.flow_controlled_length
-            self._http.acknowledge_received_data(size, event.stream_id)
-            exchange = self._exchanges.get(event.stream_id)
-            if exchange is not None and not exchange.is_dispatched:
-                self._add_body(exchange, event.data)
-        elif isinstance(event, StreamEnded):
-            exchange = self._exchanges.get(event.stream_id)
-            if exchange is not None and not exchange.is_dispatched:
-                self._dispatch(exchange)
-        elif isinstance(event, StreamReset):
-            exchange = self._exchanges.get(event.stream_id)
-            if exchange is not None:
-                self._discard(exchange)
-        elif isinstance(event, WindowUpdated):
-            self._resume_sending()
-
-    def _open(self, event: RequestReceived) -> None:
-        headers: dict[bytes, bytes] = {}
-        for name, value in event.headers:
-            if name == b"cookie" and name in headers:
-                value = b"%b; %b" % (headers[name], value)
-            headers[name] = value
-        method = headers.pop(b":method").decode("latin-1")
-        target = headers.pop(b":path", b"/")  # CONNECT has none
+    def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
+        """Serve a request from the cache, coalesce it, or start to handle it."""
+        method = headers.pop(b":method")
+        target = headers.pop(b":path", b"/")  # CONNECT has none.
+        headers.pop(b":scheme", None)
         if b":authority" in headers:
             headers[b"host"] = headers.pop(b":authority")
-        request = self._app.open(method, target, headers, self._remote)
+        key = request_key(target, headers) if is_last and method == b"GET" else None
+        if key is not None and len(key) > MAX_REQUEST:
+            key = None
+        if key is not None and self._send_cached(stream_id, key):
+            return
+        request = self._app.open(method.decode(), target, headers, self._remote)
+        exchange = self._exchanges[stream_id] = Exchange(self, stream_id, request)
+        flight = None if key is None else self._server.coalescer.get(key)
+        if flight is not None and flight.enroll(exchange):
+            return
+        if is_last:
+            self.dispatch(exchange, key)
+            return
         length = headers.get(b"content-length")
-        if length is not None and length.isdigit():
-            request.body_length = int(length)
-        else:
-            request.chunked = event.stream_ended is None
-        exchange = Exchange(self, event.stream_id, request)
-        self._exchanges[event.stream_id] = exchange
+        request.chunked = length is None
+        request.body_length = int(length or 0)
         if request.route is None or request.body_length > request.route.body_limit:
-            self._dispatch(exchange)
-        elif b"expect" in headers:
-            self._http.send_headers(event.stream_id, [(b":status", b"100")])
+            self.dispatch(exchange, None)
+            return
+        exchange.body = bytearray()
+        if b"expect" in headers:
+            self.core.send_headers(stream_id, _CONTINUE, is_last=False)
 
-    def _add_body(self, exchange: Exchange, data: bytes) -> None:
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
+        """Buffer or spool a part of a body, unless the request was already handled."""
+        exchange = self._exchanges.get(stream_id)
+        if exchange is None or exchange.body is None:
+            return
         request = exchange.request
         assert request.route is not None
         if request.chunked:
             request.body_length += len(data)
         if request.body_length > request.route.body_limit:
             self._take_body(exchange)
-            self._dispatch(exchange)
-        elif request.route.spooled:
-            spool(request, data)
-        else:
-            exchange.body.append(data)
-            exchange.body_bytes += len(data)
+            self.dispatch(exchange, None)
+            return
+        if not request.route.spooled:
+            exchange.body += data
             self._body_bytes += len(data)
-            alone = self._body_bytes == exchange.body_bytes
-            if not alone and BODIES_BYTES_MAX.is_below(self._body_bytes):
-                # Nothing was processed, so the client can retry the request.
-                self.reset(exchange, ErrorCodes.REFUSED_STREAM)
+            is_alone = self._body_bytes == len(exchange.body)
+            if not is_alone and BODIES_BYTES_MAX.is_below(self._body_bytes):
+                self.reset(exchange, ErrorCode.REFUSED_STREAM)
+                return
+        elif data:
+            try:
+                spool(request, data)
+            except OSError:
+                self.reset(exchange, ErrorCode.INTERNAL_ERROR)
+                return
+        if is_last:
+            request.body = self._take_body(exchange)
+            self.dispatch(exchange, None)
+
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:
+        """End a request and ignore its trailers."""
+        self.on_data(stream_id, b"", True)
+
+    def on_reset(self, stream_id: int, code: int) -> None:
+        """Cancel a request."""
+        if (exchange := self._exchanges.get(stream_id)) is not None:
+            self._release(exchange)
+
+    def on_drained(self, stream_id: int) -> None:
+        """Resume a streamed response."""
+        exchange = self._exchanges.get(stream_id)
+        if exchange is not None and exchange.stream is not None:
+            exchange.stream.resume()
+
+    # --- requests
 
     def _take_body(self, exchange: Exchange) -> bytes:
-        """Return the buffered request body and release the buffer."""
-        body = b"".join(exchange.body)
-        exchange.body.clear()
-        self._body_bytes -= exchange.body_bytes
-        exchange.body_bytes = 0
-        return body
+        body, exchange.body = exchange.body, None
+        if not body:
+            return b""
+        self._body_bytes -= len(body)
+        return bytes(body)
 
-    def _dispatch(self, exchange: Exchange) -> None:
+    def _send_cached(self, stream_id: int, key: bytes) -> bool:
+        cached = self._app.response_cache.entries.get(key)
+        head = None if cached is None else self._server.cached_head(cached)
+        if cached is None or head is None:
+            return False
+        began = 0.0 if cached.hits % TIMED_HITS else time.perf_counter()
+        cached.hits += 1
+        head, _, body = head.partition(b"\r\n\r\n")
+        self._send(stream_id, head, cached.body or body)
+        if began:
+            cached.seconds = time.perf_counter() - began
+        return True
+
+    def dispatch(self, exchange: Exchange, key: bytes | None) -> None:
         """Run a request's handler and send the response, now or when it completes."""
-        exchange.is_dispatched = True
         request = exchange.request
-        request.body = self._take_body(exchange)
-        answer = self._app.handle(request)
+        result = self._app.handle(request)
         if request.upload is not None:
             close_upload(request)
-        if isinstance(answer, Response):
-            self._reply(exchange, answer)
-            return
-        exchange.held = answer
-        when_done(answer, partial(self._settled, exchange))
+        if isinstance(result, Response):
+            self.respond(exchange, result, key)
+        elif result.done():
+            self.respond(exchange, outcome(result), None)
+        else:
+            exchange.pending = result
+            when_done(result, partial(self._on_done, exchange))
+            if key is not None:
+                exchange.flight = self._server.begin_coalescing(key, request)
 
-    def _settled(self, exchange: Exchange, answer: asyncio.Future[Response]) -> None:
-        if exchange.held is answer:
-            exchange.held = None
-            self._reply(exchange, outcome(answer))
-            self.flush()
-        elif not answer.cancelled():
-            answer.exception()
+    def _on_done(self, exchange: Exchange, result: asyncio.Future[Response]) -> None:
+        if exchange.pending is result:
+            exchange.pending = None
+            self.respond(exchange, outcome(result), None)
+        elif not result.cancelled():
+            result.exception()
 
     # --- responses
 
-    def _reply(self, exchange: Exchange, response: Response) -> None:
-        request = exchange.request
-        if self._server.measure is not None:
-            self._server.measure(request, exchange.began)
-        head, body = self._app.render(request, response)
-        lines = (self._server.status_prefix(response.status) + head).split(b"\r\n")
-        headers = [(b":status", b"%d" % response.status)]
-        for line in lines[1:-1]:
-            name, _, value = line.partition(b":")
-            headers.append((name.lower(), value.strip()))
-        streams = response.stream is not None
-        if request.method == "HEAD":
-            body = b""
-        exchange.is_complete = not streams
-        ends = not streams and not body
-        try:
-            self._http.send_headers(exchange.number, headers, end_stream=ends)
-        except ProtocolError:  # The client has just reset the stream.
-            self._discard(exchange)
-            return
-        if response.stream is not None:
-            exchange.stream = Stream(exchange, False, partial(self._finish, exchange))
-            response.stream(exchange.stream)
-        elif body:
-            self.queue_data(exchange, body)
-        else:
-            self._discard(exchange)
-
-    def _finish(self, exchange: Exchange) -> None:
-        """End a streaming response once all its data has been sent."""
-        exchange.is_complete = True
-        if not exchange.unsent:
-            try:
-                self._http.end_stream(exchange.number)
-            except ProtocolError:
-                pass  # The stream is already closed.
-            self._discard(exchange)
-            self.flush()
-
-    def _send(self, exchange: Exchange) -> None:
-        """Send as much of a response as flow control currently allows."""
-        http, number, unsent = self._http, exchange.number, exchange.unsent
-        try:
-            while unsent and not self._paused:
-                size = min(
-                    http.local_flow_control_window(number),
-                    http.max_outbound_frame_size,
-                )
-                if size <= 0:
-                    break
-                piece = unsent.popleft()
-                if len(piece) > size:
-                    unsent.appendleft(piece[size:])
-                    piece = piece[:size]
-                exchange.unsent_bytes -= len(piece)
-                self._unsent_bytes -= len(piece)
-                ends = exchange.is_complete and not unsent
-                http.send_data(number, bytes(piece), end_stream=ends)
-                self.flush()
-                if ends:
-                    self._discard(exchange)
-        except ProtocolError:  # The client has just reset the stream.
-            self._discard(exchange)
-
-    def queue_data(self, exchange: Exchange, data: bytes) -> None:
-        """Queue a chunk of a response and send it as flow control allows."""
-        exchange.unsent.append(memoryview(data))
-        exchange.unsent_bytes += len(data)
-        self._unsent_bytes += len(data)
-        self._send(exchange)
-        self._update_backlog()
-
-    def _update_backlog(self) -> None:
-        if self._unsent_bytes:
-            self._server.write_backlog.add(self, self._unsent_bytes)
-        else:
-            self._server.write_backlog.remove(self)
-
-    def _resume_sending(self) -> None:
-        for exchange in list(self._exchanges.values()):
-            if exchange.unsent:
-                self._send(exchange)
-            if exchange.stream is not None and exchange.unsent_bytes < _SLOW_BYTES:
-                exchange.stream.resume()
-        self._update_backlog()
-        self.flush()
-
-    def reset(
-        self, exchange: Exchange, code: ErrorCodes = ErrorCodes.INTERNAL_ERROR
+    def respond(
+        self, exchange: Exchange, response: Response, key: bytes | None
     ) -> None:
-        """Reset an HTTP/2 stream, so that the client sees that it is incomplete."""
-        try:
-            self._http.reset_stream(exchange.number, code)
-        except ProtocolError:
-            pass  # The stream is already closed.
-        self._discard(exchange)
-        self.flush()
-
-    def _discard(self, exchange: Exchange) -> None:
-        if self._exchanges.pop(exchange.number, None) is None:
+        """Send a response, offer it to the cache and share it with any subscribers."""
+        server, request = self._server, exchange.request
+        head, body = render_response(server, request, response, key, exchange.began)
+        head = server.status_prefix(response.status) + head
+        flight, exchange.flight = exchange.flight, None
+        if response.stream is None:
+            del self._exchanges[exchange.stream_id]
+            self._send(
+                exchange.stream_id, head, b"" if request.method == "HEAD" else body
+            )
+            if flight is not None:
+                flight.complete(request, b"%b\r\n%b" % (head, body))
             return
-        self._unsent_bytes -= exchange.unsent_bytes
-        exchange.unsent_bytes = 0
-        exchange.unsent.clear()
+        if flight is not None:
+            flight.complete(request, response)
+        block = server.head_encoder.encode(head)
+        self.core.send_headers(exchange.stream_id, block, is_last=False)
+        self._flush_soon()
+        exchange.stream = Stream(exchange, False, partial(self._end_stream, exchange))
+        response.stream(exchange.stream)
+
+    def respond_shared(self, exchange: Exchange, data: bytes) -> None:
+        """Send the HTTP/1.1 response that an identical request has received."""
+        if self._server.measure is not None:
+            self._server.measure(exchange.request, exchange.began)
+        del self._exchanges[exchange.stream_id]
+        end = data.index(b"\r\n\r\n")
+        self._send(exchange.stream_id, data[:end], memoryview(data)[end + 4 :])
+
+    def _send(self, stream_id: int, head: bytes, body: bytes | memoryview) -> None:
+        block = self._server.head_encoder.encode(head)
+        self.core.send_headers(stream_id, block, is_last=not body)
+        if body:
+            self.core.send_data(stream_id, body, is_last=True)
+        self._flush_soon()
+
+    def send_data(self, exchange: Exchange, data: bytes, *, is_last: bool) -> None:
+        """Send a part of a streamed response."""
+        self.core.send_data(exchange.stream_id, data, is_last=is_last)
+        self._flush_soon()
+
+    def _end_stream(self, exchange: Exchange) -> None:
+        self.send_data(exchange, b"", is_last=True)
+        self._release(exchange)
+
+    def reset(self, exchange: Exchange, code: ErrorCode) -> None:
+        """Abort a request, so that the client sees an incomplete response."""
+        self.core.reset(exchange.stream_id, code)
+        self._flush_soon()
+        self._release(exchange)
+
+    def _release(self, exchange: Exchange) -> None:
+        if self._exchanges.pop(exchange.stream_id, None) is None:
+            return
         self._take_body(exchange)
         close_upload(exchange.request)
-        if exchange.held is not None:
-            held, exchange.held = exchange.held, None
-            held.cancel()
+        pending, exchange.pending = exchange.pending, None
+        if pending is not None:
+            pending.cancel()
+        if exchange.subscribed_to is not None:
+            exchange.subscribed_to.leave(exchange)
+        if exchange.flight is not None:
+            exchange.flight.lost()
         if exchange.stream is not None:
             exchange.stream.lost()
 
 
 class Exchange:
-    """One HTTP/2 request and its response. A ``Stream`` can write to it."""
+    """An unfinished request: a ``Subscriber`` and a ``StreamTransport``."""
 
     __slots__ = (
         "_connection",
         "began",
         "body",
-        "body_bytes",
-        "held",
-        "is_complete",
-        "is_dispatched",
-        "number",
+        "flight",
+        "pending",
         "request",
         "stream",
-        "unsent",
-        "unsent_bytes",
+        "stream_id",
+        "subscribed_to",
     )
 
     def __init__(
-        self, connection: Http2Connection, number: int, request: Request
+        self, connection: Http2Connection, stream_id: int, request: Request
     ) -> None:
         self._connection = connection
-        self.number = number
+        self.stream_id = stream_id
         self.request = request
         self.began = time.perf_counter()
-        self.body: list[bytes] = []
-        self.body_bytes = 0
-        self.is_dispatched = False  # once dispatched, further body data is discarded
-        self.held: asyncio.Future[Response] | None = None
+        self.body: bytearray | None = None
+        """The body so far, or ``None`` if any further data is discarded."""
+        self.pending: asyncio.Future[Response] | None = None
+        self.flight: CoalescedRead | CoalescedBlockingRead | None = None
+        """The identical requests that share the pending response."""
+        self.subscribed_to: CoalescedRead | CoalescedBlockingRead | None = None
         self.stream: Stream | None = None
-        self.unsent: deque[memoryview] = deque()
-        self.unsent_bytes = 0
-        self.is_complete = False  # the whole response has been queued
+
+    def on_response(self, request: Request, answer: bytes | Response) -> None:
+        """Send the response of an identical request."""
+        if isinstance(answer, Response):
+            self._connection.respond(self, answer, None)
+        else:
+            self._connection.respond_shared(self, answer)
+
+    def run_request(self, data: bytes, left_s: float = 0.0) -> None:
+        """Run a request that was coalesced, with ``left_s`` to wait unless it is 0."""
+        self.request.remaining_wait_s = left_s
+        self._connection.dispatch(self, data)
 
     def write(self, data: bytes) -> None:
-        """Send a response chunk, buffering it until the client can receive it."""
-        if data:
-            self._connection.queue_data(self, data)
-            if self.stream is not None and self.unsent_bytes >= _SLOW_BYTES:
-                self.stream.pause()
+        """Send a chunk of the response, and pause the stream if the client is slow."""
+        self._connection.send_data(self, data, is_last=False)
+        if self.stream is not None and self.get_write_buffer_size() >= _SLOW_BYTES:
+            self.stream.pause()
 
     def writelines(self, list_of_data: Iterable[bytes]) -> None:
-        """Send several response chunks."""
+        """Send several chunks."""
         for part in list_of_data:
             self.write(part)
 
     def get_write_buffer_size(self) -> int:
-        """Return the number of response bytes that have not been sent yet."""
-        return self.unsent_bytes
+        """Return the number of bytes that wait for the client."""
+        return self._connection.core.queued_bytes_of(self.stream_id)
 
     def abort(self) -> None:
-        """Abort the response by resetting its stream."""
-        self._connection.reset(self)
+        """Abort the response."""
+        self._connection.reset(self, ErrorCode.INTERNAL_ERROR)
 
 
 class AlpnSelector(asyncio.Protocol):
-    """Selects HTTP/1.1 or HTTP/2 for a connection, as negotiated by ALPN."""
+    """Hands a TLS connection to the protocol that ALPN has selected."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Hand the transport over to the negotiated protocol."""
-        agreed = transport.get_extra_info("ssl_object").selected_alpn_protocol()
-        kind = Http2Connection if agreed == "h2" else Connection
+        """Replace this protocol with an HTTP/2 or HTTP/1.1 connection."""
+        selected = transport.get_extra_info("ssl_object").selected_alpn_protocol()
+        kind = Http2Connection if selected == "h2" else Connection
         protocol = kind(self._server)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)

@@ -27,7 +27,8 @@ from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
 from pyconsul.http.wire.coalescing import SLOW_S, CoalescedRead, RequestCoalescer
 from pyconsul.http.wire.connection import Client, Connection, RequestMetrics
 from pyconsul.http.wire.header_cache import HeaderCache
-from pyconsul.http.wire.http2 import AlpnSelector
+from pyconsul.http.wire.http2 import AlpnSelector, Http2Connection
+from pyconsul.http.wire.http2_format import HeadEncoder
 from pyconsul.http.wire.slow_clients import WriteBacklog
 from pyconsul.http.wire.tls_listener import TlsListener
 from pyconsul.types.messages import Caller
@@ -67,6 +68,7 @@ class HttpServer:
         self._sockets: list[str] = []
         self.coalescer = RequestCoalescer()
         self.app.on_invalidate = self._release_waits
+        self.head_encoder = HeadEncoder()
         self.header_cache = HeaderCache()
         self.write_backlog = WriteBacklog()
         self._watching_flights = False
@@ -186,6 +188,13 @@ class HttpServer:
                 self._clients[remote] = count
             else:
                 del self._clients[remote]
+
+    def start_http2(self, transport: asyncio.Transport, data: bytes) -> None:
+        """Serve HTTP/2 on a connection that has started with ``data``."""
+        connection = Http2Connection(self)
+        transport.set_protocol(connection)
+        connection.connection_made(transport)
+        connection.data_received(data)
 
     def begin_coalescing(
         self, key: bytes, request: Request

@@ -1,0 +1,44 @@
+"""Converts between HTTP/2 messages and the HTTP/1.1 bytes that the agent caches.
+
+The response cache and request coalescing identify a request by its HTTP/1.1 bytes, and
+they store responses in that format. These conversions let HTTP/2 use both unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from pyconsul_client.http2 import hpack
+from pyconsul_client.http2.messages import CONNECTION_SPECIFIC
+
+_MAX_LINES = 4096
+_MAX_LINE_BYTES = 256
+
+
+def request_key(target: bytes, headers: Mapping[bytes, bytes]) -> bytes:
+    """Return the HTTP/1.1 bytes of a ``GET`` request that the core has validated."""
+    lines = b"\r\n".join(map(b": ".join, headers.items()))
+    return b"GET %b HTTP/1.1\r\n%b\r\n\r\n" % (target, lines)
+
+
+class HeadEncoder(dict[bytes, bytes]):
+    """Encodes HTTP/1.1 response heads with HPACK, and caches each line's encoding."""
+
+    def encode(self, head: bytes) -> bytes:
+        """Return the header block for a status line and its header lines."""
+        return b"".join(map(self.__getitem__, head.split(b"\r\n")))
+
+    def __missing__(self, line: bytes) -> bytes:
+        name, _, value = line.partition(b":")
+        name = name.lower()
+        if line.startswith(b"HTTP/1.1 "):
+            encoded = hpack.encode_field(b":status", line[9:12])
+        elif line and name not in CONNECTION_SPECIFIC:
+            encoded = hpack.encode_field(name, value.strip())
+        else:
+            encoded = b""
+        if len(line) <= _MAX_LINE_BYTES:
+            if len(self) >= _MAX_LINES:
+                self.clear()
+            self[line] = encoded
+        return encoded
