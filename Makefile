@@ -27,7 +27,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 .DEFAULT_GOAL := test
 .PHONY: demo demo-wan demo-mesh demo-ui screenshots test test-all unit conformance conformance-cluster \
 	conformance-security e2e lowest lint format docs \
-	bench bench-cluster bench-mesh bench-ui bench-acl bench-tls bench-wan bench-gossip bench-stalls soak clean
+	bench bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-tls bench-wan bench-gossip bench-stalls soak clean
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -128,6 +128,10 @@ bench-wan: $(VENV)/.dev
 
 bench-gossip: $(VENV)/.dev
 	$(BIN)/python tests/bench/gossip.py $(ARGS)
+
+# Measures how quickly pyconsul-template follows changes of 1,000 and 10,000 services.
+bench-tools: $(VENV)/.dev
+	$(BIN)/python tests/bench/tools.py $(ARGS)
 
 bench-ui: $(VENV)/.dev
 	$(BIN)/python tests/bench/ui.py $(ARGS)

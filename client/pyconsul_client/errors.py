@@ -101,3 +101,18 @@ def reason_of(error: OSError) -> str:
         description = description.lower().replace("_", " ")
         return f"remote error: tls: {description}{_REMEDIES.get(description, '')}"
     return (error.strerror or "").lower() or str(error) or type(error).__name__
+
+
+def system_error(error: BaseException | None) -> int | None:
+    """Return the errno of the OS error that caused an exception, or ``None``."""
+    while error is not None:
+        # An exception group has one failure per address tried; the first suffices.
+        failures: tuple[BaseException, ...] = getattr(error, "exceptions", ())
+        if failures:
+            error = failures[0]
+        # A TLS error's errno is OpenSSL's, not the system's.
+        is_tls = hasattr(error, "library")
+        if isinstance(error, OSError) and not is_tls and (error.errno or 0) > 0:
+            return error.errno
+        error = error.__cause__ or error.__context__
+    return None

@@ -1,19 +1,22 @@
 """The HTTP transport: ordinary requests, non-blocking fetches and blocking queries.
 
-``request`` sends ordinary calls with httpx. Each blocking query has a dedicated
-connection, called a *lane*, because one httpx pool takes 38 s for 500 one-second polls.
-Non-blocking fetches share a small pool, so that 1,500 views can load within the agent's
-limit of connections per client (200 by default). If the lanes reach that limit, the
-remaining views poll through the pool.
+``request`` sends ordinary calls with httpx, whose pool is too slow for views: it takes
+38 s for 500 one-second blocking queries. Each blocking query holds a *lane* instead.
+
+- If the agent supports HTTP/2, lanes and fetches are streams on a few connections.
+- Otherwise, each lane is an HTTP/1.1 connection, and fetches share a small pool. The
+  lanes take only a share of the agent's limit of connections per client.
+
+A view that gets no lane polls, and the transport then logs one warning.
 """
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
+import logging
 import os
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Protocol, cast
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Protocol
 
 import anyio
 
@@ -22,14 +25,19 @@ from .errors import (
     ProtocolError,
     TransportError,
     UnansweredError,
+    system_error,
 )
+from .http.anyio_connection import Connection, stream_connector
 from .http.asyncio_connection import (
     FastConnection,
     KeepAliveConnection,
     connector,
     header_lines,
+    is_asyncio,
 )
-from .http.fetch_pool import Fetch, FetchPool, FetchRequest
+from .http.connection_limit import agent_limit, allowed_by_open_files, share_of
+from .http.fetch_pool import FetchPool, FetchRequest
+from .http.http2_pool import Http2Pool
 from .http.responses import MAX_BODY, MAX_REDIRECTS, Response, redirect_target
 from .options import Options
 
@@ -38,24 +46,23 @@ if TYPE_CHECKING:
 
     import httpx
 
-POOL_SIZE = 8
-MAX_LANES = 80
-"""The default maximum number of lanes (connections for blocking queries).
+_log = logging.getLogger("pyconsul_client")
 
-An agent accepts 200 connections per host, and Consul counts a closed connection until
-its query finishes. This value leaves room for a restart of the same program, and for
-other programs.
-"""
-RESERVED_MAX = 16
-"""The maximum number of reserved lanes, which are granted even at ``max_lanes``."""
+POOL_SIZE = 8
+MAX_LANES = share_of(None)
+"""The connections for blocking queries while the agent's own limit is unknown."""
+LIMIT_CHECK_S = 60.0
+"""The initial pause between checks of the agent's limit while views are polling."""
+LIMIT_CHECK_MAX_S = 3600.0
+_LIMIT_TIMEOUT_S = 10.0
 LIMIT_HINT = 100
-"""Above this many lanes, a close without a response is blamed on the agent's limit."""
+"""Above this many open lanes, a silent close is blamed on the agent's limit."""
 REQUEST_TIMEOUT = 60.0
 USER_AGENT = "pyconsul-client"
 
 
 class Lane(Protocol):
-    """A dedicated connection for one view's blocking queries."""
+    """A connection or an HTTP/2 stream for one view's blocking queries."""
 
     @property
     def surplus(self) -> bool:
@@ -91,9 +98,7 @@ class Transport(Protocol):
         ...
 
     def lane(self) -> Lane | None:
-        """Return a dedicated connection for blocking queries, or ``None`` if none is
-        free.
-        """
+        """Return a lane for blocking queries, or ``None`` if none is free."""
         ...
 
     async def aclose(self) -> None:
@@ -104,21 +109,46 @@ class Transport(Protocol):
 class HttpTransport:
     """The default transport: HTTP over TCP, TLS or a Unix socket."""
 
-    def __init__(self, options: Options, max_lanes: int | None = None) -> None:
+    def __init__(
+        self,
+        options: Options,
+        max_lanes: int | None = None,
+        *,
+        http2: bool = True,
+        warn: Callable[[str], None] = _log.warning,
+    ) -> None:
+        """``max_lanes`` limits the connections for blocking queries.
+
+        By default, it follows the agent's limit. ``warn`` is called once if views have
+        to poll.
+        """
         self._options = options
-        self._context: ssl.SSLContext | None = None
+        self._warn: Callable[[str], None] | None = warn
+        self._contexts: dict[str, ssl.SSLContext] = {}
         self._httpx: httpx.AsyncClient | None = None
+        self._headers = header_lines(options, USER_AGENT)
         # A low lane limit is meant to save connections, so it also caps the pool.
         pool = min(POOL_SIZE, max_lanes or POOL_SIZE)
         self._slots = anyio.Semaphore(pool, fast_acquire=True)
-        self._fetch_pool = FetchPool(self._shared)
+        self._fetch_pool = FetchPool(self.fetch)
         self._idle: list[KeepAliveConnection] = []
         self._lanes: set[_HttpLane] = set()
-        self.max_lanes: int = _lanes_by_files() if max_lanes is None else max_lanes
-        """The lane limit; it is lowered when the agent rejects connections."""
+        self._configured_lanes = max_lanes
+        self._agent_limit: int | None = None
+        self._limit_lock = anyio.Lock(fast_acquire=True)
+        self._limit_check_at = -float("inf")
+        self._limit_check_s = LIMIT_CHECK_S
+        self.max_lanes: int = self._allowed_connections()
+        """The current limit of connections for blocking queries."""
         self.trims: int = 0
-        """The number of times that ``max_lanes`` has been lowered."""
-        self._headers = header_lines(options, USER_AGENT)
+        """The number of times that rejected connections have lowered ``max_lanes``."""
+        self.http2 = Http2Pool(
+            stream_connector(options, lambda: self._tls("h2")),
+            self._headers,
+            is_tls=options.tls,
+            max_connections=self.max_lanes,
+            is_enabled=http2,
+        )
 
     async def request(
         self,
@@ -168,70 +198,92 @@ class HttpTransport:
         raise ProtocolError(f"stopped after {MAX_REDIRECTS} redirects")
 
     async def fetch(self, target: str, within: float) -> Response:
-        """Send a non-blocking ``GET`` on a pooled connection and return the
-        response.
-        """
-        async with self._shared() as fetch:
-            return await fetch(target, within)
+        """Send a non-blocking ``GET`` on a shared connection."""
+        return await self.follow(self._fetch, target, within)
 
     def soon(self, question: FetchRequest) -> bool:
         """Queue a ``fetch`` for the worker pool; return ``False`` if not on asyncio."""
-        if not _is_asyncio():
+        if not is_asyncio():
             return False
         self._fetch_pool.add(question)
         return True
 
-    @asynccontextmanager
-    async def _shared(self) -> AsyncGenerator[Fetch]:
-        """Borrow a connection from the shared pool for the duration of the block."""
+    async def _fetch(self, target: str, within: float) -> Response:
+        response = await self.http2.fetch(target, within)
+        if response is not None:
+            return response
         async with self._slots:
             connection = self._idle.pop() if self._idle else self.connection()
+            trims = self.trims
             try:
-                yield lambda target, within: self._fetch(connection, target, within)
+                return await connection.get(target, within)
+            except ConnectionRefusedByLimitError as error:
+                raise self._limit_error(error, trims) from error
+            except TransportError as error:
+                if isinstance(error, UnansweredError) and self.is_near_limit:
+                    raise self._limit_error(error, trims) from error
+                self.http2.forget_server()
+                raise
             finally:
                 if connection.is_open:
                     self._idle.append(connection)
 
-    async def _fetch(
-        self, connection: KeepAliveConnection, target: str, within: float
-    ) -> Response:
-        trims = self.trims
-        try:
-            return await self.follow(connection, target, within)
-        except ConnectionRefusedByLimitError as error:
-            raise self._limit_error(error, trims) from error
-        except UnansweredError as error:
-            if self.lanes > LIMIT_HINT:
-                raise self._limit_error(error, trims) from error
-            raise
+    @property
+    def lane_limit(self) -> int:
+        """The number of blocking queries that are currently possible."""
+        return self.http2.capacity if self.http2.is_active else self.max_lanes
 
     def lane(self) -> Lane | None:
-        """Return a dedicated connection, or ``None`` if ``max_lanes`` are in use."""
-        if len(self._lanes) >= self.max_lanes:
+        """Return a lane, or ``None`` if ``lane_limit`` lanes are in use."""
+        if len(self._lanes) >= self.lane_limit:
             return None
         lane = _HttpLane(self)
         self._lanes.add(lane)
         return lane
 
-    def reserve(self) -> Lane | None:
-        """Return a reserved lane, evicting an ordinary lane if ``max_lanes`` are in
-        use.
-
-        The eviction is immediate, because the evicted query could otherwise stay open
-        for minutes and use a connection meant for other programs. Returns ``None`` if
-        the quota of reserved lanes is used up.
-        """
-        reserved = sum(lane.is_reserved for lane in self._lanes)
-        if reserved >= min(RESERVED_MAX, self.max_lanes // 4):
+    async def extra_lane(self) -> Lane | None:
+        """Like ``lane``, but first find out whether the agent allows more lanes."""
+        if self._configured_lanes == 0:
             return None
-        lane = _HttpLane(self, is_reserved=True)
-        if len(self._lanes) >= self.max_lanes:
-            for one in self._lanes:
-                if one.in_flight and not one.is_reserved:
-                    one.give_up()
-                    break
-        self._lanes.add(lane)
+        if not self.http2.is_active and anyio.current_time() >= self._limit_check_at:
+            async with self._limit_lock:
+                if anyio.current_time() >= self._limit_check_at:
+                    await self._check_limit()
+        lane = self.lane()
+        if lane is None and self._warn is not None:
+            self._warn(
+                f"only {self.lane_limit} lookups can use blocking queries, so the "
+                f"others are polled and show changes late; {self._remedy()}"
+            )
+            self._warn = None
         return lane
+
+    async def _check_limit(self) -> None:
+        if self._configured_lanes is None:
+            with contextlib.suppress(TransportError):
+                response = await self.fetch("/v1/agent/self", _LIMIT_TIMEOUT_S)
+                self._agent_limit = agent_limit(response)
+        self.max_lanes = self._allowed_connections()
+        self._limit_check_at = anyio.current_time() + self._limit_check_s
+        self._limit_check_s = min(self._limit_check_s * 2, LIMIT_CHECK_MAX_S)
+
+    def _allowed_connections(self) -> int:
+        if self._configured_lanes is not None:
+            return self._configured_lanes
+        return min(share_of(self._agent_limit), allowed_by_open_files())
+
+    def _remedy(self) -> str:
+        """Return the change of settings that would give every view a lane."""
+        if self.max_lanes == self._configured_lanes:
+            return "raise max_conns_per_host (max_lanes in the client library)"
+        if self.max_lanes == allowed_by_open_files():
+            return "raise the limit of open files (ulimit -n)"
+        remedy = "raise limits.http_max_conns_per_client on the agent"
+        if self.http2.is_active:
+            return remedy
+        if self._agent_limit is None:
+            remedy += " and give the token agent:read so that it can read the limit"
+        return remedy if self._options.tls else f"{remedy}, or use HTTPS"
 
     def release(self, lane: _HttpLane) -> None:
         """Stop counting a lane that is closing."""
@@ -239,7 +291,7 @@ class HttpTransport:
 
     @property
     def lanes(self) -> int:
-        """The number of lanes (connections for blocking queries) in use."""
+        """The number of lanes in use, each with at most one blocking query."""
         return len(self._lanes)
 
     async def aclose(self) -> None:
@@ -247,6 +299,7 @@ class HttpTransport:
         await self._fetch_pool.aclose()
         for lane in list(self._lanes):
             await lane.aclose()
+        await self.http2.aclose()
         while self._idle:
             await self._idle.pop().aclose()
         if self._httpx is not None:
@@ -269,32 +322,40 @@ class HttpTransport:
             )
         return self._httpx
 
-    def _tls(self) -> ssl.SSLContext:
-        if self._context is None:
-            self._context = self._options.ssl_context()
-        return self._context
+    def _tls(self, protocol: str = "http/1.1") -> ssl.SSLContext:
+        """Return the TLS context for connections that prefer ``protocol``."""
+        if protocol not in self._contexts:
+            context = self._contexts[protocol] = self._options.ssl_context()
+            if protocol == "h2":
+                context.set_alpn_protocols(["h2", "http/1.1"])
+        return self._contexts[protocol]
 
     def connection(self) -> KeepAliveConnection:
         """Create an unopened keep-alive connection for the running async library."""
-        if _is_asyncio():
+        if is_asyncio():
             return FastConnection(connector(self._options, self._tls), self._headers)
-        # Imported late, because only trio needs it.
-        from .http.anyio_connection import Connection, stream_connector
-
         return Connection(stream_connector(self._options, self._tls), self._headers)
 
     async def follow(
-        self, connection: KeepAliveConnection, target: str, within: float
+        self,
+        get: Callable[[str, float], Awaitable[Response]],
+        target: str,
+        within: float,
     ) -> Response:
-        """Send a ``GET`` on a connection, following same-origin redirects."""
+        """Send a ``GET`` with ``get``, following same-origin redirects."""
         options = self._options
         for _ in range(MAX_REDIRECTS):
-            response = await connection.get(options.prefix + target, within)
+            response = await get(options.prefix + target, within)
             next_target = redirect_target(response, options.url, target)
             if next_target is None:
                 return response
             target = next_target
         raise ProtocolError(f"stopped after {MAX_REDIRECTS} redirects")
+
+    @property
+    def is_near_limit(self) -> bool:
+        """Whether many HTTP/1.1 lanes are open. A stopped agent has closed them all."""
+        return sum(lane.is_open for lane in self._lanes) > LIMIT_HINT
 
     def _limit_error(self, error: TransportError, trims: int) -> TransportError:
         """Return the exception for a fetch that hit the agent's connection limit.
@@ -319,18 +380,9 @@ class HttpTransport:
         open_lanes = [lane for lane in self._lanes if lane.is_open]
         # Leave a tenth for other programs on this host and for our own pool.
         self.max_lanes = max(1, min(self.max_lanes, len(open_lanes) * 9 // 10))
-        excess = len(open_lanes) - self.max_lanes
-        for lane in [lane for lane in open_lanes if not lane.is_reserved][:excess]:
+        self._limit_check_at = anyio.current_time() + self._limit_check_s
+        for lane in open_lanes[self.max_lanes :]:
             lane.give_up()
-
-
-def _is_asyncio() -> bool:
-    """Return whether an asyncio event loop is running, including under anyio."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _reason(error: Exception, options: Options) -> str:
@@ -346,58 +398,24 @@ def _reason(error: Exception, options: Options) -> str:
     return f"dial tcp {options.authority}: connect: {text}"
 
 
-def system_error(error: BaseException | None) -> int | None:
-    """Return the errno of the OS error that caused an exception, or ``None``."""
-    while error is not None:
-        if isinstance(error, BaseExceptionGroup):
-            # There is one failure per address tried; the first is sufficient.
-            error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
-        # A TLS error's errno is OpenSSL's, not the system's.
-        is_tls = hasattr(error, "library")
-        if isinstance(error, OSError) and not is_tls and (error.errno or 0) > 0:
-            return error.errno
-        error = error.__cause__ or error.__context__
-    return None
-
-
-def _lanes_by_files() -> int:
-    """Return the lane limit that fits the open-file limit, with room for other
-    files.
-    """
-    try:
-        import resource
-    except ImportError:  # Windows has no such limit.
-        return MAX_LANES
-    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if files == resource.RLIM_INFINITY:
-        return MAX_LANES
-    return max(1, min(MAX_LANES, files - max(files // 4, 32)))
-
-
 class _HttpLane:
     """The ``Lane`` implementation of ``HttpTransport``."""
 
-    __slots__ = ("_connection", "_scope", "_transport", "is_reserved")
+    __slots__ = ("_connection", "_scope", "_transport")
 
-    def __init__(self, transport: HttpTransport, *, is_reserved: bool = False) -> None:
-        self.is_reserved = is_reserved
+    def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport
-        self._connection = transport.connection()
+        self._connection: KeepAliveConnection | None = None
         self._scope: anyio.CancelScope | None = None
 
     @property
     def is_open(self) -> bool:
-        return self._connection.is_open
+        """Whether the lane has an HTTP/1.1 connection."""
+        return self._connection is not None and self._connection.is_open
 
     @property
     def surplus(self) -> bool:
-        transport = self._transport
-        return not self.is_reserved and transport.lanes > transport.max_lanes
-
-    @property
-    def in_flight(self) -> bool:
-        """Whether a request is in flight and has not been cancelled."""
-        return self._scope is not None and not self._scope.cancel_called
+        return self._transport.lanes > self._transport.lane_limit
 
     def give_up(self) -> None:
         """Abort the request in flight with ConnectionRefusedByLimitError."""
@@ -405,19 +423,31 @@ class _HttpLane:
             self._scope.cancel()
 
     async def get(self, target: str, within: float) -> Response:
+        return await self._transport.follow(self._get, target, within)
+
+    async def _get(self, target: str, within: float) -> Response:
+        if self._connection is not None and self._transport.http2.is_active:
+            await self._close_connection()
+        response = await self._transport.http2.get(target, within)
+        return await self._get_http1(target, within) if response is None else response
+
+    async def _get_http1(self, target: str, within: float) -> Response:
         transport = self._transport
-        fresh = not self._connection.is_open
+        fresh = not self.is_open
+        if fresh and self.surplus:
+            raise ConnectionRefusedByLimitError("too many concurrent connections")
+        if self._connection is None:
+            self._connection = transport.connection()
         trims = transport.trims
         try:
             with anyio.CancelScope() as self._scope:
-                return await transport.follow(self._connection, target, within)
+                return await self._connection.get(target, within)
         except ConnectionRefusedByLimitError:
             transport.lower_lane_limit(trims)
             raise
         except UnansweredError as error:
-            if fresh and transport.lanes > LIMIT_HINT:
-                # The connection limiter's 429 is often lost in the reset that follows
-                # it.
+            if fresh and transport.is_near_limit:
+                # The limiter's 429 is often lost in the reset that follows it.
                 transport.lower_lane_limit(trims)
                 raise ConnectionRefusedByLimitError(str(error)) from error
             raise
@@ -429,4 +459,9 @@ class _HttpLane:
 
     async def aclose(self) -> None:
         self._transport.release(self)
-        await self._connection.aclose()
+        await self._close_connection()
+
+    async def _close_connection(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await connection.aclose()

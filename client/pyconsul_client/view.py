@@ -7,14 +7,14 @@ distinct query.
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
+import anyio
+
 from .blocking.core import Ask, Mode, Rules, Verdict, ViewCore
 from .blocking.driver import OnChange, OnError, View
-from .blocking.multiplex_core import is_under_prefix
 from .errors import ClientError
 from .queries import Query
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from anyio.abc import TaskGroup
 
-    from .blocking.multiplex import ViewMultiplexer
     from .client import Client
     from .http.fetch_pool import FetchRequest
     from .http.responses import Response
@@ -79,9 +78,9 @@ class Views:
     Neither callback is allowed to block.
 
     With ``patient``, views delay their first blocking query until ``begin`` is called,
-    or for at most five seconds. Opening many connections would otherwise slow down the
-    initial results. No change is missed, because each blocking query includes the last
-    index.
+    or for at most five seconds. Starting many blocking queries would otherwise slow
+    down the initial results. No change is missed, because each blocking query includes
+    the last index.
     """
 
     def __init__(
@@ -99,15 +98,11 @@ class Views:
         self._rules = rules or Rules()
         self._views: dict[Query, View] = {}
         self._group: TaskGroup | None = None
-        self._sentinels: ViewMultiplexer | None = None
-        self._can_park = False
         self._patient: list[View] | None = [] if patient else None
         # Used only for jitter, so it need not be cryptographically secure.
         self._random = random.Random()
 
     async def __aenter__(self) -> Views:
-        import anyio
-
         self._group = anyio.create_task_group()
         await self._group.__aenter__()
         if self._patient is not None:
@@ -136,10 +131,8 @@ class Views:
 
     @property
     def guarded(self) -> int:
-        """The number of views that share a blocking query instead of having their
-        own.
-        """
-        return 0 if self._sentinels is None else self._sentinels.core.guarded
+        """Always 0, because views share no queries; it remains for compatibility."""
+        return 0
 
     def get(self, query: Query) -> View:
         """Return the view for a query, starting it if it is new; this never blocks."""
@@ -153,15 +146,10 @@ class Views:
                 blocking=query.blocking,
                 monotonic=query.monotonic,
             )
-            view = View(query, core, self._changed, self._on_error)
+            view = View(query, core, self._on_change, self._on_error)
             self._views[query] = view
             self._start(view)
         return view
-
-    def _changed(self, query: Query) -> None:
-        if self._sentinels is not None and (view := self._views.get(query)):
-            self._sentinels.record_change(query, view.index)
-        self._on_change(query)
 
     def _soon(self, request: FetchRequest) -> bool:
         """Queue a request with the transport's worker pool; ``False`` if it has
@@ -175,28 +163,8 @@ class Views:
         return soon is not None and soon(request)
 
     def _start(self, view: View) -> None:
-        if self._soon(_InitialRequest(view, self._after_initial)):
-            self._can_park = True
-        else:
+        if not self._soon(_InitialRequest(view, self._after_initial)):
             self._run(view)
-
-    def _park(self, view: View) -> bool:
-        """Hand a view to the multiplexer; return ``False`` if it must poll instead."""
-        assert self._group is not None
-        if not self._can_park:
-            return False
-        if self._sentinels is None:
-            from .blocking.multiplex import ViewMultiplexer
-
-            self._sentinels = ViewMultiplexer(
-                self._client.transport,
-                self._soon,
-                self._group,
-                self._rules,
-                run=self._run,
-                fail=self._fail,
-            )
-        return self._sentinels.park(view)
 
     def _fail(self, error: Exception) -> None:
         assert self._group is not None
@@ -209,31 +177,20 @@ class Views:
         elif self._patient is not None and view.ready:
             self._patient.append(view)
         else:
-            self._schedule(view)
-
-    def _schedule(self, view: View) -> None:
-        """Run a view on its own connection, or multiplex it if connections are
-        scarce.
-        """
-        connections: float = getattr(self._client.transport, "max_lanes", math.inf)
-        is_one_of_many = len(self._views) > connections and is_under_prefix(view.query)
-        if not (is_one_of_many and not view.core.is_unsettled and self._park(view)):
             self._run(view)
 
     def _run(self, view: View) -> None:
         assert self._group is not None
-        self._group.start_soon(view.run, self._client.transport, self._park)
+        self._group.start_soon(view.run, self._client.transport)
 
     def begin(self) -> None:
         """Start the blocking queries that ``patient`` has been delaying."""
         waiting, self._patient = self._patient, None
         for view in waiting or ():
             if not view.is_stopped:
-                self._schedule(view)
+                self._run(view)
 
     async def _begin_later(self) -> None:
-        import anyio
-
         await anyio.sleep(BEGIN_TIMEOUT_S)
         self.begin()
 
@@ -241,8 +198,6 @@ class Views:
         """Stop and remove every view whose query is not in ``queries``."""
         for query in [query for query in self._views if query not in queries]:
             self._views.pop(query).stop()
-            if self._sentinels is not None:
-                self._sentinels.drop(query)
 
 
 async def _raise(error: Exception) -> None:

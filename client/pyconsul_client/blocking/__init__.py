@@ -1,1 +1,1 @@
-"""The blocking-query machinery of ``view.py``: state machine, driver, multiplexer."""
+"""The blocking queries behind ``view.py``: their state machine and its driver."""

@@ -50,9 +50,9 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     refused_delay: float = 10.0
     """Delay after an error that a retry is unlikely to fix, such as a 403."""
     poll_interval: float = 10.0
-    """Polling interval of views that have no index or no free connection."""
+    """Polling interval of views that have no index or no free lane."""
     guarded_interval: float = 300.0
-    """Polling interval of views that a sentinel watches (``multiplex_core.py``)."""
+    """Ignored; it is accepted for compatibility."""
     confirm_empty: bool = True
 
 
@@ -147,30 +147,13 @@ class ViewCore:
         self._pending: Ask | None = None
         self._mode_reset()
 
-    @property
-    def is_unsettled(self) -> bool:
-        """Whether the view must query again: it has no data, or the last read failed.
-
-        A discarded response counts as a failed read.
-        """
-        return not self.ready or self._must_retry or self._failures > 0
-
-    def doubt(self) -> None:
-        """Send the next request to the leader, which has every reported change."""
-        self._mode = Mode.DEFAULT
-
-    def ask(
-        self, now: float, *, may_block: bool = True, is_urgent: bool = False
-    ) -> Ask:
-        """Plan the next request; it is non-blocking unless ``may_block`` is set.
-
-        ``is_urgent`` skips the polling interval before a non-blocking request.
-        """
+    def ask(self, now: float, *, may_block: bool = True) -> Ask:
+        """Plan the next request; it is non-blocking unless ``may_block`` is set."""
         may_block = may_block and self.blocking
         index = self.index if may_block else 0
         backoff = max(self._not_before - now, 0.0)
         is_settled = self.ready and not (self._must_retry or self._failures)
-        if is_settled and not (may_block or is_urgent):
+        if is_settled and not may_block:
             backoff = self.rules.poll_interval * self._random.uniform(0.9, 1.1)
         delay = backoff + self._take_token(now + backoff)
         wait = self.rules.wait if index else 0.0

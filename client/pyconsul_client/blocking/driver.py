@@ -9,18 +9,18 @@ import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import anyio
+
 from ..errors import ApiError, ClientError, ConnectionRefusedByLimitError
 from ..http.responses import error_of, freshness_of
 from ..queries import Query, decode
+from ..transport import HttpTransport
 from .core import Ask, Verdict, ViewCore
 
 if TYPE_CHECKING:
-    import anyio
-
     from ..http.responses import Response
     from ..transport import Lane, Transport
 
-Park = Callable[["View"], bool]
 OnChange = Callable[[Query], None]
 OnError = Callable[[Query, ClientError, float], None]
 
@@ -50,7 +50,7 @@ class View:
     ) -> None:
         self.query = query
         self.core = core
-        """The view's state machine, also used by ``ViewMultiplexer``."""
+        """The view's state machine."""
         self.error: ClientError | None = None
         """The error of the last request, or ``None`` if that request succeeded."""
         # Copied from the core for speed: a template can read thousands of views.
@@ -73,8 +73,6 @@ class View:
         """Wait until the first result has arrived and :attr:`ready` is true."""
         if self.ready:
             return
-        import anyio
-
         event = anyio.Event()
         self._waiters.append(event)
         try:
@@ -93,19 +91,8 @@ class View:
         if self._scope is not None:
             self._scope.cancel()
 
-    def lane(self, transport: Transport) -> Lane | None:
-        """Reserve a connection for blocking queries; return ``None`` if none is
-        free.
-        """
-        return transport.lane()
-
-    async def run(self, transport: Transport, park: Park | None = None) -> None:
-        """Run the query loop until it is stopped or cancelled; called by ``Views``.
-
-        If the view has data but no free connection, ``park`` can take it over.
-        """
-        import anyio
-
+    async def run(self, transport: Transport) -> None:
+        """Run the query loop until it is stopped or cancelled; called by ``Views``."""
         if self._scope is not None:
             raise RuntimeError("the view is already running")
         lane: Lane | None = None
@@ -114,9 +101,9 @@ class View:
                 # stop() might have run before this task had a scope to cancel.
                 while not self._stopped:
                     if lane is None and self.core.index and self.query.blocking:
-                        lane = self.lane(transport)
-                        if lane is None and self._try_park(park):
-                            return
+                        lane = transport.lane()
+                        if lane is None and isinstance(transport, HttpTransport):
+                            lane = await transport.extra_lane()
                     ask = self.core.ask(
                         anyio.current_time(), may_block=lane is not None
                     )
@@ -125,8 +112,7 @@ class View:
                     try:
                         await self._send(transport, lane, ask)
                     except ConnectionRefusedByLimitError:
-                        # The agent's connection limit was reached, so fall back to
-                        # polling.
+                        # The agent is at its connection limit, so the view must poll.
                         self.core.unanswered()
                         if lane is not None:
                             await lane.aclose()
@@ -139,30 +125,12 @@ class View:
                     await lane.aclose()
                 self._scope = None
 
-    def _try_park(self, park: Park | None) -> bool:
-        """Try to hand a settled view to the multiplexer; return whether it took it."""
-        return park is not None and not self.core.is_unsettled and park(self)
-
-    def again(self, *, certain: bool) -> Ask:
-        """Plan an immediate refresh, sent to the leader if ``certain`` is set."""
-        import anyio
-
-        if certain:
-            self.core.doubt()
-        return self.core.ask(anyio.current_time(), may_block=False, is_urgent=True)
-
     def first(self) -> Ask:
         """Plan the initial request; pass its outcome to ``take`` or ``fail``."""
-        import anyio
-
         return self.core.ask(anyio.current_time(), may_block=False)
 
-    def target(self, ask: Ask) -> str:
-        """Return the URL path and query string for a planned request."""
-        return self.query.target(ask.params())
-
     async def _send(self, transport: Transport, lane: Lane | None, ask: Ask) -> None:
-        target = self.target(ask)
+        target = self.query.target(ask.params())
         try:
             if ask.index and lane is not None:
                 response = await lane.get(target, ask.timeout)
@@ -192,8 +160,6 @@ class View:
 
     def fail(self, error: ClientError) -> None:
         """Record a failed request, start the backoff and call the error callback."""
-        import anyio
-
         if isinstance(error, ConnectionRefusedByLimitError):
             self.core.unanswered()
             return

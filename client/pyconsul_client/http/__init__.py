@@ -1,1 +1,1 @@
-"""The HTTP/1.1 connections that ``transport.py`` uses."""
+"""The HTTP/1.1 and HTTP/2 connections behind ``transport.py``."""

@@ -71,10 +71,7 @@ class Connection(KeepAliveConnection):
         self._connect = connect
 
     async def _open(self) -> _StreamExchange:
-        try:
-            return _StreamExchange(await self._connect())
-        except (anyio.BrokenResourceError, anyio.EndOfStream) as error:
-            raise ConnectionError(str(error) or "EOF") from error
+        return _StreamExchange(await self._connect())
 
     async def _within(self, seconds: float, step: Coroutine[Any, Any, T]) -> T:
         with anyio.fail_after(seconds):
@@ -84,21 +81,23 @@ class Connection(KeepAliveConnection):
 def stream_connector(
     options: Options, tls: Callable[[], ssl.SSLContext]
 ) -> Callable[[], Awaitable[ByteStream]]:
-    """Return a function that opens an anyio stream to the agent."""
+    """Return a function that opens an anyio stream to the agent or raises OSError."""
 
     async def connect() -> ByteStream:
         if options.socket_path:
             return await anyio.connect_unix(options.socket_path)
         if not options.tls:
             return await anyio.connect_tcp(options.host, options.port)
-        return await anyio.connect_tcp(
-            options.host,
-            options.port,
-            ssl_context=tls(),
-            tls_hostname=options.server_name or options.host,
-            # HTTP frames its own messages, so there is no need to wait for
-            # close_notify.
-            tls_standard_compatible=False,
-        )
+        try:
+            return await anyio.connect_tcp(
+                options.host,
+                options.port,
+                ssl_context=tls(),
+                tls_hostname=options.server_name or options.host,
+                # HTTP frames its messages, so close_notify is not needed.
+                tls_standard_compatible=False,
+            )
+        except (anyio.BrokenResourceError, anyio.EndOfStream) as error:
+            raise ConnectionError(str(error) or "EOF") from error
 
     return connect

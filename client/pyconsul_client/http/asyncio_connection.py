@@ -23,6 +23,7 @@ from ..errors import (
     TransportError,
     UnansweredError,
     reason_of,
+    system_error,
 )
 from .responses import (
     CONNECT_TIMEOUT,
@@ -383,9 +384,8 @@ class KeepAliveConnection(ABC):
         rejects a new connection. Any error, including cancellation, closes the
         connection, and the next call opens a new one.
         """
-        if _TARGET.fullmatch(target) is None:
-            raise ProtocolError("malformed HTTP: illegal target characters")
-        request = f"{method} {target} HTTP/1.1\r\n".encode("ascii") + self._headers()
+        request = b"%b %b HTTP/1.1\r\n" % (method.encode(), encode_target(target))
+        request += self._headers()
         if body is None:
             request += b"\r\n"
         else:
@@ -425,13 +425,8 @@ class KeepAliveConnection(ABC):
             return self._exchange
         try:
             exchange = await self._within(CONNECT_TIMEOUT, self._open())
-        except TimeoutError as error:
-            raise TransportError("connecting timed out") from error
         except OSError as error:
-            # A TLS error's errno is OpenSSL's, not the system's, so use its message.
-            tls = getattr(error, "verify_message", "") or getattr(error, "reason", "")
-            text = f"TLS: {tls}" if tls else reason_of(error)
-            raise TransportError(f"cannot connect: {text}") from error
+            raise connect_error(error) from error
         self._exchange = exchange
         return exchange
 
@@ -470,6 +465,36 @@ class FastConnection(KeepAliveConnection):
     async def _within(self, seconds: float, step: Coroutine[Any, Any, T]) -> T:
         async with asyncio.timeout(seconds):
             return await step
+
+
+def encode_target(target: str) -> bytes:
+    """Return a request target as bytes; raises ProtocolError if it is invalid."""
+    if _TARGET.fullmatch(target) is None:
+        raise ProtocolError("malformed HTTP: illegal target characters")
+    return target.encode("ascii")
+
+
+def connect_error(error: OSError) -> TransportError:
+    """Return the error to raise for a failed attempt to connect."""
+    if isinstance(error, TimeoutError):
+        return TransportError("connecting timed out")
+    # A TLS error's errno is OpenSSL's, not the system's, so use its message.
+    tls = getattr(error, "verify_message", "") or getattr(error, "reason", "")
+    if tls:
+        return TransportError(f"cannot connect: TLS: {tls}")
+    # anyio wraps the errors of the addresses that it has tried.
+    number = None if error.errno else system_error(error)
+    text = reason_of(error if number is None else OSError(number, ""))
+    return TransportError(f"cannot connect: {text}")
+
+
+def is_asyncio() -> bool:
+    """Return whether an asyncio event loop is running, including under anyio."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def connector(options: Options, tls: Callable[[], ssl.SSLContext]) -> Connect:

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import Protocol, cast
 
 from ..errors import ClientError
+from .http2_pool import FETCHES_MAX
 from .responses import Response
 
-WORKERS = 7
-"""One fewer than the shared connections, so that other requests need not wait."""
+WORKERS = FETCHES_MAX
 
 
 class FetchRequest(Protocol):
@@ -48,15 +47,14 @@ class FetchRequest(Protocol):
 
 
 Fetch = Callable[[str, float], Awaitable[Response]]
-"""Sends a ``GET`` on a worker's connection, given the target and a timeout."""
+"""Sends a ``GET``, given the target and a timeout."""
 
 
 class FetchPool:
     """A queue of requests, served by workers that exit when the queue is empty."""
 
-    def __init__(self, connected: Callable[[], AbstractAsyncContextManager[Fetch]]):
-        """Create the pool; ``connected`` borrows a shared connection for a worker."""
-        self._connected = connected
+    def __init__(self, fetch: Fetch) -> None:
+        self._fetch = fetch
         self._queue: deque[FetchRequest] = deque()
         self._workers: set[asyncio.Task[None]] = set()
 
@@ -69,17 +67,18 @@ class FetchPool:
             worker.add_done_callback(self._workers.discard)
 
     async def _work(self) -> None:
-        async with self._connected() as fetch:
-            while self._queue:
-                request = self._queue.popleft()
-                if not request.is_wanted:
-                    continue
-                try:
-                    response = await fetch(request.target, request.within)
-                except ClientError as error:
-                    request.failed(error)
-                else:
-                    request.answered(response)
+        while self._queue:
+            request = self._queue.popleft()
+            if not request.is_wanted:
+                continue
+            try:
+                response = await self._fetch(request.target, request.within)
+            except ClientError as error:
+                request.failed(error)
+            else:
+                request.answered(response)
+        # A done callback would run too late for a request that is added right now.
+        self._workers.discard(cast("asyncio.Task[None]", asyncio.current_task()))
 
     async def aclose(self) -> None:
         """Cancel the workers and discard the queued requests."""

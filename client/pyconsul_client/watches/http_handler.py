@@ -88,7 +88,7 @@ class Post:
         """Describe a failed request, using the OS error message if there is one."""
         from urllib.parse import urlsplit
 
-        from ..transport import system_error
+        from ..errors import system_error
 
         number = system_error(error)
         if number is None:

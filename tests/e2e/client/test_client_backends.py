@@ -82,7 +82,7 @@ async def test_views_follow_and_end(client: Client) -> None:
 
 async def test_views_without_a_connection_poll(agent: Agent) -> None:
     options = agent.client.options
-    transport = HttpTransport(options, max_lanes=1)
+    transport = HttpTransport(options, max_lanes=1, http2=False)
     with anyio.fail_after(60):
         async with (
             Client(options=options, transport=transport) as client,

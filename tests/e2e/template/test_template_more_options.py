@@ -304,18 +304,13 @@ def test_the_status_says_how_changes_are_heard_of(
         agent.put(f"/v1/kv/many/{number}", b"x")
     many = "".join(f"{{{{ key('many/{number}') }}}}" for number in range(40))
     block = {"contents": many, "destination": "out"}
-    few = {"transport": {"max_conns_per_host": 20}}
-    for keys, tier, held in (({}, "long polls", 40), ({"consul": few}, "sentinels", 0)):
+    few = {"transport": {"max_conns_per_host": 2}}
+    for keys in ({}, {"consul": few}):
         one = start(write(tmp_path, block, **keys), "-status-addr=unix:s")
         one.wrote("out", "x" * 40)
-
-        def settled(tier: str = tier, held: int = held) -> bool:
-            watches = status(tmp_path)["watches"]
-            is_right = watches["long_polls"] == held if held else watches["guarded"]
-            return watches["tier"] == tier and is_right and watches["questions"] == 40
-
-        until(tier, settled)
+        wanted = {"tier": "long polls", "questions": 40, "long_polls": 40, "guarded": 0}
+        until("blocking", lambda it=wanted: status(tmp_path)["watches"] == it)
         shown = run(tmp_path, "status", "-status-addr=unix:s").stdout
-        assert f"40 questions, by {tier}: " in shown
+        assert "40 questions, by long polls: " in shown
         assert one.end() == 0
         (tmp_path / "out").unlink()

@@ -20,6 +20,7 @@ class StubAgent:
         self.open = 0
         self.peak = 0
         self.refused = 0
+        self.prefaces = 0
         self.failures = []  # (status, text) answers to give first
         self.drop_next = 0  # connections to close after reading a request
         self.headers = {}
@@ -112,6 +113,10 @@ class StubAgent:
             head = await reader.readuntil(b"\r\n\r\n")
             lines = head.decode("latin-1").split("\r\n")
             method, target, _ = lines[0].split(" ")
+            if method == "PRI":  # Consul does not support HTTP/2 without TLS.
+                self.prefaces += 1
+                writer.write(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
+                return
             fields = dict(line.split(": ", 1) for line in lines[1:] if line)
             fields = {name.lower(): value for name, value in fields.items()}
             body = await reader.readexactly(int(fields.get("content-length", 0)))
@@ -156,17 +161,7 @@ class StubAgent:
         asked = int(params.get("index", 0))
 
         def answer():
-            if path in self._things or not params.keys() & {"keys", "recurse"}:
-                return self._things.get(path, (1, 404, b""))
-            # The index of all below a prefix is that of all of these keys.
-            found = {key: it for key, it in self._things.items() if path in key}
-            listed = [key.removeprefix("/v1/kv/") for key in found]
-            if "recurse" in params:
-                listed = [pair for it in found.values() for pair in json.loads(it[2])]
-            elif "separator" in params:
-                listed = ["x/"]
-            body = json.dumps(listed).encode()
-            return sum(it[0] for it in found.values()) + 1, 200, body
+            return self._things.get(path, (1, 404, b""))
 
         async with self._condition:
             if asked:

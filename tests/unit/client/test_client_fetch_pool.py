@@ -1,9 +1,6 @@
-"""First questions by a few workers, and views that wait with their second."""
+"""Initial requests by a few workers, and views that delay their blocking queries."""
 
 from __future__ import annotations
-
-import contextlib
-from collections.abc import AsyncGenerator
 
 import anyio
 import anyio.lowlevel
@@ -13,7 +10,7 @@ from client_stub import StubAgent
 from pyconsul_client import view
 from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError, TransportError
-from pyconsul_client.http.fetch_pool import WORKERS, Fetch, FetchPool
+from pyconsul_client.http.fetch_pool import WORKERS, FetchPool
 from pyconsul_client.http.responses import Response
 from pyconsul_client.view import Views
 
@@ -42,25 +39,22 @@ class Asked:
 
 
 class Connections:
-    """Lends connections that answer with the target once ``open`` is set."""
+    """Responds with the target once ``open`` is set."""
 
     def __init__(self) -> None:
         self.open = anyio.Event()
         self.asked: list[str] = []
-        self.lent = self.peak = 0
-
-    @contextlib.asynccontextmanager
-    async def lend(self) -> AsyncGenerator[Fetch]:
-        self.lent += 1
-        self.peak = max(self.peak, self.lent)
-        try:
-            yield self.fetch
-        finally:
-            self.lent -= 1
+        self.in_flight = self.peak = 0
 
     async def fetch(self, target: str, within: float) -> Response:
         self.asked.append(target)
-        await self.open.wait()
+        self.in_flight += 1
+        self.peak = max(self.peak, self.in_flight)
+        try:
+            await anyio.lowlevel.checkpoint()
+            await self.open.wait()
+        finally:
+            self.in_flight -= 1
         if target == "/bad":
             raise TransportError("broken")
         return Response(200, {}, target.encode())
@@ -69,14 +63,14 @@ class Connections:
 @pytest.mark.anyio
 async def test_all_are_answered_by_a_few_connections() -> None:
     connections = Connections()
-    fetches = FetchPool(connections.lend)
+    fetches = FetchPool(connections.fetch)
     questions = [Asked(f"/{number}") for number in range(50)]
     bad, unwanted = Asked("/bad"), Asked("/unwanted", is_wanted=False)
     for question in (*questions, bad, unwanted):
         fetches.add(question)
     connections.open.set()
     with anyio.fail_after(60):
-        while connections.lent or not connections.peak:
+        while connections.in_flight or not connections.peak:
             await anyio.lowlevel.checkpoint()
     assert [q.response.body for q in questions if q.response] == [
         question.target.encode() for question in questions
@@ -89,7 +83,7 @@ async def test_all_are_answered_by_a_few_connections() -> None:
 @pytest.mark.anyio
 async def test_closing_ends_the_workers() -> None:
     connections = Connections()
-    fetches = FetchPool(connections.lend)
+    fetches = FetchPool(connections.fetch)
     questions = [Asked(f"/{number}") for number in range(50)]
     for question in questions:
         fetches.add(question)
@@ -97,7 +91,7 @@ async def test_closing_ends_the_workers() -> None:
         while len(connections.asked) < WORKERS:
             await anyio.lowlevel.checkpoint()
     await fetches.aclose()
-    assert connections.lent == 0
+    assert connections.in_flight == 0
     assert not any(question.response for question in questions)
     assert len(connections.asked) == WORKERS
 

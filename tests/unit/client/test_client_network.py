@@ -150,6 +150,65 @@ def test_more_views_than_the_server_takes_connections_all_settle():
         assert agent.peak <= limit
 
 
+def agent_self(limit):
+    return {"DebugConfig": {"HTTPMaxConnsPerClient": limit}}
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "max_lanes", "lanes", "remedy"),
+    [
+        (agent_self(200), 200, None, 80, "max_conns_per_client on the agent, or use"),
+        (agent_self(210), 200, None, 90, "max_conns_per_client on the agent, or use"),
+        (agent_self(50), 200, None, 20, "max_conns_per_client on the agent, or use"),
+        (b"Permission denied", 403, None, 80, "give the token agent:read"),
+        (agent_self(1000), 200, 5, 5, "raise max_conns_per_host"),
+        (agent_self(1000), 200, None, 100, None),
+        (agent_self(0), 200, None, 100, None),
+    ],
+)
+def test_http1_lanes_follow_the_limit_of_the_agent(
+    body, status, max_lanes, lanes, remedy
+):
+    warnings = []
+    # Only the lanes that exist when the limit drops exceed it, until their next change.
+    rules = Rules(poll_interval=0.5, rate=1000.0)
+
+    async def main(agent):
+        options = resolve({}, address=agent.address)
+        transport = HttpTransport(options, max_lanes, warn=warnings.append)
+        client = Client(options=options, transport=transport)
+        async with client, Views(client, lambda query: None, rules=rules) as views:
+            found = [views.get(client.queries.kv_key(f"k{i}")) for i in range(100)]
+            await until(lambda: all(view.ready for view in found))
+            await until(lambda: warnings or transport.lanes == 100)
+            for i in range(100):
+                agent.put(f"/v1/kv/k{i}", pair(f"k{i}", "Mg=="))
+            await until(lambda: all(view.data for view in found))
+            await until(lambda: transport.lanes == lanes)
+
+    with StubAgent() as agent:
+        agent.put("/v1/agent/self", body, status=status)
+        anyio.run(main, agent)
+    assert [remedy in text for text in warnings] == ([True] if remedy else [])
+    assert agent.prefaces == 1
+
+
+def test_polled_views_get_lanes_when_the_agent_raises_its_limit(monkeypatch):
+    monkeypatch.setattr("pyconsul_client.transport.LIMIT_CHECK_S", 0.01)
+
+    async def main(agent):
+        async with client_of(agent) as client, noting(client, []) as views:
+            for i in range(90):
+                views.get(client.queries.kv_key(f"k{i}"))
+            await until(lambda: any("self" in request[1] for request in agent.requests))
+            agent.put("/v1/agent/self", agent_self(1000))
+            await until(lambda: client.transport.lanes == 90)
+
+    with StubAgent() as agent:
+        agent.put("/v1/agent/self", agent_self(200))
+        anyio.run(main, agent)
+
+
 def test_a_limit_that_others_use_up_is_told():
     async def main(agent):
         errors = []

@@ -88,6 +88,7 @@ class Watch:
         import anyio
 
         from pyconsul_client.client import Client
+        from pyconsul_client.transport import HttpTransport
         from pyconsul_client.view import Rules, Views
 
         config = self._config
@@ -104,7 +105,8 @@ class Watch:
                 if self._stopped:
                     return
                 self._loop, self._scope = asyncio.get_running_loop(), scope
-            async with Client(options=config.options) as client:
+            transport = HttpTransport(config.options, warn=config.logger.warn)
+            async with Client(options=config.options, transport=transport) as client:
                 views = Views(client, self._changed, on_error=self._failed, rules=rules)
                 async with views:
                     self._views = views

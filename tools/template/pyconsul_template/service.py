@@ -145,14 +145,13 @@ class Service:
         follows = self._shared_views is not None and not self._is_leader
         if conn is None or follows:
             return None
-        held, guarded = conn.transport.lanes, conn.views.guarded
+        held = conn.transport.lanes
         blocking = [
             entry
             for entry in runner.engine.wanted()
             if entry.query.blocking and entry.view.index
         ]
-        polled = len(blocking) - held - guarded
-        return watches_of(len(conn.views), held, guarded, polled)
+        return watches_of(len(conn.views), held, polled=len(blocking) - held)
 
     def _watch_config(self) -> None:
         settings = self._settings

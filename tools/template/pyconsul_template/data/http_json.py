@@ -136,7 +136,7 @@ async def _fetch(url: str) -> bytes:
     options = resolve({}, address=f"{parts.scheme}://{host}")
     if parts.username is not None:
         options.auth = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-    transport = HttpTransport(options)
+    transport = HttpTransport(options, http2=False)
     try:
         response = await transport.fetch(target, FETCH_S)
     finally:

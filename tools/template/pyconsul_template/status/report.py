@@ -73,26 +73,18 @@ class WatchStatus(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     tier: str
-    """``long polls`` if each query blocks on its own connection, ``sentinels`` if there
-    are too few connections for that, or ``polls`` if neither is possible.
-    """
+    """``long polls`` if all queries block, or ``polls`` if some must be polled."""
     questions: int
     long_polls: int
-    """The number of blocking queries, each on its own connection."""
-    guarded: int
-    """The number of queries that are refetched when a shared sentinel reports a
-    change.
-    """
+    """The number of blocking queries."""
+    guarded: int = 0
+    """Always 0. The field remains for scripts that read it."""
 
 
-def watches_of(
-    questions: int, long_polls: int, guarded: int, polled: int
-) -> WatchStatus:
+def watches_of(questions: int, long_polls: int, polled: int) -> WatchStatus:
     """Build the watch status; ``polled`` counts blockable queries that are polled."""
-    tier = "sentinels" if guarded else "polls" if polled > 0 else "long polls"
-    return WatchStatus(
-        tier=tier, questions=questions, long_polls=long_polls, guarded=guarded
-    )
+    tier = "polls" if polled > 0 else "long polls"
+    return WatchStatus(tier=tier, questions=questions, long_polls=long_polls)
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):

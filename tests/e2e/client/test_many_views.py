@@ -1,26 +1,22 @@
-"""More views than an agent takes connections: sentinels tell of their changes.
-
-A view would be asked again after ten minutes; what is seen here, sentinels told of.
-"""
+"""More views than the agent accepts connections: each is still a blocking query."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from operator import attrgetter
-from time import sleep
 from typing import Any
 
 import anyio
 import pytest
 
 from pyconsul.testing import Agent, run_agent
-from pyconsul_client import ApiError, Client, Rules, TransportError, Views
+from pyconsul_client import Client, Rules, Views
 from pyconsul_client.queries import Query
 from pyconsul_client.view import View
 
-LIMIT, COUNT, NODES = 40, 60, 7
+LIMIT, COUNT, NODES = 10, 60, 7
 SETTINGS = {"limits": {"http_max_conns_per_client": LIMIT}}
-RULES = Rules(poll_interval=20.0, guarded_interval=3600.0)
+RULES = Rules(poll_interval=3600.0)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -33,30 +29,23 @@ def followed(
     agent: Agent,
     queries: Callable[[Client], list[Query]],
     check: Callable[[list[View]], Coroutine[Any, Any, None]],
+    backend: str = "asyncio",
 ) -> None:
-    """Run ``check`` with views of the queries, many of them without a connection."""
+    """Run ``check`` with views of the queries, once all of them block."""
 
     async def main() -> None:
         client = Client(agent.address)
         async with client, Views(client, lambda _: None, rules=RULES) as views:
             found = [views.get(query) for query in queries(client)]
             await until(lambda: all(view.ready for view in found))
-            await until(lambda: views.guarded >= len(found) - LIMIT)
+            await until(lambda: client.transport.lanes == len(found))
             await check(found)
 
-    anyio.run(main)
+    anyio.run(main, backend=backend)
 
 
 def put(agent: Agent, path: str, body: Any) -> None:
-    """Write, again when the connections of this host are all taken."""
-    for _ in range(100):
-        try:
-            agent.request("PUT", path, body)
-        except (ApiError, TransportError):
-            sleep(0.05)
-        else:
-            return
-    raise AssertionError(path)
+    agent.request("PUT", path, body)
 
 
 def transact(agent: Agent, operations: list[dict[str, Any]]) -> None:
@@ -130,8 +119,9 @@ def test_services_change_in_every_way(
         followed(agent, names, check)
 
 
-@pytest.mark.parametrize("folder", ["app/", "", "app/a/b/"])
-def test_keys_change_come_and_go(folder: str) -> None:
+def test_keys_change_come_and_go() -> None:
+    folder = "app/"
+
     def names(client: Client) -> list[Query]:
         found = [client.queries.kv_key(f"{folder}{n}") for n in range(COUNT)]
         return [*found, client.queries.kv_prefix(folder)]
@@ -157,23 +147,17 @@ def test_keys_change_come_and_go(folder: str) -> None:
         followed(agent, names, check)
 
 
-def test_one_key_among_many_is_seen() -> None:
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_one_key_among_many_is_seen(backend: str) -> None:
     def names(client: Client) -> list[Query]:
-        return [client.queries.kv_key(f"app/{n}") for n in range(COUNT)]
+        return [client.queries.kv_key(f"app/{n}") for n in range(1200)]
 
     async def check(views: list[View]) -> None:
-        for number in (7, COUNT - 7):
-            path = f"/v1/kv/app/{number}"
-            await anyio.to_thread.run_sync(put, agent, path, b"new")
-            view = views[number]
-
-            def is_new(view: View = view) -> bool:
-                return view.data.raw == b"new"
-
-            await until(is_new)
-        assert sum(view.data.raw == b"1" for view in views) == COUNT - 2
+        for number in (7, 600, 1199):
+            await anyio.to_thread.run_sync(put, agent, f"/v1/kv/app/{number}", b"new")
+            await until(lambda view=views[number]: view.data is not None)
+        assert sum(view.data is not None for view in views) == 3
+        assert not any(view.error for view in views)
 
     with run_agent(settings=SETTINGS) as agent:
-        for number in range(COUNT):
-            agent.request("PUT", f"/v1/kv/app/{number}", b"1")
-        followed(agent, names, check)
+        followed(agent, names, check, backend)

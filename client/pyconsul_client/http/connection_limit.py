@@ -1,0 +1,56 @@
+"""How many HTTP/1.1 connections the blocking queries of one client can occupy."""
+
+from __future__ import annotations
+
+import sys
+
+import msgspec
+
+from .responses import Response
+
+AGENT_DEFAULT = 200
+"""The default of ``limits.http_max_conns_per_client``."""
+HEADROOM = 120
+"""Connections that are left to other programs on the host and to short requests.
+
+Consul counts a closed connection until its blocking query ends. At the default limit,
+the headroom therefore also lets the program restart.
+"""
+
+
+class _DebugConfig(msgspec.Struct):
+    limit: int = msgspec.field(name="HTTPMaxConnsPerClient")
+
+
+class _AgentSelf(msgspec.Struct):
+    config: _DebugConfig = msgspec.field(name="DebugConfig")
+
+
+def agent_limit(response: Response) -> int | None:
+    """Return the connection limit in ``/v1/agent/self``, or ``None`` if it is absent.
+
+    The value 0 means that there is no limit.
+    """
+    try:
+        return msgspec.json.decode(response.body, type=_AgentSelf).config.limit
+    except msgspec.MsgspecError:
+        return None
+
+
+def share_of(limit: int | None) -> int:
+    """Return our share of an agent's limit. ``None`` stands for the default limit."""
+    if limit is None:
+        limit = AGENT_DEFAULT
+    return max(limit - HEADROOM, limit * 2 // 5, 1) if limit > 0 else sys.maxsize
+
+
+def allowed_by_open_files() -> int:
+    """Return our share of the limit of open files."""
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit.
+        return sys.maxsize
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    if files == resource.RLIM_INFINITY:
+        return sys.maxsize
+    return max(1, files - max(files // 4, 32))

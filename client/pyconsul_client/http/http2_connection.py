@@ -1,0 +1,281 @@
+"""One client connection that carries many concurrent ``GET`` requests over HTTP/2.
+
+A background task connects, reads, writes and enforces timeouts for all requests, so a
+waiting request costs only an event. The task is not in a task group, because a
+``Client`` can be used without entering it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from ..errors import ClientError, ProtocolError, TransportError, UnansweredError
+from ..http2 import core
+from ..http2.errors import ErrorCode, RemoteProtocolError
+from ..http2.messages import Headers
+from .asyncio_connection import connect_error, is_asyncio
+from .responses import CONNECT_TIMEOUT, MAX_BODY, MAX_HEAD, Response
+
+if TYPE_CHECKING:
+    from anyio.abc import ByteStream
+
+    Connect = Callable[[], Awaitable[ByteStream]]
+
+REPLY_TIMEOUT_S = 5.0
+"""How long the server has to respond to the connection preface or to a PING."""
+IDLE_S = 90.0
+"""How long a connection without requests stays open."""
+_READ_BYTES = 1 << 18
+_STREAM_ERRORS = (
+    OSError,
+    anyio.BrokenResourceError,
+    anyio.BusyResourceError,
+    anyio.ClosedResourceError,
+    anyio.EndOfStream,
+)
+
+
+class _Request:
+    __slots__ = ("deadline", "done", "error", "headers", "parts", "size", "within")
+
+    def __init__(self, deadline: float, within: float) -> None:
+        self.deadline = deadline
+        self.within = within
+        self.done = anyio.Event()
+        self.error: TransportError | None = None
+        self.headers: Headers | None = None
+        self.parts: list[bytes] = []
+        self.size = 0
+
+
+class Http2Connection:
+    """A connection that starts connecting when it is created."""
+
+    def __init__(self, connect: Connect) -> None:
+        self.settled = anyio.Event()
+        """Set when the handshake has succeeded or failed."""
+        self.connect_error: ClientError | None = None
+        """The reason why no TCP or TLS connection could be opened."""
+        self.is_http1_only = False
+        """Whether the server has shown that it does not support HTTP/2."""
+        self.is_closed = False
+        self.load = 0
+        """The requests that the pool has assigned to this connection."""
+        self._core = core.Connection(self, is_client=True, max_header_bytes=MAX_HEAD)
+        self._requests: dict[int, _Request] = {}
+        self._has_output = anyio.Event()
+        self._last_used = anyio.current_time()
+        self._ping_deadline = math.inf
+        self._timer = anyio.CancelScope()
+        self._scope = anyio.CancelScope()
+        self._finished = anyio.Event()
+        self._task = _spawn(self._run, connect)
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the connection accepts requests, now or after its handshake."""
+        return not self.is_closed and self._core.can_open
+
+    @property
+    def max_streams(self) -> int:
+        """The server's limit of concurrent requests."""
+        return self._core.peer_max_streams
+
+    @property
+    def has_free_stream(self) -> bool:
+        """Whether a request can be sent now."""
+        return self.is_usable and len(self._core) < self._core.peer_max_streams
+
+    async def get(self, block: bytes, within: float) -> Response:
+        """Send a header block and return the response within ``within`` seconds.
+
+        Raises ``TransportError``, and in particular ``UnansweredError`` if the request
+        can be repeated on another connection.
+        """
+        self._last_used = anyio.current_time()
+        request = _Request(self._last_used + within, within)
+        stream_id = self._core.open_stream(block, is_last=True)
+        self._requests[stream_id] = request
+        if request.deadline < self._timer.deadline:
+            self._timer.deadline = request.deadline
+        self._has_output.set()
+        try:
+            await request.done.wait()
+        finally:
+            self._cancel(stream_id)
+        if request.error is not None:
+            raise request.error
+        assert request.headers is not None
+        headers = {
+            name.decode("latin-1"): value.decode("latin-1")
+            for name, value in request.headers.items()
+        }
+        return Response(int(headers.pop(":status")), headers, b"".join(request.parts))
+
+    async def aclose(self) -> None:
+        """Close the connection. This also works in a cancelled task."""
+        self.is_closed = True
+        self._scope.cancel()
+        with anyio.CancelScope(shield=True):
+            await self._finished.wait()
+
+    # --- The core's callbacks
+
+    def on_headers(self, stream_id: int, headers: Headers, is_last: bool) -> None:
+        """Store the headers of a response."""
+        self._requests[stream_id].headers = headers
+        if is_last:
+            self._requests.pop(stream_id).done.set()
+
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
+        """Store a part of a response body."""
+        request = self._requests[stream_id]
+        request.parts.append(data)
+        request.size += len(data)
+        if MAX_BODY.is_below(request.size):
+            error = ProtocolError(f"the response exceeds {MAX_BODY} bytes")
+            self._cancel(stream_id, error)
+        elif is_last:
+            self._requests.pop(stream_id).done.set()
+
+    def on_trailers(self, stream_id: int, headers: Headers) -> None:
+        """Complete a response and ignore its trailers."""
+        self._requests.pop(stream_id).done.set()
+
+    def on_reset(self, stream_id: int, code: int) -> None:
+        """Fail a request that the server has reset."""
+        kind = UnansweredError if code == ErrorCode.REFUSED_STREAM else TransportError
+        self._cancel(stream_id, kind(f"the server reset the request (code {code})"))
+
+    def on_drained(self, stream_id: int) -> None:
+        """Do nothing, because requests have no body."""
+
+    def _cancel(self, stream_id: int, error: TransportError | None = None) -> None:
+        request = self._requests.pop(stream_id, None)
+        if request is not None:
+            self._core.reset(stream_id, ErrorCode.CANCEL)
+            self._has_output.set()
+            request.error = error
+            request.done.set()
+
+    # --- The background task
+
+    async def _run(self, connect: Connect) -> None:
+        stream: ByteStream | None = None
+        try:
+            with self._scope:
+                stream = await self._connect(connect)
+                if stream is not None and await self._handshake(stream):
+                    self.settled.set()
+                    async with anyio.create_task_group() as group:
+                        group.start_soon(self._read, stream)
+                        group.start_soon(self._write, stream)
+                        await self._enforce_timeouts()
+        finally:
+            self._fail(UnansweredError, "the connection was closed")
+            try:
+                if stream is not None:
+                    await anyio.aclose_forcefully(stream)
+            finally:
+                self.settled.set()
+                self._finished.set()
+
+    async def _connect(self, connect: Connect) -> ByteStream | None:
+        try:
+            with anyio.fail_after(CONNECT_TIMEOUT):
+                return await connect()
+        except ClientError as error:
+            self.connect_error = error
+        except OSError as error:
+            self.connect_error = connect_error(error)
+        return None
+
+    async def _handshake(self, stream: ByteStream) -> bool:
+        """Exchange the connection prefaces, and return whether that succeeded."""
+        from anyio.streams.tls import TLSAttribute
+
+        if stream.extra(TLSAttribute.alpn_protocol, "h2") != "h2":
+            self.is_http1_only = True
+            return False
+        data = b""
+        try:
+            with anyio.fail_after(REPLY_TIMEOUT_S):
+                await stream.send(self._core.data_to_send())
+                while not self._core.is_established:
+                    data = await stream.receive()
+                    self._core.feed(data)
+                    self._core.process(anyio.current_time())
+        except RemoteProtocolError:
+            # The connection limiter responds with 429 before it reads anything.
+            self.is_http1_only = data[9:12] != b"429"
+            return False
+        except _STREAM_ERRORS:
+            return False
+        return self._core.can_open
+
+    async def _read(self, stream: ByteStream) -> None:
+        try:
+            while True:
+                self._core.feed(await stream.receive(_READ_BYTES))
+                self._ping_deadline = math.inf
+                self._core.process(anyio.current_time())
+                if self._core.has_output:
+                    self._has_output.set()
+        except RemoteProtocolError as error:
+            self._fail(ProtocolError, f"malformed HTTP/2 response: {error}")
+        except _STREAM_ERRORS:
+            self._fail(UnansweredError, "the server closed the connection")
+
+    async def _write(self, stream: ByteStream) -> None:
+        try:
+            while True:
+                self._has_output = anyio.Event()
+                if data := self._core.data_to_send():
+                    await stream.send(data)
+                await self._has_output.wait()
+        except _STREAM_ERRORS:
+            self._fail(UnansweredError, "the server closed the connection")
+
+    async def _enforce_timeouts(self) -> None:
+        while True:
+            now = anyio.current_time()
+            for stream_id, request in list(self._requests.items()):
+                if request.deadline <= now:
+                    text = f"no response within {request.within:g} s"
+                    self._cancel(stream_id, TransportError(text))
+                    self._check_liveness(now)
+            deadlines = [request.deadline for request in self._requests.values()]
+            deadline = min(deadlines, default=self._last_used + IDLE_S)
+            deadline = min(deadline, self._ping_deadline)
+            if deadline <= now:
+                self._fail(UnansweredError, "the server stopped responding")
+            self._timer = anyio.CancelScope(deadline=deadline)
+            with self._timer:
+                await anyio.sleep_forever()
+
+    def _check_liveness(self, now: float) -> None:
+        """Send a PING to tell a slow request from a dead connection."""
+        if self._ping_deadline == math.inf:
+            self._ping_deadline = now + REPLY_TIMEOUT_S
+            self._core.ping()
+
+    def _fail(self, kind: type[TransportError], text: str) -> None:
+        self.is_closed = True
+        for stream_id in list(self._requests):
+            self._cancel(stream_id, kind(text))
+        self._scope.cancel()
+
+
+def _spawn(
+    run: Callable[[Connect], Coroutine[Any, Any, None]], connect: Connect
+) -> object:
+    """Start a task that ends with the event loop at the latest, and return it."""
+    if is_asyncio():
+        return asyncio.create_task(run(connect))
+    return import_module("trio").lowlevel.spawn_system_task(run, connect)

@@ -1,0 +1,170 @@
+"""Spreads requests over a few HTTP/2 connections, if the server supports HTTP/2.
+
+With TLS, ALPN decides. Without TLS, the pool sends the HTTP/2 preface, which a
+pyconsul agent accepts and Consul rejects with a 400. The pool remembers a rejection
+until the transport reports that the server might have been replaced.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import anyio
+
+from ..errors import ConnectionRefusedByLimitError, TransportError, UnansweredError
+from ..http2 import hpack
+from .asyncio_connection import encode_target
+from .http2_connection import Http2Connection
+from .responses import Response
+
+if TYPE_CHECKING:
+    from .http2_connection import Connect
+
+FETCHES_MAX = 32
+"""Concurrent non-blocking requests. Blocking queries leave this many streams free."""
+STREAMS_MAX = 1000
+"""Requests per connection if the server allows more."""
+RETRY_S = 60.0
+"""The pause in opening connections after the server has rejected or ignored one."""
+_ASSUMED_STREAMS = 100  # RFC 9113, section 6.5.2 recommends at least this.
+
+
+class Http2Pool:
+    """The HTTP/2 connections to one server."""
+
+    def __init__(
+        self,
+        connect: Connect,
+        header_lines: Callable[[], bytes],
+        *,
+        is_tls: bool,
+        max_connections: int,
+        is_enabled: bool,
+    ) -> None:
+        """``header_lines`` returns the headers of a request in HTTP/1.1 format."""
+        self._connect = connect
+        self._header_lines = header_lines
+        scheme = b"https" if is_tls else b"http"
+        self._start = hpack.encode([(b":method", b"GET"), (b":scheme", scheme)])
+        self._encoded = (b"", b"")
+        self._max_connections = max_connections
+        self._accepted = (0, -math.inf)
+        """The number of connections that the server accepts, and until when."""
+        self._streams = _ASSUMED_STREAMS
+        self._is_enabled = is_enabled
+        self._http1_until = -math.inf if is_enabled else math.inf
+        self._connections: list[Http2Connection] = []
+        self._fetches = anyio.Semaphore(FETCHES_MAX, fast_acquire=True)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the latest attempt did not fall back to HTTP/1.1."""
+        return self._http1_until == -math.inf
+
+    @property
+    def capacity(self) -> int:
+        """The number of blocking queries that the pool can hold."""
+        return self._connection_limit() * self._room(is_blocking=True)
+
+    def forget_server(self) -> None:
+        """Try HTTP/2 again with the next request."""
+        if self._is_enabled:
+            self._http1_until = min(self._http1_until, anyio.current_time())
+
+    async def fetch(self, target: str, within: float) -> Response | None:
+        """Send a non-blocking request, like ``get``."""
+        if self._is_http1():
+            return None
+        async with self._fetches:
+            return await self.get(target, within, is_blocking=False)
+
+    async def get(
+        self, target: str, within: float, *, is_blocking: bool = True
+    ) -> Response | None:
+        """Return the response to ``GET target``, or ``None`` to request HTTP/1.1.
+
+        A request that loses its connection is repeated once. Raises
+        ``TransportError``, and ``ConnectionRefusedByLimitError`` if the pool is full.
+        """
+        can_retry = True
+        while not self._is_http1():
+            connection = self._choose(is_blocking)
+            connection.load += 1
+            try:
+                if not connection.settled.is_set():
+                    await self._wait_for(connection, within)
+                if connection.has_free_stream:
+                    self._http1_until = -math.inf
+                    return await connection.get(self._block(target), within)
+            except UnansweredError:
+                if not can_retry:
+                    raise
+                can_retry = False
+            finally:
+                connection.load -= 1
+        return None
+
+    async def aclose(self) -> None:
+        """Close all connections. The pool remains usable."""
+        while self._connections:
+            await self._connections.pop().aclose()
+
+    def _is_http1(self) -> bool:
+        return not self.is_active and anyio.current_time() < self._http1_until
+
+    def _connection_limit(self) -> int:
+        accepted, until = self._accepted
+        return accepted if anyio.current_time() < until else self._max_connections
+
+    def _room(self, is_blocking: bool) -> int:
+        streams = self._streams
+        return streams - min(FETCHES_MAX, streams // 2) if is_blocking else streams
+
+    def _choose(self, is_blocking: bool) -> Http2Connection:
+        """Return the first connection that has room, or a new one."""
+        room = self._room(is_blocking)
+        for connection in self._connections:
+            load = connection.load
+            if load < room and load < connection.max_streams and connection.is_usable:
+                return connection
+        self._connections = [one for one in self._connections if not one.is_closed]
+        usable = sum(one.is_usable for one in self._connections)
+        if usable >= max(self._connection_limit(), 1):
+            raise ConnectionRefusedByLimitError("too many concurrent requests")
+        self._connections.append(Http2Connection(self._connect))
+        return self._connections[-1]
+
+    async def _wait_for(self, connection: Http2Connection, within: float) -> None:
+        """Wait for a handshake, and learn from its outcome."""
+        with anyio.move_on_after(within):
+            await connection.settled.wait()
+        if not connection.settled.is_set():
+            raise TransportError(f"no response within {within:g} s")
+        if connection.connect_error is not None:
+            # A shared exception would collect the tracebacks of all waiters.
+            raise copy.copy(connection.connect_error)
+        if connection.is_usable and connection.max_streams > 0:
+            self._streams = min(connection.max_streams, STREAMS_MAX)
+            return
+        await connection.aclose()
+        retry_at = anyio.current_time() + RETRY_S
+        others = [one for one in self._connections if one.is_usable]
+        if connection.is_http1_only:
+            self._http1_until = math.inf
+        elif any(one.settled.is_set() for one in others):
+            self._accepted = (len(others), retry_at)
+        else:
+            self._http1_until = retry_at
+
+    def _block(self, target: str) -> bytes:
+        lines = self._header_lines()
+        if lines is not self._encoded[0]:
+            parts = [line.partition(b":") for line in lines.splitlines()]
+            fields = {name.lower(): value.strip() for name, _, value in parts}
+            authority = (b":authority", fields.pop(b"host"))
+            self._encoded = (lines, hpack.encode([authority, *fields.items()]))
+        path = hpack.encode_field(b":path", encode_target(target))
+        return self._start + path + self._encoded[1]
