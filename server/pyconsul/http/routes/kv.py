@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    KEY_WRITE,
+    requires,
+)
 from pyconsul.http.bodies.encoding import (
     FALSE,
     TRUE,
@@ -45,6 +49,10 @@ def add_routes(routes: Routes, *, max_value: int) -> None:
         GET=get,
         PUT=put,
         DELETE=delete,
+        acl=requires(
+            "key:read", note="`?keys` and `?recurse` filter their results instead"
+        ),
+        write_acl=KEY_WRITE,
     )
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import (
+    requires,
+)
 from pyconsul.config.definitions import CHECK_STATES, CheckDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import check_view
@@ -22,6 +25,15 @@ from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
 from pyconsul.http.routing import HandlerResult, Request, Routes
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.records import HealthCheck
+
+_READ_CHECKS = requires(
+    conditional="service:read node:read",
+    note="service checks are filtered by service, and node checks by node",
+)
+_WRITE_CHECK = requires(
+    conditional="service:write node:write",
+    note="`service:write` for a service check, and `node:write` for a node check",
+)
 
 
 class _Checks:
@@ -124,10 +136,26 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the agent's check routes."""
     handlers = _Checks(agent)
     authorized = partial(with_authorizer, agent)
-    routes.add("agent/checks", GET=authorized(handlers.listed))
-    routes.add("agent/check/register", PUT=authorized(handlers.register))
-    routes.add("agent/check/deregister/", PUT=authorized(handlers.deregister))
-    routes.add("agent/check/pass/", PUT=authorized(handlers.report("passing")))
-    routes.add("agent/check/warn/", PUT=authorized(handlers.report("warning")))
-    routes.add("agent/check/fail/", PUT=authorized(handlers.report("critical")))
-    routes.add("agent/check/update/", PUT=authorized(handlers.update))
+    routes.add("agent/checks", GET=authorized(handlers.listed), acl=_READ_CHECKS)
+    routes.add(
+        "agent/check/register", PUT=authorized(handlers.register), acl=_WRITE_CHECK
+    )
+    routes.add(
+        "agent/check/deregister/", PUT=authorized(handlers.deregister), acl=_WRITE_CHECK
+    )
+    routes.add(
+        "agent/check/pass/",
+        PUT=authorized(handlers.report("passing")),
+        acl=_WRITE_CHECK,
+    )
+    routes.add(
+        "agent/check/warn/",
+        PUT=authorized(handlers.report("warning")),
+        acl=_WRITE_CHECK,
+    )
+    routes.add(
+        "agent/check/fail/",
+        PUT=authorized(handlers.report("critical")),
+        acl=_WRITE_CHECK,
+    )
+    routes.add("agent/check/update/", PUT=authorized(handlers.update), acl=_WRITE_CHECK)
