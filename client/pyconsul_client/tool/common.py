@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import signal
 
+from ..backoff import Backoff
 from ..errors import SettingsError
 from ..formats.govalues import parse_bool
 from ..options import Options, resolve
 from . import schema
-from .backoff import DEFAULT_ATTEMPTS, Backoff
 from .logger import DEFAULT_FACILITY, LEVELS, ToolLogger, level_of
 from .schema import (
     Block,
@@ -34,6 +34,8 @@ from .schema import (
 from .signals import SIGNALS
 from .supervisor_rules import ChildRules
 
+DEFAULT_ATTEMPTS = 12
+BACKOFF_MAX_S = 24 * 3600.0
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -354,10 +356,19 @@ def connection(values: Values) -> Options:
 
 
 def backoff(values: Values) -> Backoff:
-    """Build the retry backoff from the ``consul { retry }`` settings."""
+    """Return the backoff between attempts to reach the agent."""
     retry = Consul(values.get("consul")).retry
     attempts = DEFAULT_ATTEMPTS if retry.attempts is None else retry.attempts
-    return Backoff(attempts, retry.backoff, retry.max_backoff, enabled=retry.enabled)
+    # In the settings, 0 attempts means no limit.
+    retries = (attempts or None) if retry.enabled else 0
+    cap = min(retry.max_backoff, BACKOFF_MAX_S)
+    return Backoff(retry.backoff, cap, _jitter, retries=retries)
+
+
+def _jitter() -> float:
+    import random  # Only after a failure, because the import slows down startup.
+
+    return random.random()
 
 
 def child_rules(values: Values) -> ChildRules:

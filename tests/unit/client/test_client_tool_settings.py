@@ -149,9 +149,13 @@ def test_basic_authentication() -> None:
 def test_retries_of_the_flags() -> None:
     found = layers({}, {}, "-consul-retry-attempts=1", "-consul-retry-backoff=2s")
     backoff = common.backoff(found)
-    assert [backoff.failed(), backoff.failed()] == [2.0, None]
+    assert 1.0 <= backoff.next_delay() <= 2.0
+    assert not backoff.exhausted
+    backoff.next_delay()
+    assert backoff.exhausted
     off = common.backoff(layers({}, {}, "-consul-retry=false"))
-    assert off.failed() is None
+    off.next_delay()
+    assert off.exhausted
 
 
 def test_a_wrong_flag_says_why() -> None:

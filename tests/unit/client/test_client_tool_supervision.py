@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from pyconsul_client.tool.backoff import Backoff
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.tool.exits import STOPPED
 from pyconsul_client.tool.signals import forwarded, parse_signal
 from pyconsul_client.tool.supervisor_rules import (
@@ -148,17 +148,20 @@ def test_what_is_passed_on() -> None:
     assert not {signal.SIGCHLD, signal.SIGKILL, signal.SIGPIPE} & set(numbers)
 
 
-def test_backoff_doubles_to_its_cap_and_ends() -> None:
-    backoff = Backoff(attempts=4, base=0.25, cap=1.0)
-    assert [backoff.failed() for _ in range(5)] == [0.25, 0.5, 1.0, 1.0, None]
+def test_backoff_doubles_to_its_cap_and_is_exhausted() -> None:
+    backoff = Backoff(0.25, 1.0, retries=4)
+    assert [backoff.next_delay() for _ in range(4)] == [0.25, 0.5, 1.0, 1.0]
+    assert not backoff.exhausted
+    backoff.next_delay()
+    assert backoff.exhausted
     backoff.reset()
-    assert backoff.failed(0.0) == 0.125
+    assert (backoff.next_delay(), backoff.exhausted) == (0.25, False)
 
 
-def test_backoff_for_ever_and_never() -> None:
-    ever = Backoff(attempts=0)
-    assert all(ever.failed() is not None for _ in range(5000))
-    assert Backoff(enabled=False).failed() is None
+def test_backoff_has_jitter_and_no_limit_by_default() -> None:
+    backoff = Backoff(0.25, 60.0, lambda: 0.0)
+    delays = [backoff.next_delay() for _ in range(5000)]
+    assert (delays[0], delays[-1], backoff.exhausted) == (0.125, 30.0, False)
 
 
 def test_a_child_that_fails_starts_again_after_a_growing_pause() -> None:

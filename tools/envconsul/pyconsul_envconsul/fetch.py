@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Any
 
+    from pyconsul_client.backoff import Backoff
     from pyconsul_client.options import Options
-    from pyconsul_client.tool.backoff import Backoff
     from pyconsul_client.tool.logger import ToolLogger
 
     from .sources import QueryResult, Source, SourceQuery
@@ -56,8 +56,8 @@ def fetch_all(
             except OptionsError as error:
                 raise ToolError(exits.BAD_CONFIG, str(error)) from error
             except ClientError as error:
-                pause = backoff.failed(_jitter())
-                if pause is None:
+                pause = backoff.next_delay()
+                if backoff.exhausted:
                     text = f"{question[0]}: {error}"
                     raise ToolError(exits.FAILED, text) from error
                 journal.warn(f"{question[0]}: {error} (retry in {pause:.3g}s)")
@@ -118,9 +118,3 @@ def _encode(text: str) -> str:
         chr(byte) if byte in _SAFE else f"%{byte:02X}"
         for byte in text.encode("utf-8", "surrogateescape")
     )
-
-
-def _jitter() -> float:
-    import random
-
-    return random.random()

@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import ExitStack
 
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.tool import common, exits, schema
 from pyconsul_client.tool.environ import inherited_environment
 from pyconsul_client.tool.exits import ToolError
@@ -292,7 +293,7 @@ class Runner:
         tries = schema.get(config.values, "consul.retry.attempts")
         if cached is not None and not tries:
             # With a fallback available, try only once; the views retry later.
-            backoff = common.Backoff(enabled=False)
+            backoff = Backoff(0.0, 0.0, retries=0)
         try:
             results = fetch_all(
                 config.sources,

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ClientError
 from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool import common, exits
-from pyconsul_client.tool.backoff import Backoff
 from pyconsul_client.tool.logger import ToolLogger
 from pyconsul_client.tool.notify import Notifier
 from pyconsul_client.tool.status_http import StatusResponse, serving
@@ -124,10 +123,10 @@ class Runner:
                     election, side.options, side.datacenter, jobs, journal, work
                 )
             except ClientError as error:
-                pause = retries.failed(random.random())
+                pause = retries.next_delay()
                 journal.error(f"{election.key}: {error}")
                 # With ``-once``, the lock's own retries are the only retries.
-                if config.once or pause is None:
+                if config.once or retries.exhausted:
                     return exits.FAILED
                 await asyncio.sleep(pause)
 
@@ -161,8 +160,8 @@ class Runner:
                 counters.errors += 1
                 counters.last_error = str(error)
                 counters.behind_since = counters.behind_since or time.time()
-                pause = retries.failed(random.random())
-                final = pause is None or (once and not error.retryable)
+                pause = retries.next_delay()
+                final = retries.exhausted or (once and not error.retryable)
                 self._journal.error(f"{job.name}: {error}")
                 if final:
                     return exits.FAILED

@@ -17,6 +17,7 @@ from pathlib import Path
 import anyio
 from msgspec import Struct, field
 
+from pyconsul_client.backoff import backoff_delay
 from pyconsul_client.options import Options
 from pyconsul_template.actions.haproxy import Update
 from pyconsul_template.actions.haproxy_socket import Haproxy
@@ -163,7 +164,7 @@ class Commands:
                 return error
             before = self._retries.get(command)
             failures = 1 if before is None else before.failures + 1
-            delay = min(COMMAND_RETRY_S * 2 ** (failures - 1), COMMAND_RETRY_MAX_S)
+            delay = backoff_delay(failures, COMMAND_RETRY_S, COMMAND_RETRY_MAX_S)
             at = anyio.current_time() + delay
             self._retries[command] = _Retry(failures, at, environment, due)
             log.error("command %s; retrying in %gs", error, delay)
