@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from pyconsul.acl.permissions import Permission
 from pyconsul.calls.cache import Version
 from pyconsul.calls.watch import await_call
 from pyconsul.http.options import HttpOptions
@@ -78,7 +79,8 @@ class Page:
     In ``path``, a ``{}`` segment matches any name and a final ``*`` matches the rest;
     the matches are in ``PageRequest.names``. ``menu`` is the page's label in the
     navigation, ordered by ``place``. ``act`` handles form submissions. ``live=False``
-    disables live updates, as pages with forms require.
+    disables live updates, as pages with forms require. ``acl`` and ``write_acl``
+    declare the ACL permissions that ``view`` and ``act`` need.
     """
 
     path: str
@@ -87,6 +89,8 @@ class Page:
     place: int = 50
     act: Callable[[PageRequest, Form], Awaitable[Outcome]] | None = None
     live: bool = True
+    acl: Permission | None = None
+    write_acl: Permission | None = None
 
 
 @dataclass(slots=True)

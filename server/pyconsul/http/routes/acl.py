@@ -8,6 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+    authenticated,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     BOOL,
     DURATION,
@@ -107,22 +113,43 @@ _AUTHORIZATION_REQUEST = Shape(
 
 def add_routes(routes: Routes) -> None:
     """Add the token, policy and role routes, for an agent with ACLs enabled."""
-    routes.add("acl/bootstrap", PUT=bootstrap)
-    routes.add("acl/token", PUT=create_token)
-    routes.add("acl/token/self", GET=own_token)
-    routes.add("acl/token/", GET=read_token, PUT=update_token, DELETE=delete_token)
-    routes.add("acl/tokens", GET=list_tokens)
-    routes.add("acl/replication", GET=replication)
-    routes.add("acl/policy", PUT=create_policy)
-    routes.add("acl/policy/name/", GET=policy_by_name)
-    routes.add("acl/policy/", GET=read_policy, PUT=update_policy, DELETE=delete_policy)
-    routes.add("acl/policies", GET=list_policies)
-    routes.add("acl/role", PUT=create_role)
-    routes.add("acl/role/name/", GET=role_by_name)
-    routes.add("acl/role/", GET=read_role, PUT=update_role, DELETE=delete_role)
-    routes.add("acl/roles", GET=list_roles)
-    routes.add("internal/acl/authorize", POST=authorize)
-    routes.add("acl/explain", GET=explain)
+    routes.add("acl/bootstrap", PUT=bootstrap, acl=rpc_acl("ACL.BootstrapTokens"))
+    routes.add("acl/token", PUT=create_token, acl=ACL_WRITE)
+    routes.add("acl/token/self", GET=own_token, acl=authenticated("the token to read"))
+    routes.add(
+        "acl/token/",
+        GET=read_token,
+        PUT=update_token,
+        DELETE=delete_token,
+        acl=rpc_acl("ACL.TokenList"),
+        write_acl=ACL_WRITE,
+    )
+    routes.add("acl/tokens", GET=list_tokens, acl=rpc_acl("ACL.TokenList"))
+    routes.add("acl/replication", GET=replication, acl=rpc_acl("ACL.ReplicationStatus"))
+    routes.add("acl/policy", PUT=create_policy, acl=ACL_WRITE)
+    routes.add("acl/policy/name/", GET=policy_by_name, acl=ACL_READ)
+    routes.add(
+        "acl/policy/",
+        GET=read_policy,
+        PUT=update_policy,
+        DELETE=delete_policy,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    )
+    routes.add("acl/policies", GET=list_policies, acl=ACL_READ)
+    routes.add("acl/role", PUT=create_role, acl=ACL_WRITE)
+    routes.add("acl/role/name/", GET=role_by_name, acl=ACL_READ)
+    routes.add(
+        "acl/role/",
+        GET=read_role,
+        PUT=update_role,
+        DELETE=delete_role,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    )
+    routes.add("acl/roles", GET=list_roles, acl=ACL_READ)
+    routes.add("internal/acl/authorize", POST=authorize, acl=rpc_acl("ACL.Authorize"))
+    routes.add("acl/explain", GET=explain, acl=rpc_acl("ACL.Explain"))
 
 
 # -- views

@@ -8,6 +8,7 @@ import struct
 from functools import partial
 from typing import Any, cast
 
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import DecodeError, parse_json
 from pyconsul.http.bodies.encoding import (
     FALSE,
@@ -54,9 +55,19 @@ _INTEGER = re.compile(r"[+-]?[0-9][0-9a-fA-FxXoObB_]*", re.ASCII)
 
 def add_routes(routes: Routes) -> None:
     """Add the config entry routes and ``catalog/gateway-services``."""
-    routes.add("config", PUT=apply)
-    routes.add("config/", GET=get, DELETE=delete)
-    routes.add("catalog/gateway-services/", GET=gateway_services)
+    routes.add("config", PUT=apply, acl=rpc_acl("ConfigEntry.Apply"))
+    routes.add(
+        "config/",
+        GET=get,
+        DELETE=delete,
+        acl=rpc_acl("ConfigEntry.Get"),
+        write_acl=rpc_acl("ConfigEntry.Delete"),
+    )
+    routes.add(
+        "catalog/gateway-services/",
+        GET=gateway_services,
+        acl=rpc_acl("Catalog.GatewayServices"),
+    )
 
 
 def apply(request: Request) -> HandlerResult:

@@ -7,6 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    OPERATOR_WRITE,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import (
     ANY,
     BOOL,
@@ -52,9 +56,13 @@ _CONFIGURATION = Shape(
 
 def add_routes(routes: Routes) -> None:
     """Add the CA routes."""
-    routes.add("connect/ca/roots", GET=roots)
-    routes.add("connect/ca/configuration", GET=configuration, PUT=configure)
-    routes.add("agent/connect/ca/roots", GET=cached_roots)
+    routes.add("connect/ca/roots", GET=roots, acl=rpc_acl("ConnectCA.Roots"))
+    routes.add(
+        "connect/ca/configuration", GET=configuration, PUT=configure, acl=OPERATOR_WRITE
+    )
+    routes.add(
+        "agent/connect/ca/roots", GET=cached_roots, acl=rpc_acl("ConnectCA.Roots")
+    )
 
 
 def _root_view(root: CARoot) -> dict[str, Any]:

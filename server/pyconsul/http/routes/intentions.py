@@ -7,6 +7,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    BY_INTENTION,
+    INTENTION_READ,
+    INTENTION_WRITE,
+    SERVICE_READ,
+)
 from pyconsul.http.bodies.decoding import (
     ANY,
     BOOL,
@@ -41,11 +47,31 @@ from pyconsul.types.messages import Reply
 
 def add_routes(routes: Routes) -> None:
     """Add the routes of intentions."""
-    routes.add("connect/intentions", GET=intentions, POST=create)
-    routes.add("connect/intentions/exact", GET=exact, PUT=upsert, DELETE=remove)
-    routes.add("connect/intentions/match", GET=match)
-    routes.add("connect/intentions/check", GET=check)
-    routes.add("connect/intentions/", GET=one, PUT=update, DELETE=delete)
+    routes.add(
+        "connect/intentions",
+        GET=intentions,
+        POST=create,
+        acl=BY_INTENTION,
+        write_acl=INTENTION_WRITE,
+    )
+    routes.add(
+        "connect/intentions/exact",
+        GET=exact,
+        PUT=upsert,
+        DELETE=remove,
+        acl=INTENTION_READ,
+        write_acl=INTENTION_WRITE,
+    )
+    routes.add("connect/intentions/match", GET=match, acl=INTENTION_READ)
+    routes.add("connect/intentions/check", GET=check, acl=SERVICE_READ)
+    routes.add(
+        "connect/intentions/",
+        GET=one,
+        PUT=update,
+        DELETE=delete,
+        acl=INTENTION_READ,
+        write_acl=INTENTION_WRITE,
+    )
 
 
 def _header_view(header: IntentionHTTPHeaderPermission) -> dict[str, Any]:

@@ -5,6 +5,11 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+    OPERATOR_READ,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.encoding import healthy_view, json_response, time_text
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.intentions import intention_list_view
@@ -32,11 +37,21 @@ _INGRESS = "ingress-gateway"
 
 def add_routes(routes: Routes) -> None:
     """Add the internal gateway and federation state routes."""
-    routes.add("internal/ui/gateway-services-nodes/", GET=gateway_services)
-    routes.add("internal/ui/gateway-intentions/", GET=gateway_intentions)
-    routes.add("internal/federation-states", GET=federation_states)
-    routes.add("internal/federation-states/mesh-gateways", GET=mesh_gateways)
-    routes.add("internal/federation-state/", GET=federation_state)
+    routes.add(
+        "internal/ui/gateway-services-nodes/",
+        GET=gateway_services,
+        acl=rpc_acl("Internal.GatewayServiceDump"),
+    )
+    routes.add(
+        "internal/ui/gateway-intentions/",
+        GET=gateway_intentions,
+        acl=rpc_acl("Internal.GatewayIntentions"),
+    )
+    routes.add("internal/federation-states", GET=federation_states, acl=OPERATOR_READ)
+    routes.add(
+        "internal/federation-states/mesh-gateways", GET=mesh_gateways, acl=BY_INSTANCE
+    )
+    routes.add("internal/federation-state/", GET=federation_state, acl=OPERATOR_READ)
 
 
 # -- gateways

@@ -7,6 +7,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    OPERATOR_READ,
+    OPERATOR_WRITE,
+    requires,
+)
 from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.decoding import (
     BOOL,
@@ -73,21 +78,30 @@ _CONFIG = Shape(
 
 def add_routes(routes: Routes) -> None:
     """Add the operator routes."""
-    routes.add("operator/raft/configuration", GET=raft_configuration)
+    routes.add("operator/raft/configuration", GET=raft_configuration, acl=OPERATOR_READ)
     routes.add(
-        "operator/raft/transfer-leader", POST=transfer_leader, PUT=transfer_leader
+        "operator/raft/transfer-leader",
+        POST=transfer_leader,
+        PUT=transfer_leader,
+        acl=OPERATOR_WRITE,
     )
-    routes.add("operator/raft/peer", DELETE=remove_peer)
+    routes.add("operator/raft/peer", DELETE=remove_peer, acl=OPERATOR_WRITE)
     routes.add(
         "operator/autopilot/configuration",
         GET=autopilot_config,
         PUT=set_autopilot_config,
+        acl=OPERATOR_READ,
+        write_acl=OPERATOR_WRITE,
     )
-    routes.add("operator/autopilot/health", GET=server_health)
-    routes.add("operator/autopilot/state", GET=server_states)
-    routes.add("operator/replication", GET=replication)
-    routes.add("operator/segment", GET=segments)
-    routes.add("operator/usage", GET=usage)
+    routes.add("operator/autopilot/health", GET=server_health, acl=OPERATOR_READ)
+    routes.add("operator/autopilot/state", GET=server_states, acl=OPERATOR_READ)
+    routes.add("operator/replication", GET=replication, acl=OPERATOR_READ)
+    routes.add("operator/segment", GET=segments, acl=OPERATOR_READ)
+    routes.add(
+        "operator/usage",
+        GET=usage,
+        acl=requires("operator:read", filters="node:read service:read"),
+    )
 
 
 def _options(request: Request) -> dict[str, Any]:

@@ -9,6 +9,10 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from pyconsul.acl.bindings import BIND_TYPES
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+)
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
@@ -260,9 +264,30 @@ async def delete(visit: PageRequest, form: Form) -> Outcome:
 
 
 PAGES = (
-    Page("acls/auth-methods", view),
+    Page("acls/auth-methods", view, acl=ACL_READ),
     # An auth method can be named "create", so the create form has a separate path.
-    Page("acls/new-auth-method", one_method, act=save, live=False),
-    Page("acls/auth-methods/{}", one_method, act=save, live=False),
-    Page("acls/auth-methods/{}/delete", confirm_delete, act=delete, live=False),
+    Page(
+        "acls/new-auth-method",
+        one_method,
+        act=save,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/auth-methods/{}",
+        one_method,
+        act=save,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/auth-methods/{}/delete",
+        confirm_delete,
+        act=delete,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
 )

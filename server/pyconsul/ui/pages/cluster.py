@@ -6,6 +6,11 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    NO_DATA,
+    OPERATOR_READ,
+    OPERATOR_WRITE,
+)
 from pyconsul.types.internal import RaftConfiguration
 from pyconsul.types.mesh import CARoots
 from pyconsul.types.messages import EmptyRequest, ServiceSpecificRequest
@@ -88,6 +93,13 @@ async def transfer(visit: PageRequest, form: Form) -> Outcome:
 
 
 PAGES = (
-    Page("cluster", view, menu="Cluster", place=70),
-    Page("cluster/leader", confirm_transfer, act=transfer, live=False),
+    Page("cluster", view, menu="Cluster", place=70, acl=OPERATOR_READ),
+    Page(
+        "cluster/leader",
+        confirm_transfer,
+        act=transfer,
+        live=False,
+        acl=NO_DATA,
+        write_acl=OPERATOR_WRITE,
+    ),
 )

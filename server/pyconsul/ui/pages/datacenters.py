@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+)
 from pyconsul.types.coordinates import Coord, DatacenterMap, estimate_rtt
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import ChecksInStateRequest, EmptyRequest, Row
@@ -132,4 +135,4 @@ def _median_rtt(
     return median(trips) if trips and start != end else math.inf
 
 
-PAGES = (Page("cluster/datacenters", view),)
+PAGES = (Page("cluster/datacenters", view, acl=BY_INSTANCE),)

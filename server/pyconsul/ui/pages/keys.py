@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from pyconsul.acl.permissions import (
+    BY_KEY,
+    KEY_READ,
+    KEY_WRITE,
+)
 from pyconsul.types.errors import BadRequestError
 from pyconsul.ui.forms import Form
 from pyconsul.ui.kv import bulk, listing, single_key
@@ -65,7 +70,15 @@ async def act(visit: PageRequest, form: Form) -> Outcome:
 
 
 PAGES = (
-    Page("kv/*", view, menu="Key/Value", place=40, act=act),
-    Page("download/*", bulk.download, live=False),
-    Page("export/*", bulk.export, live=False),
+    Page(
+        "kv/*",
+        view,
+        menu="Key/Value",
+        place=40,
+        act=act,
+        acl=BY_KEY,
+        write_acl=KEY_WRITE,
+    ),
+    Page("download/*", bulk.download, live=False, acl=KEY_READ),
+    Page("export/*", bulk.export, live=False, acl=BY_KEY),
 )

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from pyconsul.acl.permissions import (
+    NO_DATA,
+    authenticated,
+)
 from pyconsul.types.acl import ACLTokenGetRequest
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.ui.cookies import THEME, TOKEN
@@ -52,6 +56,20 @@ async def colours(visit: PageRequest) -> Outcome:
 
 
 PAGES = (
-    Page("log-in.html", view, act=act, live=False),
-    Page("colours.html", colours, act=act, live=False),
+    Page(
+        "log-in.html",
+        view,
+        act=act,
+        live=False,
+        acl=NO_DATA,
+        write_acl=authenticated("the token to log in with"),
+    ),
+    Page(
+        "colours.html",
+        colours,
+        act=act,
+        live=False,
+        acl=NO_DATA,
+        write_acl=authenticated("the token to log in with"),
+    ),
 )

@@ -6,6 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+    BY_NODE,
+    NO_DATA,
+)
 from pyconsul.types.coordinates import Coordinate, estimate_rtt
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.internal import NodeInfo, ServiceDump
@@ -166,7 +171,7 @@ async def tab(visit: PageRequest) -> Outcome:
 
 
 PAGES = (
-    Page("nodes", view, menu="Nodes", place=30),
-    Page("nodes/{}", one_node),
-    Page("nodes/{}/*", tab),
+    Page("nodes", view, menu="Nodes", place=30, acl=BY_NODE),
+    Page("nodes/{}", one_node, acl=BY_INSTANCE),
+    Page("nodes/{}/*", tab, acl=NO_DATA),
 )

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+)
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.internal import Change, ServiceDump
 from pyconsul.types.messages import ChecksInStateRequest, Row
@@ -91,4 +94,4 @@ def _map(
     )
 
 
-PAGES = (Page("overview", view, menu="Overview", place=10),)
+PAGES = (Page("overview", view, menu="Overview", place=10, acl=BY_INSTANCE),)

@@ -11,6 +11,11 @@ from msgspec.structs import replace
 
 from pyconsul.acl.explanations import format_rule
 from pyconsul.acl.identities import SIDECAR
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+    NO_DATA,
+)
 from pyconsul.acl.rules import Rule, parse
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.types.acl import (
@@ -217,8 +222,29 @@ async def delete_policy(visit: PageRequest, form: Form) -> Outcome:
 
 
 PAGES = (
-    Page("acls/policies", policies),
-    Page("acls/policies/create", one_policy, act=save_policy, live=False),
-    Page("acls/policies/{}", one_policy, act=save_policy, live=False),
-    Page("acls/policies/{}/delete", confirm_delete, act=delete_policy, live=False),
+    Page("acls/policies", policies, acl=ACL_READ),
+    Page(
+        "acls/policies/create",
+        one_policy,
+        act=save_policy,
+        live=False,
+        acl=NO_DATA,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/policies/{}",
+        one_policy,
+        act=save_policy,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/policies/{}/delete",
+        confirm_delete,
+        act=delete_policy,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
 )

@@ -8,6 +8,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+)
 from pyconsul.types.acl import (
     ACLPolicyListStub,
     ACLRole,
@@ -159,8 +163,29 @@ async def delete_role(visit: PageRequest, form: Form) -> Outcome:
 
 
 PAGES = (
-    Page("acls/roles", roles),
-    Page("acls/roles/create", one_role, act=save_role, live=False),
-    Page("acls/roles/{}", one_role, act=save_role, live=False),
-    Page("acls/roles/{}/delete", confirm_delete, act=delete_role, live=False),
+    Page("acls/roles", roles, acl=ACL_READ),
+    Page(
+        "acls/roles/create",
+        one_role,
+        act=save_role,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/roles/{}",
+        one_role,
+        act=save_role,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/roles/{}/delete",
+        confirm_delete,
+        act=delete_role,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
 )

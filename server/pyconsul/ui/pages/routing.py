@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    SERVICE_READ,
+)
 from pyconsul.types.discovery_chain import DiscoveryChain, DiscoveryChainRequest
 from pyconsul.types.errors import ConnectDisabledError
 from pyconsul.types.messages import Row, ServiceSpecificRequest
@@ -52,4 +55,4 @@ async def view(visit: PageRequest) -> Outcome:
     return TemplateResponse("routing.html", make)
 
 
-PAGES = (Page("services/{}/routing", view),)
+PAGES = (Page("services/{}/routing", view, acl=SERVICE_READ),)

@@ -8,6 +8,9 @@ from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    requires,
+)
 from pyconsul.types.acl import (
     ACLAuthMethodListStub,
     ACLPolicyListStub,
@@ -178,4 +181,14 @@ async def _acl_records(visit: PageRequest) -> dict[str, dict[str, tuple[str, str
     }
 
 
-PAGES = (Page("search", view, live=False),)
+PAGES = (
+    Page(
+        "search",
+        view,
+        live=False,
+        acl=requires(
+            conditional="service:read node:read key:read intention:read acl:read",
+            note="results are filtered by the type of record",
+        ),
+    ),
+)

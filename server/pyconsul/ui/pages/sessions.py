@@ -6,6 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_SESSION,
+    SESSION_WRITE,
+)
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.messages import (
     KeyRequest,
@@ -120,6 +124,13 @@ async def destroy(visit: PageRequest, _: Form) -> Outcome:
 
 
 PAGES = (
-    Page("sessions", view, menu="Locks", place=45),
-    Page("sessions/{}", confirm_destroy, act=destroy, live=False),
+    Page("sessions", view, menu="Locks", place=45, acl=BY_SESSION),
+    Page(
+        "sessions/{}",
+        confirm_destroy,
+        act=destroy,
+        live=False,
+        acl=BY_SESSION,
+        write_acl=SESSION_WRITE,
+    ),
 )

@@ -7,6 +7,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    ACL_READ,
+    ACL_WRITE,
+    NO_DATA,
+)
 from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, UNNAMED_RESOURCES
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.types.acl import (
@@ -312,10 +317,31 @@ async def to_tokens(visit: PageRequest) -> Outcome:
 
 
 PAGES = (
-    Page("acls", to_tokens),
-    Page("acls/tokens", view, menu="ACLs", place=60),
-    Page("acls/tokens/create", new, act=save, live=False),
-    Page("acls/tokens/{}", one_token, act=clone),
-    Page("acls/tokens/{}/edit", edit, act=save, live=False),
-    Page("acls/tokens/{}/delete", confirm_delete, act=delete, live=False),
+    Page("acls", to_tokens, acl=NO_DATA),
+    Page("acls/tokens", view, menu="ACLs", place=60, acl=ACL_READ),
+    Page(
+        "acls/tokens/create",
+        new,
+        act=save,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page("acls/tokens/{}", one_token, act=clone, acl=ACL_READ, write_acl=ACL_WRITE),
+    Page(
+        "acls/tokens/{}/edit",
+        edit,
+        act=save,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
+    Page(
+        "acls/tokens/{}/delete",
+        confirm_delete,
+        act=delete,
+        live=False,
+        acl=ACL_READ,
+        write_acl=ACL_WRITE,
+    ),
 )

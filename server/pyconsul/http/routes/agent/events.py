@@ -6,6 +6,10 @@ from base64 import b64encode
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import (
+    filtered_by,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import token_of, wait_options
 from pyconsul.http.routes.agent.api import AgentApi, wait_for, with_authorizer
@@ -91,5 +95,14 @@ class _Events:
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the user event routes."""
     handlers = _Events(agent)
-    routes.add("event/fire/", body_limit=MAX_PAYLOAD, PUT=handlers.fire)
-    routes.add("event/list", GET=with_authorizer(agent, handlers.listed))
+    routes.add(
+        "event/fire/",
+        body_limit=MAX_PAYLOAD,
+        PUT=handlers.fire,
+        acl=rpc_acl("Internal.EventFire"),
+    )
+    routes.add(
+        "event/list",
+        GET=with_authorizer(agent, handlers.listed),
+        acl=filtered_by("event:read"),
+    )

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    SERVICE_WRITE,
+)
 from pyconsul.http.bodies.encoding import json_response, time_text
 from pyconsul.http.reads import read_options
 from pyconsul.http.routes.agent.api import AgentApi
@@ -55,4 +58,6 @@ class _LeafHandlers:
 
 def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the leaf certificate route."""
-    routes.add("agent/connect/ca/leaf/", GET=_LeafHandlers(agent).leaf)
+    routes.add(
+        "agent/connect/ca/leaf/", GET=_LeafHandlers(agent).leaf, acl=SERVICE_WRITE
+    )

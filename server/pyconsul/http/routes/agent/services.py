@@ -8,6 +8,11 @@ from functools import partial
 from typing import Any
 
 from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.permissions import (
+    BY_SERVICE,
+    SERVICE_READ,
+    SERVICE_WRITE,
+)
 from pyconsul.config.definitions import ServiceDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import (
@@ -337,10 +342,28 @@ def add_routes(routes: Routes, agent: AgentApi) -> None:
     """Add the agent's service routes."""
     handlers = _Services(agent)
     authorized = partial(with_authorizer, agent)
-    routes.add("agent/services", GET=authorized(handlers.listed))
-    routes.add("agent/service/", GET=authorized(handlers.read))
-    routes.add("agent/service/register", PUT=authorized(handlers.register))
-    routes.add("agent/service/deregister/", PUT=authorized(handlers.deregister))
-    routes.add("agent/service/maintenance/", PUT=authorized(handlers.maintenance))
-    routes.add("agent/health/service/id/", GET=authorized(handlers.health_by_id))
-    routes.add("agent/health/service/name/", GET=authorized(handlers.health_by_name))
+    routes.add("agent/services", GET=authorized(handlers.listed), acl=BY_SERVICE)
+    routes.add("agent/service/", GET=authorized(handlers.read), acl=SERVICE_READ)
+    routes.add(
+        "agent/service/register", PUT=authorized(handlers.register), acl=SERVICE_WRITE
+    )
+    routes.add(
+        "agent/service/deregister/",
+        PUT=authorized(handlers.deregister),
+        acl=SERVICE_WRITE,
+    )
+    routes.add(
+        "agent/service/maintenance/",
+        PUT=authorized(handlers.maintenance),
+        acl=SERVICE_WRITE,
+    )
+    routes.add(
+        "agent/health/service/id/",
+        GET=authorized(handlers.health_by_id),
+        acl=SERVICE_READ,
+    )
+    routes.add(
+        "agent/health/service/name/",
+        GET=authorized(handlers.health_by_name),
+        acl=SERVICE_READ,
+    )

@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.encoding import (
     encode,
     sorted_map,
@@ -33,10 +37,10 @@ _COUNTS = {
 
 def add_routes(routes: Routes) -> None:
     """Add the ``internal/ui`` routes."""
-    routes.add("internal/ui/nodes", GET=nodes)
-    routes.add("internal/ui/node/", GET=node)
-    routes.add("internal/ui/services", GET=services)
-    routes.add("internal/ui/changes", GET=changes)
+    routes.add("internal/ui/nodes", GET=nodes, acl=BY_INSTANCE)
+    routes.add("internal/ui/node/", GET=node, acl=BY_INSTANCE)
+    routes.add("internal/ui/services", GET=services, acl=BY_INSTANCE)
+    routes.add("internal/ui/changes", GET=changes, acl=rpc_acl("Internal.Changes"))
 
 
 _Part = tuple[bytes, Any, bytes]
