@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from ..backoff import backoff_delay
 from ..http.responses import Freshness
 
 
@@ -223,9 +224,7 @@ class ViewCore:
         self.index = 0
         self._must_retry = False
         rules = self.rules
-        # Limit the exponent, because 2**n overflows a float near n = 1000.
-        exponent = min(self._failures - 1, 32)
-        delay = min(rules.backoff_base * 2**exponent, rules.backoff_cap)
+        delay = backoff_delay(self._failures, rules.backoff_base, rules.backoff_cap)
         if not retryable:
             delay = max(delay, rules.refused_delay)
         delay *= self._random.uniform(0.5, 1.0)

@@ -14,6 +14,7 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from pyconsul_client.backoff import Backoff
 from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
 from pyconsul_client.limits import Limit
 from pyconsul_client.options import resolve
@@ -107,7 +108,7 @@ class UrlViews:
 
     async def _poll(self, query: Query, found: UrlResult) -> None:
         interval = float(dict(query.params)[INTERVAL])
-        pause = min(RETRY_S, interval)
+        backoff = Backoff(RETRY_S, interval)
         while True:
             try:
                 body = await _fetch(query.path)
@@ -117,13 +118,12 @@ class UrlViews:
                     found.index += 1
                     self._on_change(query)
                 found.error = None
-                pause = min(RETRY_S, interval)
+                backoff.reset()
                 await asyncio.sleep(interval)
             except ClientError as error:
                 found.error = error
                 self._on_error(query, error)
-                await asyncio.sleep(pause)
-                pause = min(pause * 2, interval)
+                await asyncio.sleep(backoff.next_delay())
 
 
 async def _fetch(url: str) -> bytes:
