@@ -47,6 +47,11 @@ _TTL_MIN_S: Final = 0.05
 """Minimum TTL, so that a result is still valid for the request that fetched it."""
 _CACHE_MAX: Final = 10_000
 """Maximum number of entries per cache. A full cache keeps only the watched tokens."""
+_STALE_MAX: Final = 1_024
+"""The cache size above which tokens are evicted once their TTL has ended.
+
+They are useful only during an outage, and many of them have been deleted.
+"""
 _REFRESH_AT: Final = 0.9
 """The fraction of its TTL after which a watched token is looked up again."""
 _WATCH_MAX_S: Final = 600.0
@@ -147,7 +152,7 @@ class CachingAclResolver:
         self._local_tokens_changed = Signal()
         self._unix_time = unix_time
         self._watch_max_s = _WATCH_MAX_S if home else math.inf
-        self._evict_at = _CACHE_MAX
+        self._evict_at = _STALE_MAX
         self._caller = caller
         self._datacenter = datacenter
         self._source_datacenter = home or datacenter
@@ -279,11 +284,17 @@ class CachingAclResolver:
             old.cell.fire()
 
     def _evict(self) -> None:
-        for token, entry in list(self._cache.items()):
-            if not entry.cell.waiters:
-                del self._cache[token]
-                entry.cell.fire()
-        self._evict_at = max(_CACHE_MAX, 2 * len(self._cache))
+        """Evict the unwatched tokens that were looked up longest ago."""
+        is_full = len(self._cache) >= _CACHE_MAX
+        stale_before = self._clock() - self._ttl_s
+        unwatched = [item for item in self._cache.items() if not item[1].cell.waiters]
+        for token, entry in sorted(unwatched, key=lambda item: item[1].lookup.at):
+            is_fresh = entry.lookup.at > stale_before
+            if not is_full and (is_fresh or len(self._cache) <= _STALE_MAX):
+                break
+            del self._cache[token]
+            entry.cell.fire()
+        self._evict_at = max(_STALE_MAX, len(self._cache)) * 9 // 8
 
     def _new_cell(self, token: str, lookup: _Lookup) -> _RefreshedCell:
         def due_in_s() -> float:

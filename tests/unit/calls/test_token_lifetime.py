@@ -15,6 +15,7 @@ import pytest
 from endpoints_fakes import Cluster, run, settle
 from msgspec.structs import replace
 
+from pyconsul.calls import acl_cache
 from pyconsul.calls.acl_cache import AclCacheSettings, CachingAclResolver
 from pyconsul.calls.cache import Version
 from pyconsul.calls.query_cache import QueryCache
@@ -339,3 +340,22 @@ async def test_only_a_plain_initial_management_token_is_recreated(secure_init):
     AclInitializer(world.server).start()
     await settle()
     assert bool(table.where("SecretID", ROOT)) != secure_init
+
+
+@virtual
+async def test_a_client_agent_keeps_only_the_newest_stale_tokens(monkeypatch):
+    monkeypatch.setattr(acl_cache, "_STALE_MAX", 8)
+    world = await World().start()
+    remote, resolver, _ = world.client()
+    secrets = [(await world.create_token()).secret_id for _ in range(40)]
+    for secret in secrets[:20]:
+        await resolver.get_authorizer(secret)
+    # Tokens within their TTL are not evicted.
+    assert all(resolver.prepare(secret) is None for secret in secrets[:20])
+    for secret in secrets[20:]:
+        await asyncio.sleep(TTL_S + 1)
+        await resolver.get_authorizer(secret)
+    remote.is_down = True
+    await asyncio.sleep(TTL_S + 1)
+    assert (await resolver.get_authorizer(secrets[-8])).key_read("a")
+    assert not (await resolver.get_authorizer(secrets[-11])).key_read("a")
