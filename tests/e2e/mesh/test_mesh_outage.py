@@ -113,3 +113,5 @@ def test_no_request_fails_while_all_servers_are_down_and_return(tmp_path: Path) 
 
         assert 0 < during_outage < len(results)
         assert [one for one in results if one[1] != "api /x"] == [], client.tail()
+        # Restarted servers must not report valid tokens as unknown.
+        assert "no certificate" not in client.log.read_text()

@@ -451,3 +451,26 @@ def test_a_dead_server_is_told_to_the_core() -> None:
         await transport.close()
 
     go(main())
+
+
+def test_restarted_servers_allow_no_stale_read_before_they_apply_their_log(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        machines = await cluster(tmp_path, settings=PATIENT)
+        first = leader(machines.values())
+        assert first is not None
+        await first.propose(b"token")
+        await until(lambda: all(one.fsm.rows for one in machines.values()))
+        await stop(machines)
+        for machine in machines.values():
+            await machine.start()
+        waiting = list(machines.values())
+        while waiting:
+            await asyncio.sleep(0)  # The gap lasts only one round trip.
+            for machine in [one for one in waiting if one.driver.has_leader_contact]:
+                assert "token" in machine.fsm.rows
+                waiting.remove(machine)
+        await stop(machines)
+
+    go(main())

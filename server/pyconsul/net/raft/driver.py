@@ -76,6 +76,8 @@ class RaftDriver(RaftPump):
         )
         super().__init__(store, fsm, node_id, transport, limits, clock)
         self.address = address
+        self._unapplied_end: tuple[int, int] | None = None
+        """The term and index at which the log ended at startup, until it is applied."""
         self._startup = StartupState(
             node_id=node_id,
             address=address,
@@ -113,6 +115,7 @@ class RaftDriver(RaftPump):
             self._snapshots.replace_state(take)
         now = self._clock()
         self.core = make_core(self.store, found, self._startup, now)
+        self._unapplied_end = (self.last_log_term, max(self.last_log_index, 1))
         self.core.tick(now)
         self._pump()
 
@@ -255,11 +258,23 @@ class RaftDriver(RaftPump):
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this server is the leader or has had leader contact since startup."""
+        """Whether a leader has brought this server's state up to date since startup.
+
+        A restarted server applies its log only after a leader has committed an entry.
+        A stale read before that would report that existing data is missing.
+        """
         core = self.core
-        return core is not None and (
-            core.leadership is not None or core.last_leader_contact is not None
-        )
+        if core is None or (
+            core.leadership is None and core.last_leader_contact is None
+        ):
+            return False
+        if self._unapplied_end is not None:
+            # The term comes first, because a new leader can truncate the log.
+            applied = core.log.applied
+            if (core.log.term(applied) or 0, applied) < self._unapplied_end:
+                return False
+            self._unapplied_end = None
+        return True
 
     @property
     def applied_index(self) -> int:
