@@ -6,6 +6,7 @@ import asyncio
 from asyncio import Future, Task
 from random import Random
 
+from pyconsul.agent.mesh.waiters import wait_until
 from pyconsul.calls.watch import Watch, default_backoff
 from pyconsul.lib.futures import succeed
 from pyconsul.types.durations import MINUTE, SECOND
@@ -56,15 +57,8 @@ class RootsWatcher:
             self._task = loop.create_task(self._watch())
         until = loop.time() + wait_s
         while self._active in ("", root):
-            changed: Future[None] = loop.create_future()
-            self._waiting.add(changed)
-            try:
-                async with asyncio.timeout_at(until):
-                    await changed
-            except TimeoutError:
+            if not await wait_until(self._waiting, until):
                 return False
-            finally:
-                self._waiting.discard(changed)
         return True
 
     def stop(self) -> None:

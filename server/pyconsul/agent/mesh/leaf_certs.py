@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.mesh.ca_roots import RootsWatcher
+from pyconsul.agent.mesh.waiters import wait_until
 from pyconsul.calls.watch import await_call
 from pyconsul.lib.futures import fail, succeed
 from pyconsul.mesh.names import ServiceName, SpiffeError, parse_spiffe_uri
@@ -79,7 +80,7 @@ class LeafKey(NamedTuple):
     datacenter: str
     token: str
     dns_names: tuple[str, ...] = ()
-    """Additional DNS names, for gateways that clients reach by DNS."""
+    """Additional DNS names, for gateways that clients find through DNS."""
 
 
 @dataclass(slots=True, eq=False)
@@ -126,8 +127,8 @@ class LeafCertCache:
         entry = self._use(key)
         if entry.issued is not None and entry.issued.modify_index > min_index:
             return entry.issued
-        is_new = await self._wait(entry, until)
-        await self._authorize(key)  # The token might have ended during the wait.
+        is_new = await wait_until(entry.waiting, until)
+        await self._authorize(key)  # The token might have expired during the wait.
         if entry.issued is None:
             raise ConsulError("the certificate was not signed in time")
         if not (is_new or is_valid_now(entry.issued)):
@@ -147,19 +148,6 @@ class LeafCertCache:
         authorizer = await found if isinstance(found, Future) else found
         if not authorizer.service_write(key.service):
             raise LeafDeniedError
-
-    async def _wait(self, entry: _CacheEntry, until: float) -> bool:
-        """Wait for an entry's next certificate; return ``False`` on timeout."""
-        changed: Future[None] = asyncio.get_running_loop().create_future()
-        entry.waiting.add(changed)
-        try:
-            async with asyncio.timeout_at(until):
-                await changed
-        except TimeoutError:
-            return False
-        finally:
-            entry.waiting.discard(changed)
-        return True
 
     def _use(self, key: LeafKey) -> _CacheEntry:
         """Return a key's entry, whose certificate is valid or is being issued."""
@@ -199,7 +187,7 @@ class LeafCertCache:
             task.cancel()
 
     def _forget(self, entry: _CacheEntry, task: Task[None]) -> None:
-        """Remove a cache entry whose task has ended, and fail its waiters."""
+        """Remove a cache entry whose task has exited, and fail its waiters."""
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ConsulError):
             _log.error(

@@ -36,7 +36,7 @@ _log = logging.getLogger("agent.envoy")
 _REFRESH_S = 1200.0
 """The maximum seconds between refreshes of a proxy's unchanged settings."""
 _WARNING_INTERVAL_S = 30.0
-"""The minimum seconds between warnings, because an outage fails all inputs at once."""
+"""The minimum seconds between warnings, because an outage fails every input."""
 
 _ANY = ("", "0.0.0.0", "::")
 """Unspecified bind addresses, which do not locate a proxy."""

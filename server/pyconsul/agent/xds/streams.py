@@ -275,7 +275,7 @@ class Stream:
         self._send(self._delta.update(resources, is_complete=is_complete))
 
     def close(self) -> None:
-        """Unsubscribe the stream after its call has ended."""
+        """Unsubscribe the stream after its call has closed."""
         if self._is_over:
             return
         self._is_over = True

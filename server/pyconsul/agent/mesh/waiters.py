@@ -1,0 +1,20 @@
+"""Waiting for a notification with a deadline."""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future
+
+
+async def wait_until(waiters: set[Future[None]], deadline: float) -> bool:
+    """Add a future to ``waiters`` and await it; return ``False`` at the deadline."""
+    waiter: Future[None] = asyncio.get_running_loop().create_future()
+    waiters.add(waiter)
+    try:
+        async with asyncio.timeout_at(deadline):
+            await waiter
+    except TimeoutError:
+        return False
+    finally:
+        waiters.discard(waiter)
+    return True
