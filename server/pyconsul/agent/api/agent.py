@@ -19,6 +19,7 @@ from pyconsul.agent.api.events import EventLog, is_for, validate_event
 from pyconsul.agent.api.registrations import Registrations, subscribe
 from pyconsul.agent.api.remote_exec import EVENT as REMOTE_EXEC
 from pyconsul.agent.api.remote_exec import RemoteExec
+from pyconsul.agent.local.case_conflicts import warn_of_conflicts
 from pyconsul.agent.local.from_files import (
     naming_check,
     naming_service,
@@ -69,6 +70,7 @@ class Agent(Registrations):
         self._restore_services()
         self._load_checks(config)
         self._restore_checks()
+        warn_of_conflicts(self.local)
 
     def _load_services(self, config: AgentConfig) -> None:
         """Apply the services in the configuration, skipping unchanged services.
@@ -186,6 +188,7 @@ class Agent(Registrations):
                 self._load_services(before)
                 self._load_checks(before)
                 raise
+            warn_of_conflicts(self.local)
             self.local.set_meta(
                 {**config.node_meta, "consul-network-segment": config.segment}
             )

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
@@ -22,6 +23,7 @@ from pyconsul.agent.checks.factory import RunnerFactory, check_tls
 from pyconsul.agent.checks.runner import ProbeLimiter, Runner
 from pyconsul.agent.checks.ttl import TtlRunner
 from pyconsul.agent.local.anti_entropy import AntiEntropy
+from pyconsul.agent.local.case_conflicts import reject_check_ids, reject_services
 from pyconsul.agent.local.owners import LocalOwners
 from pyconsul.agent.local.persist import (
     Persistence,
@@ -262,9 +264,18 @@ class Registrations:
         validate_service(definition)
         self._allow_scripts(definition.all_checks)
         plans = self._plan_services(definition, definition.token or token)
+        validate_ids = partial(
+            reject_services,
+            self.local,
+            plans,
+            server=self.config.server,
+            replace_checks=replace_checks,
+        )
+        validate_ids()
 
         def apply() -> None:
             authorize()
+            validate_ids()  # Another registration might have finished first.
             for plan in plans:
                 self._add_service(plan, replace_checks=replace_checks)
 
@@ -375,9 +386,12 @@ class Registrations:
         return service
 
     def _register_check(self, plan: PlannedCheck, authorize: Authorize) -> Done:
+        reject_check_ids(self.local, [plan.check.check_id])
+
         def apply() -> None:
             authorize()
             self._owner(plan.check.service_id)  # It might have been deregistered.
+            reject_check_ids(self.local, [plan.check.check_id])
             self._add_check(plan)
 
         return self._persist_and_apply([_stored_check(plan)], apply)

@@ -61,6 +61,32 @@ class CheckEntries(dict[str, CheckEntry]):
             del self._of[service_id]
 
 
+class Spellings:
+    """The registered IDs by lowercase form, which is their key in the catalog."""
+
+    def __init__(self) -> None:
+        self._ids: dict[str, tuple[str, ...]] = {}
+
+    def add(self, name: str) -> None:
+        """Add an ID."""
+        self._ids[name.lower()] = (*self.others(name), name)
+
+    def discard(self, name: str) -> None:
+        """Remove an ID if it is present."""
+        if others := self.others(name):
+            self._ids[name.lower()] = others
+        else:
+            self._ids.pop(name.lower(), None)
+
+    def others(self, name: str) -> tuple[str, ...]:
+        """Return the IDs that differ from this one only by case."""
+        return tuple(one for one in self._ids.get(name.lower(), ()) if one != name)
+
+    def conflicts(self) -> list[tuple[str, ...]]:
+        """Return the groups of IDs that differ only by case."""
+        return [group for group in self._ids.values() if len(group) > 1]
+
+
 @dataclass(slots=True, frozen=True)
 class Step:
     """One call to the servers and the entries it brings in sync."""

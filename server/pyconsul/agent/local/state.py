@@ -16,7 +16,13 @@ from random import Random
 
 from msgspec.structs import replace
 
-from pyconsul.agent.local.entries import CheckEntries, CheckEntry, ServiceEntry, Step
+from pyconsul.agent.local.entries import (
+    CheckEntries,
+    CheckEntry,
+    ServiceEntry,
+    Spellings,
+    Step,
+)
 from pyconsul.lib.timeslice import SlicedWork
 from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 from pyconsul.types.proxy_config import CONNECT, PROXY, same_block
@@ -54,6 +60,8 @@ class LocalState:
     on_change: list[Callable[[], None]] = field(
         default_factory=list[Callable[[], None]]
     )
+    service_ids: Spellings = field(default_factory=Spellings)
+    check_ids: Spellings = field(default_factory=Spellings)
     _services: dict[str, ServiceEntry] = field(default_factory=dict[str, ServiceEntry])
     _checks: CheckEntries = field(default_factory=CheckEntries)
     # A superset of the keys of the entries that are out of sync.
@@ -117,6 +125,7 @@ class LocalState:
         if old is not None and same and old.token == token:
             return False
         self._services[service.id] = ServiceEntry(service, token)
+        self.service_ids.add(service.id)
         self._marked_services[service.id] = None
         self._changed()
         return True
@@ -127,6 +136,7 @@ class LocalState:
         if entry is None or entry.deleted:
             return False
         self._services[service_id] = replace_entry(entry)
+        self.service_ids.discard(service_id)
         self._marked_services[service_id] = None
         self._changed()
         return True
@@ -144,6 +154,7 @@ class LocalState:
             if old is not None and not old.deleted and old.critical_since is not None:
                 entry.critical_since = old.critical_since
         self._checks[check.check_id] = entry
+        self.check_ids.add(check.check_id)
         self._marked_checks[check.check_id] = None
         self._changed()
 
@@ -153,6 +164,7 @@ class LocalState:
         if entry is None or entry.deleted:
             return False
         self._checks[check_id] = CheckEntry(entry.check, entry.token, deleted=True)
+        self.check_ids.discard(check_id)
         self._marked_checks[check_id] = None
         self._changed()
         return True

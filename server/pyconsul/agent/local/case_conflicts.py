@@ -1,0 +1,69 @@
+"""Keep an agent from confirming two IDs that share one record in the catalog."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Sequence
+
+from pyconsul.agent.local.entries import Spellings
+from pyconsul.agent.local.records import PlannedService
+from pyconsul.agent.local.state import CONSUL_SERVICE_ID, SERF_HEALTH, LocalState
+from pyconsul.types.errors import BadRequestError
+
+log = logging.getLogger("agent")
+
+
+def reject_services(
+    local: LocalState,
+    plans: Sequence[PlannedService],
+    *,
+    server: bool,
+    replace_checks: bool,
+) -> None:
+    """Raise ``BadRequestError`` if a new ID differs from another only by case."""
+    ids = [plan.service.id for plan in plans]
+    new = [one for one in ids if local.service(one) is None]
+    _reject("service", new, local.service_ids, CONSUL_SERVICE_ID if server else "", ())
+    checks = [one.check.check_id for plan in plans for one in plan.checks]
+    owners = ids if replace_checks else ()
+    old = {check.check_id for one in owners for check in local.checks_of(one)}
+    reject_check_ids(local, checks, removed=old.difference(checks))
+
+
+def reject_check_ids(
+    local: LocalState, ids: Iterable[str], removed: Collection[str] = ()
+) -> None:
+    """Raise ``BadRequestError`` if a new check ID differs from another by case.
+
+    ``removed`` are the checks that the same registration removes.
+    """
+    new = [one for one in ids if local.check(one) is None]
+    _reject("check", new, local.check_ids, SERF_HEALTH, removed)
+
+
+def _reject(
+    kind: str, new: list[str], known: Spellings, built_in: str, removed: Collection[str]
+) -> None:
+    added = Spellings()
+    added.add(built_in)
+    for name in new:
+        for other in (*known.others(name), *added.others(name)):
+            if other not in removed:
+                raise BadRequestError(
+                    f'{kind} ID "{name}" differs from the existing ID "{other}" only '
+                    "by case, which the catalog ignores: use another ID, or "
+                    f'deregister "{other}" first'
+                )
+        added.add(name)
+
+
+def warn_of_conflicts(local: LocalState) -> None:
+    """Log the conflicts in configuration files and in earlier registrations."""
+    for kind, known in (("service", local.service_ids), ("check", local.check_ids)):
+        for group in known.conflicts():
+            log.warning(
+                "These %s IDs differ only by case, so the catalog might keep only one; "
+                "rename or deregister the others: ids=%s",
+                kind,
+                ",".join(group),
+            )
