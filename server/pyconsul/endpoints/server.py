@@ -15,9 +15,10 @@ election. A server never forwards to itself.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
 from random import Random
 from typing import Any, Protocol, TypeVar, cast
@@ -561,6 +562,23 @@ class Server:
     def _on_session_invalidated(self, invalidated: Any, keys: Any) -> None:
         self.session_timers.cancel(invalidated.id)
         self.lock_delays.add(invalidated, keys)
+
+    @contextlib.asynccontextmanager
+    async def restoring(self) -> AsyncGenerator[None]:
+        """Stop the leader's work on the old state while a snapshot replaces it.
+
+        Otherwise a write that was prepared earlier, such as a new CA root, could be
+        applied to the restored state. ``on_restored`` restarts the routines.
+        """
+        for routine in self.leader_routines:
+            routine.stop()
+        try:
+            async with self.ca.change_lock:
+                yield
+        except BaseException:
+            if self.log.is_leader:
+                self._start_routines()
+            raise
 
     def on_restored(self) -> None:
         """Release blocked queries and restart the leader routines after a restore."""

@@ -30,6 +30,7 @@ from pyconsul.state.snapshot_archive import (
     write_archive_file,
 )
 from pyconsul.state.snapshot_inspect import check_state
+from pyconsul.state.tables.declared import TOKENS
 from pyconsul.types.errors import (
     ConsulError,
     NoLeaderError,
@@ -124,9 +125,22 @@ class ServerSnapshots:
             except OSError as error:
                 raise ConsulError(f"failed to read snapshot file: {error}") from error
             _log.info("restoring a snapshot: index=%d size=%d", meta.index, meta.size)
-            await self._driver.user_restore(_pieces(state), meta.index)
+            secrets = self._token_secrets()
+            async with self._server.restoring():
+                await self._driver.user_restore(_pieces(state), meta.index)
             _log.info("restored a snapshot: index=%d", meta.index)
+            if lost := len(secrets - self._token_secrets()):
+                _log.warning(
+                    "the restore deleted ACL tokens that are not in the snapshot; give "
+                    "the agents that use them other tokens with "
+                    '"pyconsul acl set-agent-token": count=%d',
+                    lost,
+                )
         return self._reply(self._driver.last_log_index)
+
+    def _token_secrets(self) -> set[str]:
+        rows = self._server.state.table(TOKENS).rows.values()
+        return {row.record.get("SecretID") for row in rows}
 
     def _check(self, request: SnapshotRequest) -> None:
         if not self._server.resolver.resolve(request.token).acl_write():

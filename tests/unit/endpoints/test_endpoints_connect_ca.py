@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from endpoints_fakes import Cluster
+from endpoints_fakes import Cluster, settle
 
 from pyconsul.endpoints.context import ConnectOptions
 from pyconsul.http.app import HttpApp
@@ -82,6 +82,38 @@ def test_the_first_leader_makes_a_root_and_the_next_keeps_it() -> None:
         assert await ask(cluster, "GET roots") == (200, first)
         assert len(cluster.log.commands) == written
         cluster.server.stop()
+
+    run(main)
+
+
+def test_a_root_in_the_making_never_replaces_the_root_of_a_restored_snapshot() -> None:
+    async def main() -> None:
+        old = Cluster(connect=ON)
+        old.log.lead(True)
+        _, wanted = await ask(old, "GET roots")
+        old.server.stop()
+
+        new = Cluster(connect=ON)
+        started, finish = asyncio.Event(), asyncio.Event()
+        create_root = new.server.ca._create_root
+
+        async def slowly(*args: Any) -> Any:
+            created = await create_root(*args)
+            started.set()
+            await finish.wait()
+            return created
+
+        new.server.ca._create_root = slowly
+        new.log.lead(True)
+        await started.wait()
+        async with new.server.restoring():
+            new.state.restore(old.state.snapshot().chunks())
+            finish.set()
+            await settle()  # Raft commits a barrier before it reports the restore.
+            new.server.on_restored()
+        await settle()
+        assert await ask(new, "GET roots") == (200, wanted)
+        new.server.stop()
 
     run(main)
 

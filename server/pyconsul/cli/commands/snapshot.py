@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from typing import cast
 
 from pyconsul.cli.agent_client import AgentClient
@@ -14,6 +15,7 @@ from pyconsul.types.errors import format_os_error
 from pyconsul_client.commandline import BOOL, FILE, INT, KEY, Flag
 from pyconsul_client.errors import TransportError
 from pyconsul_client.system.atomic_files import replacing
+from pyconsul_client.system.terminal import printable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 _PATH = "/v1/snapshot"
 _CHUNK_SIZE = 1 << 20
 _GAP = 6
+_LISTED_TOKENS = 10
 _PARTS = ("version", "dc", "node", "status")
 
 
@@ -126,9 +129,65 @@ def _restore(flags: Flags) -> int:
     (path,) = require_arguments(flags, 1, "Missing FILE argument")
     client = AgentClient(flags)
     with _opened(path) as file:
+        tokens = _current_tokens(client)
         client.upload(_PATH, file, failing="Error restoring snapshot")
-    line("Restored snapshot")
+        line("Restored snapshot")
+        if tokens and file.seekable():
+            _warn_of_deleted(_missing_from(file, tokens))
     return 0
+
+
+def _current_tokens(client: AgentClient) -> list[Record]:
+    """Return the cluster's ACL tokens, or none if they cannot be listed."""
+    try:
+        return client.get("/v1/acl/tokens", failing="Error listing tokens").records()
+    except CommandError:
+        return []  # ACLs are disabled, or the restore will report the same error.
+
+
+def _missing_from(file: BinaryIO, tokens: list[Record]) -> list[Record]:
+    """Return the tokens that are not in a snapshot archive."""
+    import tempfile
+
+    from pyconsul.state.snapshot_archive import read_archive_file
+    from pyconsul.state.snapshot_inspect import records
+
+    known: set[object] = set()
+    file.seek(0)
+    with tempfile.TemporaryFile() as temporary:
+        state = cast("BinaryIO", temporary)
+        read_archive_file(file, state)
+        state.seek(0)
+        for record in records(_read_chunks(state)):
+            if record.name == "ACLToken":
+                known |= {record.body.get("AccessorID"), record.body.get("SecretID")}
+            elif record.name == "KVS":
+                break  # The tokens come before the keys.
+    return [
+        token
+        for token in tokens
+        if (token.get("SecretID") or token.get("AccessorID")) not in known
+    ]
+
+
+def _warn_of_deleted(tokens: list[Record]) -> None:
+    if not tokens:
+        return
+    names = [
+        printable(f"  {token.get('AccessorID')}  {token.get('Description') or ''}", "")
+        for token in tokens[:_LISTED_TOKENS]
+    ]
+    if len(tokens) > len(names):
+        names.append(f"  and {len(tokens) - len(names)} more")
+    lines = (
+        "Warning: these ACL tokens are not in the snapshot and no longer exist:",
+        *names,
+        "An agent that uses one of them cannot register services or serve DNS.",
+        "To repair it, use a management token of the cluster that the snapshot came",
+        'from, and give the agent existing tokens with "pyconsul acl set-agent-token",',
+        "or put them in acl.tokens in its configuration and restart it.",
+    )
+    sys.stderr.write("".join(f"{one}\n" for one in lines))
 
 
 def _opened(path: str) -> BinaryIO:

@@ -78,7 +78,7 @@ class CAManager:
         self._server = server
         self._tasks: list[Task[None]] = []
         self._warned_at = 0
-        self._change_lock = asyncio.Lock()
+        self.change_lock = asyncio.Lock()
 
     # -- current state
 
@@ -218,7 +218,7 @@ class CAManager:
         """Create and store the first CA root; raises ``ConsulError`` or
         ``ValueError``.
         """
-        async with self._change_lock:
+        async with self.change_lock:
             config = self.initial_config()
             if self.config() is None:
                 # Store the cluster ID first, because discovery chains need it and
@@ -281,7 +281,7 @@ class CAManager:
         A secondary datacenter has its own settings, but not its own root.
         Raises ``ConsulError``.
         """
-        async with self._change_lock:
+        async with self.change_lock:
             stored = self.config()
             if stored is None or self._active() is None:
                 raise ConsulError('CA is already in state "INITIALIZING"')
@@ -362,7 +362,7 @@ class CAManager:
 
     async def prune(self) -> None:
         """Remove the inactive roots whose leaf certificates have all expired."""
-        async with self._change_lock:
+        async with self.change_lock:
             config, roots = self.config(), self.roots()
             if config is None:
                 return
@@ -378,7 +378,7 @@ class CAManager:
         A cluster migrated from Consul, where Vault signs leaves itself, has none and
         gets one.
         """
-        async with self._change_lock:
+        async with self.change_lock:
             config = self.config()
             if config is None or self.provider() is None:
                 return
