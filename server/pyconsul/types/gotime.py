@@ -7,6 +7,7 @@ A ``Time`` is nanoseconds since the Unix epoch, and 0 represents Go's zero time 
 from __future__ import annotations
 
 import struct
+from datetime import UTC, datetime
 from typing import NewType
 
 Time = NewType("Time", int)
@@ -34,3 +35,12 @@ def read_time(raw: bytes) -> Time:
     if not seconds and not rest:
         return Time(0)
     return Time((seconds - _YEAR_1) * _SECOND + rest)
+
+
+def time_text(ns: int) -> str:
+    """Format Unix nanoseconds as Go's RFC 3339 time; 0 is Go's zero time."""
+    if ns <= 0:
+        return "0001-01-01T00:00:00Z"
+    whole, part = divmod(ns, _SECOND)
+    text = datetime.fromtimestamp(whole, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+    return text + (f".{part:09d}".rstrip("0") if part else "") + "Z"

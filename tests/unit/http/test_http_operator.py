@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from http_fakes import FakeCaller, make_face, opened
 
-from pyconsul.http.bodies.encoding import time_text
 from pyconsul.http.routes.keyring import problems
 from pyconsul.http.routing import Response
+from pyconsul.types.gotime import time_text
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import Row
 from pyconsul.types.operator import (

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping
-from datetime import UTC, datetime
 from typing import Any, TypeVar, cast
 
 import msgspec
 
 from pyconsul.http.routing import JSON, Request, Response
-from pyconsul.types.durations import SECOND, format_duration
+from pyconsul.types.durations import format_duration
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Row
 from pyconsul.types.records import (
@@ -418,12 +417,3 @@ def result_json(result: TxnResult) -> bytes:
     if result.check is not None:
         return encode({"Check": stored_check_view(result.check)})
     return b"{}"
-
-
-def time_text(ns: int) -> str:
-    """Format Unix nanoseconds as Go's RFC 3339 time; 0 is Go's zero time."""
-    if ns <= 0:
-        return "0001-01-01T00:00:00Z"
-    whole, part = divmod(ns, SECOND)
-    text = datetime.fromtimestamp(whole, UTC).strftime("%Y-%m-%dT%H:%M:%S")
-    return text + (f".{part:09d}".rstrip("0") if part else "") + "Z"

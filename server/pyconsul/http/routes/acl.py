@@ -24,7 +24,7 @@ from pyconsul.http.bodies.decoding import (
     decode_list,
     list_of,
 )
-from pyconsul.http.bodies.encoding import json_response, time_text
+from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read, read_options, write_options
 from pyconsul.http.routes.acl_common import (
     READ_ONLY_FIELDS,
@@ -61,6 +61,7 @@ from pyconsul.types.acl import (
     RemoteACLAuthorizationRequest,
 )
 from pyconsul.types.errors import AclNotFoundError, BadRequestError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.messages import DCSpecificRequest, Reply
 
 _LINKS = list_of(Shape({"ID": STRING, "Name": STRING}))

@@ -17,7 +17,6 @@ from pyconsul.http.bodies.encoding import (
     encode,
     join_rows,
     sorted_map,
-    time_text,
 )
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.reads import (
@@ -41,7 +40,7 @@ from pyconsul.types.config_entries import (
 from pyconsul.types.durations import DurationError, format_duration, parse_duration
 from pyconsul.types.errors import BadRequestError, ConsulError, NotFoundError
 from pyconsul.types.gomsgpack import raw_bytes
-from pyconsul.types.gotime import read_time
+from pyconsul.types.gotime import read_time, time_text
 from pyconsul.types.messages import Reply, ServiceSpecificRequest
 
 Plain = dict[str, Any]

@@ -20,7 +20,7 @@ from pyconsul.http.bodies.decoding import (
     decode_as,
     map_of,
 )
-from pyconsul.http.bodies.encoding import json_response, sorted_map, time_text
+from pyconsul.http.bodies.encoding import json_response, sorted_map
 from pyconsul.http.reads import (
     View,
     parse_bool,
@@ -34,6 +34,7 @@ from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.mesh import CAConfiguration, CARequest, CARoot, CARoots
 from pyconsul.types.messages import DCSpecificRequest, Reply
 

@@ -23,11 +23,12 @@ from pyconsul.http.bodies.decoding import (
     list_of,
     map_of,
 )
-from pyconsul.http.bodies.encoding import json_response, sorted_map, time_text
+from pyconsul.http.bodies.encoding import json_response, sorted_map
 from pyconsul.http.reads import read, read_options, value_view, write_options
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.intentions import (
     NAMESPACE,
     Intention,

@@ -10,13 +10,14 @@ from pyconsul.acl.permissions import (
     OPERATOR_READ,
 )
 from pyconsul.calls.methods import rpc_acl
-from pyconsul.http.bodies.encoding import healthy_view, json_response, time_text
+from pyconsul.http.bodies.encoding import healthy_view, json_response
 from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routes.intentions import intention_list_view
 from pyconsul.http.routes.ui.data import no_instances, summaries
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.intentions import (
     NAMESPACE,
     IntentionMatchEntry,

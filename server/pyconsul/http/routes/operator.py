@@ -29,7 +29,6 @@ from pyconsul.http.bodies.encoding import (
     json_response,
     pretty,
     sorted_map,
-    time_text,
     wants_pretty,
 )
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
@@ -39,6 +38,7 @@ from pyconsul.http.routing import TEXT, HandlerResult, Request, Response, Routes
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND, format_duration
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.messages import (
     DCSpecificRequest,
     EmptyRequest,

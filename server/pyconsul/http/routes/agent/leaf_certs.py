@@ -8,11 +8,12 @@ from typing import Any
 from pyconsul.acl.permissions import (
     SERVICE_WRITE,
 )
-from pyconsul.http.bodies.encoding import json_response, time_text
+from pyconsul.http.bodies.encoding import json_response
 from pyconsul.http.reads import read_options
 from pyconsul.http.routes.agent.api import AgentApi
 from pyconsul.http.routing import HandlerResult, Request, Response, Routes
 from pyconsul.types.errors import ConsulError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.mesh import IssuedCert
 
 

@@ -14,7 +14,6 @@ from pyconsul.http.bodies.encoding import (
     sorted_map,
     stored_check_view,
     stored_service_view,
-    time_text,
 )
 from pyconsul.http.bodies.json_stream import JsonStream, array_stream
 from pyconsul.http.reads import listing_view, read, read_options, value_view
@@ -23,6 +22,7 @@ from pyconsul.lib.futures import then_shielded
 from pyconsul.lib.timeslice import LazyValue, SlicedWork, run_to_end
 from pyconsul.types.config_entries import GatewayService
 from pyconsul.types.errors import BadRequestError
+from pyconsul.types.gotime import time_text
 from pyconsul.types.internal import Changes, NodeInfo, ServiceDump
 from pyconsul.types.messages import DCSpecificRequest, NodeSpecificRequest, Reply, Row
 from pyconsul.types.records import CheckServiceNode, HealthCheck, NodeService
