@@ -31,6 +31,14 @@ raft_snapshot_threshold = 40
 raft_snapshot_interval = "100ms"
 performance { raft_multiplier = 1 }
 enable_local_script_checks = true
+connect { enabled = true }
+acl {
+  enabled = true
+  tokens {
+    initial_management = "0b1e55ed-0000-4000-8000-000000000001"
+    default = "0b1e55ed-0000-4000-8000-000000000001"
+  }
+}
 config_entries {
   bootstrap = [
     { kind = "proxy-defaults", name = "global", config { protocol = "http" } }
@@ -50,13 +58,35 @@ ASKED = (
     "/v1/config/service-defaults",
     "/v1/config/proxy-defaults",
     "/v1/operator/autopilot/configuration",
+    "/v1/config/service-resolver",
+    "/v1/config/service-intentions",
+    "/v1/connect/ca/roots",
+    "/v1/connect/ca/configuration",
+    "/v1/acl/tokens",
+    "/v1/acl/policies",
+    "/v1/acl/roles",
+    "/v1/acl/auth-methods",
+    "/v1/acl/binding-rules",
+    "/v1/operator/area",
 )
+POSTED = ("/v1/query", "/v1/connect/intentions", "/v1/operator/area")
 TOOLS = {
     "pyconsul": "pyconsul.cli.main",
     "pyconsul-template": "pyconsul_template.cli",
     "pyconsul-replicate": "pyconsul_replicate.cli",
     "envconsul": "pyconsul_envconsul.cli",
 }
+PUBLIC_KEY = """\
+-----BEGIN PUBLIC KEY-----
+MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEAsVi+1WCqhQ1egtOCH2mx
+8L34PE0lHeYRpFtCZgvVuw4yGNxQaH7mdxwLypK5LVf5Yfjb+q/I4rOjpgcwfLKK
+9/X+op2SGVzXpIMFuLXIkG8LDXvT3CKqz/4SdwLeI4lUlbz97OaGxzs6bYU8vQHJ
+sF81DHsh91Fxoysekirh991AXX48uvs3P/dBBx8w8/pyQjWKP5lD/Wwi4ZCmGgKl
+MBeHR3hQKN/GQ2POK9v/YFME2nuVktWmkEwLQ57foqQxPFoiPO1RiopCv9vreBIy
+3oLCCwweFY7BpooG4+MVLUVA6IUPX5I3cv3AD8x+/qM9cagC8gGehLMhf6PtNzA5
+swIDAQAB
+-----END PUBLIC KEY-----
+"""
 SECRET = "c2l4dGVlbiBieXRlcyB0d2ljZSwgYXMgYSBzZWFsLi4="
 
 
@@ -81,7 +111,7 @@ def fill(agent: RunningAgent, folder: Path) -> None:
     """Write one of everything that is kept."""
 
     def put(path: str, body: object = None) -> object:
-        method = "POST" if path == "/v1/query" else "PUT"
+        method = "POST" if path in POSTED else "PUT"
         status, answer = agent.request(method, path, body)
         assert status == 200, (path, answer)
         return answer
@@ -130,6 +160,24 @@ def fill(agent: RunningAgent, folder: Path) -> None:
     put(f"/v1/kv/app/lock?acquire={session['ID']}", b"held")
     put("/v1/query", {"Name": "db", "Service": {"Service": "db", "OnlyPassing": True}})
     put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
+    put(
+        "/v1/config", {"Kind": "service-resolver", "Name": "Web", "Subsets": {"v1": {}}}
+    )
+    intention = {"SourceName": "web", "DestinationName": "db", "Action": "allow"}
+    put("/v1/connect/intentions", intention | {"Meta": {"team": "a"}})
+    put("/v1/connect/intentions/exact?source=*&destination=web", {"Action": "deny"})
+    put(
+        "/v1/acl/policy", {"Name": "read", "Rules": 'key_prefix "" { policy = "read" }'}
+    )
+    put("/v1/acl/role", {"Name": "reader", "Policies": [{"Name": "read"}]})
+    put("/v1/acl/token", {"Description": "kept", "Roles": [{"Name": "reader"}]})
+    issuer = {"JWTValidationPubKeys": [PUBLIC_KEY]}
+    put("/v1/acl/auth-method", {"Name": "ci", "Type": "jwt", "Config": issuer})
+    put(
+        "/v1/acl/binding-rule",
+        {"AuthMethod": "ci", "BindType": "role", "BindName": "reader"},
+    )
+    put("/v1/operator/area", {"PeerDatacenter": "dc3"})
     put("/v1/event/fire/deploy", b"1")
     (folder / "each.j2").write_text("{{ item.value }}")
     (folder / "key").write_text(SECRET)

@@ -87,7 +87,8 @@ INNER = {
         "commands": "",
         "chunks": "",
         "memdb": "",
-        "tables": "commands chunks memdb",
+        "rules": "memdb",
+        "tables": "commands chunks memdb rules",
         ".": ALL,  # the store and its snapshots
     },
     "pyconsul.endpoints": {

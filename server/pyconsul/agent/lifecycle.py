@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from pyconsul.agent.cluster.auto_config import fetch_auto_config
+from pyconsul.agent.cluster.log_rules import mark_unversioned_log
 from pyconsul.agent.components import Components, Shutdown
 from pyconsul.agent.data_dir import lock_data_dir
 from pyconsul.agent.host import host_node_id
@@ -130,6 +131,7 @@ class Lifecycle:
         watches = validate_config(config, warning_texts)
         for warning in warning_texts:
             log.warning("%s", warning)
+        mark_unversioned_log(config.data_dir)
         await lock_data_dir(config.data_dir, closing)
         auto_config: Mapping[str, Any] = {}
         if config.raw.get("auto_config", {}).get("enabled"):

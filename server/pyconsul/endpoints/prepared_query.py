@@ -22,6 +22,7 @@ from pyconsul.endpoints.rtt_sort import sort_items
 from pyconsul.lib.futures import then, then_shielded
 from pyconsul.state import commands
 from pyconsul.state.memdb.watch import Read
+from pyconsul.state.tables import query_templates
 from pyconsul.types.durations import (
     DNS_TTL_S_MAX,
     SECOND,
@@ -30,6 +31,7 @@ from pyconsul.types.durations import (
 )
 from pyconsul.types.errors import (
     BadRequestError,
+    CommandError,
     ConsulError,
     PermissionDeniedError,
 )
@@ -74,6 +76,7 @@ def apply(
         raise ConsulError(f"Unknown prepared query operation: {args.op}")
     if args.op != "delete":
         _check(query)
+        _check_template(query)
     claims = writes.claims if args.op == "update" else {}  # A new ID is still secret.
     command = commands.encode_prepared_query(replace(args, query=query))
     return then_shielded(
@@ -96,6 +99,15 @@ def _find_query(server: Context, query_id: str) -> PreparedQuery | None:
         return found[0] if found else None
     except ConsulError as error:
         raise ConsulError(f"Prepared Query lookup failed: {error}") from None
+
+
+def _check_template(query: PreparedQuery) -> None:
+    """Keep invalid templates out of the log; a later RE2 might accept them."""
+    if query.template.type:
+        try:
+            query_templates.check(query)
+        except CommandError as error:
+            raise ConsulError(f"{_APPLY_ERROR_PREFIX}{error}") from None
 
 
 def _check(query: PreparedQuery) -> None:

@@ -8,7 +8,9 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.read_index import LEADER_LAST_CONTACT
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.leader import autopilot
+from pyconsul.state.rules.versions import LATEST
 from pyconsul.types.messages import EmptyRequest, Reply
+from pyconsul.types.operator import LogRulesStatus
 
 
 def leader(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
@@ -36,6 +38,18 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     return Reply(stats)
 
 
+def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
+    """``Status.LogRules``: return the versions of this server's log rules."""
+    initial = server.state.initial_rules
+    return Reply(
+        LogRulesStatus(
+            initial=0 if initial is None else initial.version,
+            current=server.state.rules.version,
+            supported=LATEST.version,
+        )
+    )
+
+
 def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     """``Status.Ping``: return ``True`` to show that this server is reachable."""
     return Reply(True)
@@ -43,6 +57,7 @@ def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 
 LOCAL = {
     "Status.Leader": leader,
+    "Status.LogRules": log_rules,
     "Status.Peers": peers,
     "Status.Ping": ping,
     "Status.RaftStats": raft_stats,

@@ -54,10 +54,6 @@ class ChainError(ConsulError):
     """The config entries do not form a valid discovery chain."""
 
 
-class StrictChainError(ChainError):
-    """A chain error that earlier versions accepted, so it can occur in Raft logs."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompileRequest:
     """The parameters of a chain compilation; empty or zero overrides are ignored.
@@ -235,7 +231,7 @@ class _Compiler:
                 continue
             self._split_count += 1
             if self._split_count > _SPLITS:
-                raise StrictChainError(
+                raise ChainError(
                     f'discovery chain "{self._request.service}" splits requests more'
                     f" than {_SPLITS} times"
                 )
@@ -244,9 +240,7 @@ class _Compiler:
             further = self._nested_splitter(current, split)
             if further in path:
                 names = (f"splitter:{name}.{NAMESPACE}" for name in (*path, further))
-                raise StrictChainError(
-                    f"detected circular reference: [{' -> '.join(names)}]"
-                )
+                raise ChainError(f"detected circular reference: [{' -> '.join(names)}]")
             if further:
                 path[further] = _Splitting(share, iter(self._splits(further)))
                 continue
@@ -288,7 +282,6 @@ class _Compiler:
     def _follow_redirects(self, target: _Target) -> tuple[_Target, Fields | None]:
         """Follow redirects and return the final target and its resolver entry."""
         path: dict[_Target, None] = {}
-        is_carried = False
         while target not in self._final_targets:
             service = target.service
             self._check_protocol(service)
@@ -297,31 +290,27 @@ class _Compiler:
             if resolver:
                 if redirect := resolver["Redirect"]:
                     onward = _redirected(target, redirect)
-                    is_carried = not redirect["ServiceSubset"]
                 if onward == target and not target.subset:
                     onward = target._replace(subset=resolver["DefaultSubset"])
             path[target] = None
             if onward == target:
-                self._check_final_target(target, resolver, is_carried=is_carried)
+                self._check_final_target(target, resolver)
                 self._final_targets[target] = (target, resolver)
             elif onward in path:
                 ids = " -> ".join(one.id for one in (*path, onward))
-                raise StrictChainError(f"detected circular resolver redirect: [{ids}]")
+                raise ChainError(f"detected circular resolver redirect: [{ids}]")
             target = onward
         end = self._final_targets[target]
         self._final_targets |= dict.fromkeys(path, end)
         return end
 
-    def _check_final_target(
-        self, target: _Target, resolver: Fields | None, *, is_carried: bool
-    ) -> None:
-        """Reject an undefined subset; ``is_carried`` means a redirect inherited it."""
+    def _check_final_target(self, target: _Target, resolver: Fields | None) -> None:
+        """Reject an undefined subset, or routing settings on an external service."""
         if resolver:
             self._check_external(target.service, resolver)
         subsets: Fields = (resolver or {}).get("Subsets") or {}
         if target.subset and target.subset not in subsets:
-            kind = StrictChainError if is_carried else ChainError
-            raise kind(
+            raise ChainError(
                 f'service "{target.service}" does not have a subset named'
                 f' "{target.subset}"'
             )
@@ -336,7 +325,7 @@ class _Compiler:
             ("Failover", "failover"),
         ):
             if resolver[field]:
-                raise StrictChainError(
+                raise ChainError(
                     f'service "{service}" has an external SNI set; cannot define'
                     f" {what} for external services"
                 )

@@ -46,6 +46,8 @@ COORDINATES = 6
 PREPARED_QUERY = 7
 TXN = 8
 AUTOPILOT = 9
+LOG_RULES = 127
+"""The only command type that Consul lacks; it always has ``IGNORE_UNKNOWN`` set."""
 
 RECORD_NAMES = {
     0: "Register",
@@ -269,6 +271,11 @@ def encode_autopilot(request: AutopilotSetConfigRequest) -> bytes:
 def encode_plain(number: int, body: Mapping[str, Any]) -> bytes:
     """Encode a command from its type byte and a map with wire field names."""
     return _command(number, pack(dict(sorted(body.items()))))
+
+
+def encode_log_rules(version: int) -> bytes:
+    """Return the command after which a newer version of the log rules applies."""
+    return encode_plain(LOG_RULES | IGNORE_UNKNOWN, {"Version": version})
 
 
 def encode_coordinates(batch: Iterable[Coordinate]) -> bytes:

@@ -17,6 +17,7 @@ from pyconsul.state.memdb.schema import (
     plain_map,
     with_default_indexes,
 )
+from pyconsul.state.rules.versions import RULES, Rules
 from pyconsul.state.tables.all import Tables
 from pyconsul.state.tables.catalog import CONNECT
 from pyconsul.types.gomsgpack import (
@@ -35,6 +36,7 @@ INDEX, CHUNKING = 16, 29
 _ORDER = (0, 6, 3, 17, 19, 23, 25, 27, 4, 2, 5, 7, 9, 12, 13, 14, 15, 22, 30, 31, 11)
 """Consul's order of record types; types that are not listed come last."""
 
+_LOG_RULES = "LogRules"
 _SLICE = 1000  # records per chunk
 _RECORD_LIMIT = 64 << 20
 _NodeParts = tuple[Node, list[NodeService], list[Row]]
@@ -49,9 +51,12 @@ class Snapshot:
     records.
     """
 
-    __slots__ = ("_chunks", "_indexes", "_parts", "_service_names")
+    __slots__ = ("_chunks", "_header", "_indexes", "_parts", "_service_names")
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Tables, initial_rules: Rules) -> None:
+        # Consul and earlier releases ignore the field, but would reject a new record.
+        has_changed = tables.rules is not initial_rules
+        self._header = {_LOG_RULES: tables.rules.version} if has_changed else {}
         catalog = tables.catalog
         self._indexes = {
             name: index
@@ -78,7 +83,7 @@ class Snapshot:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield ``state.bin`` in slices of about a thousand records."""
-        parts = [pack({"LastIndex": self.last_index})]
+        parts = [pack({"LastIndex": self.last_index, **self._header})]
         for record in self._records():
             parts.append(record)
             if len(parts) >= _SLICE:
@@ -175,6 +180,13 @@ def read_state(tables: Tables, chunks: Iterable[bytes]) -> None:
     header = next(values, None)
     if not isinstance(header, dict):
         raise MsgpackError("snapshot has no header")
+    version = cast(Plain, header).get(_LOG_RULES, tables.rules.version)
+    if not isinstance(version, int) or version not in RULES:
+        raise MsgpackError(
+            f"the snapshot uses log rules {version}, which need a newer pyconsul"
+        )
+    if version > tables.rules.version:
+        tables.use_rules(RULES[version])
     last = cast(Plain, header).get("LastIndex")
     loader = _Loader(tables, last if isinstance(last, int) else 0)
     for number in values:

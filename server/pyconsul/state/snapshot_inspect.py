@@ -6,6 +6,7 @@ in ``snapshot inspect`` of Consul 1.10.11.
 
 from __future__ import annotations
 
+import contextlib
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast
@@ -13,11 +14,33 @@ from typing import Any, cast
 import msgspec
 
 from pyconsul.state.commands import KVS, RECORD_NAMES, TOMBSTONE
+from pyconsul.state.snapshot import CHUNKING
 from pyconsul.state.store import StateStore
-from pyconsul.types.gomsgpack import MsgpackError, msgpack, replace_invalid_utf8
+from pyconsul.state.tables.config_entries import CONFIG_ENTRY, unpack_record
+from pyconsul.types.gomsgpack import (
+    MsgpackError,
+    Plain,
+    msgpack,
+    raw_bytes,
+    replace_invalid_utf8,
+)
+from pyconsul.types.gotime import read_time, time_text
 
 _RECORD_LIMIT = 64 << 20
 _FEED = 1 << 16
+_TIME_FIELDS = frozenset(
+    (
+        "CreateTime",
+        "CreatedAt",
+        "ExpirationTime",
+        "LegacyCreateTime",
+        "LegacyUpdateTime",
+        "NotAfter",
+        "NotBefore",
+        "RotatedOutAt",
+        "UpdatedAt",
+    )
+)
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -59,30 +82,46 @@ def records(
 def plain(record: Record) -> Any:
     """Convert a record's body to JSON-compatible values, as Go would encode them.
 
-    Bytes, such as KV values, become base64. Invalid UTF-8 in strings becomes U+FFFD.
+    Bytes, such as KV values, become base64, and times become RFC 3339 strings. Invalid
+    UTF-8 in strings becomes U+FFFD. Raises ``MsgpackError``.
     """
     body = record.body
-    if record.number in (KVS, TOMBSTONE) and isinstance(body, dict):
-        fields = cast("dict[str, Any]", body)
-        return {
-            name: _base64(value) if name == "Value" else _jsonable(value)
-            for name, value in fields.items()
+    if record.number == CONFIG_ENTRY:
+        kind, request = unpack_record(body)
+        return _jsonable(request | {"Entry": request["Entry"] | {"Kind": kind}})
+    if not isinstance(body, dict):
+        # Later Consul versions store protobuf messages as raw values.
+        is_text = isinstance(body, str) and replace_invalid_utf8(body) == body
+        return _jsonable(body if is_text else _as_bytes(body))
+    fields = cast(Plain, body)
+    if record.number == CHUNKING:
+        operations: dict[int, list[Plain | None]] = fields.get("ChunkMap") or {}
+        chunks = {
+            op: [one and one | {"Data": _as_bytes(one.get("Data"))} for one in parts]
+            for op, parts in operations.items()
         }
-    return _jsonable(body)
+        return _jsonable(fields | {"ChunkMap": chunks})
+    binary = "Value" if record.number in (KVS, TOMBSTONE) else "Hash"
+    if binary in fields:
+        fields = fields | {binary: _as_bytes(fields[binary])}
+    return _jsonable(fields)
 
 
-def _base64(value: Any) -> Any:
-    if isinstance(value, str):
-        value = value.encode("utf-8", "surrogateescape")
-    return b64encode(value).decode() if isinstance(value, bytes) else value
+def _as_bytes(value: Any) -> Any:
+    """Return the bytes of a raw value, which msgpack has decoded as a string."""
+    return raw_bytes(value) if isinstance(value, str) else value
 
 
-def _jsonable(value: Any) -> Any:
+def _jsonable(value: Any, field: str = "") -> Any:
+    """Convert an unpacked value, found in ``field``, to JSON-compatible values."""
     if isinstance(value, dict):
         items = cast("dict[Any, Any]", value).items()
-        return {str(_jsonable(name)): _jsonable(inner) for name, inner in items}
+        return {str(_jsonable(name)): _jsonable(inner, name) for name, inner in items}
     if isinstance(value, list):
         return [_jsonable(inner) for inner in cast("list[Any]", value)]
+    if field in _TIME_FIELDS and isinstance(value, str | bytes):
+        with contextlib.suppress(ValueError, OverflowError):
+            return time_text(read_time(raw_bytes(value)))
     if isinstance(value, str):
         return replace_invalid_utf8(value)
     if isinstance(value, bytes):

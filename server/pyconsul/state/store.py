@@ -15,11 +15,13 @@ from pyconsul.state import apply_acl_mesh, commands
 from pyconsul.state.memdb.journal import RecordChange
 from pyconsul.state.memdb.schema import Schema, Table, plain_map
 from pyconsul.state.memdb.watch import Cell, Read, WatchSet
+from pyconsul.state.rules.versions import DEFAULT, RULES, Rules
 from pyconsul.state.snapshot import Snapshot, read_state
 from pyconsul.state.tables import autopilot
 from pyconsul.state.tables.all import Tables
+from pyconsul.state.tables.case_conflicts import CaseConflict, DroppedRecord
 from pyconsul.state.tables.declared import SCHEMAS
-from pyconsul.types.config_entries import ConfigEntry, entry_key
+from pyconsul.types.config_entries import ConfigEntry
 from pyconsul.types.coordinates import Coordinate
 from pyconsul.types.errors import CommandError, UnknownCommandError
 from pyconsul.types.gomsgpack import MsgpackError, decode, unpack
@@ -51,6 +53,10 @@ class StateStore:
     def __init__(self, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
         self.watch = WatchSet()
         self._kinds = tuple(kinds)
+        self.initial_rules: Rules | None = DEFAULT
+        """The log rules that apply until a command or snapshot selects newer ones."""
+        self.on_dropped: Callable[[Sequence[DroppedRecord]], None] | None = None
+        """Called after a restore that could not keep all records of the snapshot."""
         self.on_session_invalidated: Callable[[Session, Sequence[str]], None] | None
         self.on_session_invalidated = None
         self.on_changes: Callable[[int, Sequence[RecordChange]], None] | None = None
@@ -63,12 +69,15 @@ class StateStore:
             commands.KVS: self._kvs,
             commands.TOMBSTONE: self._tombstone,
             commands.TXN: self._transaction,
+            commands.LOG_RULES: self._log_rules,
             **{
                 n: partial(self._apply_acl_mesh, apply)
                 for n, apply in apply_acl_mesh.COMMANDS.items()
             },
         }
-        self._install_tables(Tables(self.watch, self._kinds))
+        self._install_tables(
+            Tables(self.watch, self._kinds, self.initial_rules or DEFAULT)
+        )
 
     def _install_tables(self, tables: Tables) -> None:
         self._tables = tables
@@ -209,11 +218,41 @@ class StateStore:
             self._journal.rollback()
         return response
 
+    # -- log rules -------------------------------------------------------
+
+    @property
+    def rules(self) -> Rules:
+        """The log rules by which the next command is applied."""
+        return self._tables.rules
+
+    def start_with(self, rules: Rules | None) -> None:
+        """Set the rules of the start of the log, before any command is applied.
+
+        ``None`` means that they are not known yet.
+        """
+        self.initial_rules = rules
+        self._tables.use_rules(rules or DEFAULT)
+
+    def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
+        """Return the records that prevent the switch to newer log rules."""
+        return self._tables.case_conflicts(rules)
+
+    def _log_rules(self, index: int, body: memoryview) -> object:
+        version = plain_map(unpack(body)).get("Version")
+        if not isinstance(version, int) or version not in RULES:
+            raise UnknownCommandError(f"log rules {version}")
+        if version > self.rules.version:
+            if conflicts := self.case_conflicts(RULES[version]):
+                raise CommandError(f"IDs differ only by case: {conflicts[0]}")
+            self._tables.use_rules(RULES[version])
+            self.watch.fire_all()  # Cached results can have another order now.
+        return True
+
     # -- snapshots -------------------------------------------------------
 
     def snapshot(self) -> Snapshot:
         """Return a point-in-time view of the state, which can be serialized later."""
-        return Snapshot(self._tables)
+        return Snapshot(self._tables, self.initial_rules or DEFAULT)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the whole state with a ``state.bin`` and fire every watch cell.
@@ -229,7 +268,7 @@ class StateStore:
         watch cell, and returns another function that frees the old state in any thread.
         Raises ``MsgpackError`` for corrupt input.
         """
-        tables = Tables(self.watch, self._kinds)
+        tables = Tables(self.watch, self._kinds, self.initial_rules or DEFAULT)
         try:
             read_state(tables, chunks)
         except BaseException:
@@ -240,6 +279,9 @@ class StateStore:
             old = self._tables
             self._install_tables(tables)
             self.watch.fire_all()
+            dropped = tables.catalog.dropped + tables.config.dropped
+            if dropped and self.on_dropped is not None:
+                self.on_dropped(dropped)
             return old.free
 
         return install
@@ -402,7 +444,7 @@ class StateStore:
 
     def config_entry(self, kind: str, name: str) -> Read:
         """Read one config entry, as a ``Row`` of ``ConfigEntry`` or ``None``."""
-        return self._config.as_read(self._config.rows.get(entry_key(kind, name)))
+        return self._config.as_read(self._config.row(kind, name))
 
     def config_entries(self, kind: str = "") -> Read:
         """Read config entries, as ``ConfigEntry`` rows sorted by kind and name."""

@@ -88,13 +88,19 @@ def precedence_key(intention: Intention) -> tuple[int, str, str]:
 
 
 def intention_hash(intention: Intention) -> bytes:
-    """Return the content hash that detects changes to a legacy intention."""
+    """Return the content hash that detects changes to a legacy intention.
+
+    The result equals the hash that Consul 1.7.3 reports for the same intention.
+    """
     content = (
-        *(intention.id, intention.description, intention.source_type),
-        *(intention.source_name, intention.destination_name, intention.action),
-        *sorted((intention.meta or {}).items()),
+        *(intention.id, intention.description),
+        *(intention.source_ns, intention.source_name),
+        *(intention.destination_ns, intention.destination_name),
+        *(intention.source_type, intention.action),
+        *(key + value for key, value in sorted((intention.meta or {}).items())),
     )
-    return hashlib.blake2b(msgspec.json.encode(content), digest_size=32).digest()
+    data = "".join(content).encode("utf-8", "surrogateescape")
+    return hashlib.blake2b(data, digest_size=32).digest()
 
 
 class SourceIntention(Record, frozen=True, kw_only=True):

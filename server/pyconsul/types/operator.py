@@ -56,6 +56,16 @@ class KeyringResponse(Record, frozen=True, kw_only=True):
     error: str = ""
 
 
+class LogRulesStatus(Record, frozen=True, kw_only=True):
+    """Reply of ``Status.LogRules``: versions of the rules for applying the Raft log."""
+
+    initial: int = 0
+    """The version at the start of the log, or 0 if the server does not know it yet."""
+    current: int = 0
+    supported: int = 0
+    """The newest version that the server can apply."""
+
+
 class RaftStats(Record, frozen=True, kw_only=True):
     """Reply of ``Status.RaftStats``; ``last_contact`` is a duration string or ``0``."""
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from running_agent import RunningAgent
-from stored_data import ASKED, tool
+from stored_data import tool
 
 ARCHIVES = sorted((Path(__file__).parents[2] / "data" / "stored").glob("*.tar.xz"))
 # What another start, on other ports, makes anew.
@@ -45,7 +45,7 @@ def test_all_of_it_is_there(stored: Path, agents: Callable[..., RunningAgent]) -
     assert (stored / "data/node-id").read_text() in str(server.get("/v1/agent/self"))
     deadline = time.monotonic() + 30  # the agent tells the catalog of its services
     while True:
-        found = {path: lasting(server.get(path)) for path in ASKED}
+        found = {path: lasting(server.get(path)) for path in said}
         if found == lasting(said) or time.monotonic() > deadline:
             break
         time.sleep(0.1)

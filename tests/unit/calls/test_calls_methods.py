@@ -14,8 +14,8 @@ from pyconsul.types.messages import KeyRequest, QueryOptions
 
 WRITE_VERBS = (
     *("Apply", "Register", "Deregister", "Delete", "Update", "Fire", "Set", "Remove"),
-    *("Keyring", "Transfer", "Bootstrap", "Clone", "Log", "Sign", "Join", "Renew"),
-    "InitialConfiguration",
+    *("Keyring", "Transfer", "Bootstrap", "Clone", "Sign", "Join", "Renew"),
+    *("InitialConfiguration", "Login", "Logout"),
 )
 
 

@@ -741,6 +741,7 @@ def test_every_answer_is_the_same_over_the_wire(monkeypatch: pytest.MonkeyPatch)
         "Internal.EventFire",
         "Internal.KeyringOperation",
         "Operator.TransferLeader",
+        "Status.LogRules",  # tests/e2e/agent/test_log_rules_upgrade.py
         "Status.Ping",
         "Status.RaftStats",
         "Internal.Changes",  # has times of the server that answers

@@ -10,7 +10,6 @@ from state_help import Counter, Log, image
 from pyconsul.mesh.chain import CompileRequest
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import (
-    SCHEMA,
     decode_record,
     encode_config_entry,
     entry_from_wire,
@@ -18,7 +17,7 @@ from pyconsul.state.tables.config_entries import (
 )
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import CommandError, UnknownCommandError
-from pyconsul.types.gomsgpack import unpack
+from pyconsul.types.gomsgpack import pack, unpack
 
 DATA = Path(__file__).parents[2] / "data" / "state" / "snapshot.json"
 RECORDS: list[dict[str, Any]] = json.loads(DATA.read_text())["records"]
@@ -99,8 +98,8 @@ def test_of_two_kept_by_an_earlier_version_the_newer_counts():
     ]
     for order in (records, records[::-1]):
         log = Log()
-        for one in order:
-            log.store.table(SCHEMA).insert(one, 9)
+        requests = [ConfigEntryRequest(op="", entry=one) for one in order]
+        log.store.restore([pack({"LastIndex": 9}), *map(encode_config_entry, requests)])
         kept = log.store.config_entry("service-splitter", "web").value.record
         assert kept.name == "Web"
         assert log.store.services_routing_to("old").value == []

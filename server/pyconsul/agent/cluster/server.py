@@ -25,7 +25,9 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.agent.cluster.areas import Areas
 from pyconsul.agent.cluster.auto_config import auto_config_options
 from pyconsul.agent.cluster.client import acl_cache_settings, rpc_timeouts
+from pyconsul.agent.cluster.dropped_records import report_dropped
 from pyconsul.agent.cluster.first_tokens import first_tokens
+from pyconsul.agent.cluster.log_rules import LogRules
 from pyconsul.agent.metrics.collectors import Collectors
 from pyconsul.agent.metrics.gauges import RaftGauges
 from pyconsul.agent.metrics.registry import Metrics
@@ -130,6 +132,10 @@ class ServerDelegate:
             config.node_id, address, timeout_s=max(1.0 * scale, 1.0), tls=tls
         )
         self.state = StateStore()
+        self.state.on_dropped = partial(report_dropped, config.data_dir)
+        self._bootstraps = bool(
+            config.bootstrap or config.raw.get("bootstrap", config.dev_mode)
+        )
         store: LogStore = MemoryStore()
         peers_file: Path | None = None
         if config.data_dir:
@@ -142,7 +148,7 @@ class ServerDelegate:
             self.state,
             config.node_id,
             address,
-            bootstrap=config.bootstrap or config.raw.get("bootstrap", config.dev_mode),
+            bootstrap=self._bootstraps,
             peers_file=peers_file,
             transport=self.transport,
             settings=Settings(
@@ -186,6 +192,10 @@ class ServerDelegate:
             times=times,
         )
         self.server.cluster.attach(pools.lan, pools.wan, self.rpc_pool, pools.segments)
+        self._log_rules = LogRules(
+            self.driver, self.state, pools.lan, self.rpc_pool, config.datacenter
+        )
+        self.server.leader_routines.append(self._log_rules)
         self.areas = Areas(
             config, self.state, pools.lan.members, self._on_other_servers, own
         )
@@ -264,6 +274,12 @@ class ServerDelegate:
     async def listen(self, closing: contextlib.AsyncExitStack) -> None:
         """Listen for RPC; raises ``StartError``."""
         closing.push_async_callback(self.rpc_pool.close)
+        # Other servers can ask for the log rules as soon as the port is open.
+        data_dir = self._config.data_dir
+        self._log_rules.open(
+            Path(data_dir, "raft") if data_dir else None, bootstrap=self._bootstraps
+        )
+        closing.callback(self._log_rules.close)
         closing.push_async_callback(self._wan_pool.close)
         closing.callback(self.wan.stop)
         closing.push_async_callback(self.transport.close)

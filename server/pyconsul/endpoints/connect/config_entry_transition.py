@@ -23,8 +23,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from pyconsul.lib.timeslice import SlicedWork, await_sliced
+from pyconsul.state.rules.chains_v2 import routed_services
 from pyconsul.state.store import StateStore
-from pyconsul.state.tables.chain_validation import routed_services
 from pyconsul.state.tables.config_entries import encode_config_entry
 from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
 from pyconsul.types.errors import CommandError

@@ -104,6 +104,7 @@ class RaftPump:
         self.waiting = PendingFutures(in_chunks=isinstance(fsm, ChunkedFsm))
         self._applying: list[Entry] = []
         self._apply_at = 0
+        self._is_paused = False
         self._in_flight: list[Ready] = []
         self._pump_scheduled = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -167,6 +168,15 @@ class RaftPump:
             self._pump_scheduled = True
             self._loop.call_soon(self._pump)
 
+    def pause_applying(self) -> None:
+        """Keep replicating the log, but give the state machine no entry or snapshot."""
+        self._is_paused = True
+
+    def resume_applying(self) -> None:
+        """Apply the entries that were committed since ``pause_applying``."""
+        self._is_paused = False
+        self.schedule()
+
     def _flush_batch(self, core: Raft) -> None:
         batch = self.waiting.take_batch(core.log.last_index + 1)
         if not batch.commands:
@@ -210,7 +220,7 @@ class RaftPump:
                 self._handle(ready)
                 if self._failed is not None:
                     return
-            if self._applying and not core.held:
+            if self._applying and not core.held and not self._is_paused:
                 self._apply(core, deadline)
             elif ready is None:
                 break
@@ -500,6 +510,8 @@ class RaftPump:
         """
         if self.core is None or self._failed is not None:
             raise self._failed or ConsulError("raft is not started")
+        if self._is_paused:
+            raise ConsulError("the server is not ready to install a snapshot")
         await self._snapshots.receive(message, address, size, read)
 
     def appends_lost(self, server_id: str, *, retry: bool) -> None:

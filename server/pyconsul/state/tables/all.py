@@ -10,7 +10,9 @@ from pyconsul.state.chunks import ChunkAssembler
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import Schema, Table
 from pyconsul.state.memdb.watch import WatchSet
+from pyconsul.state.rules.versions import DEFAULT, Rules
 from pyconsul.state.tables import autopilot
+from pyconsul.state.tables.case_conflicts import CaseConflict
 from pyconsul.state.tables.catalog import Catalog
 from pyconsul.state.tables.catalog_reads import CatalogReads
 from pyconsul.state.tables.config_entries import ConfigEntryTable
@@ -44,17 +46,26 @@ class Tables:
         "kv",
         "queries",
         "reads",
+        "rules",
         "sessions",
         "txn",
     )
 
-    def __init__(self, watch: WatchSet, kinds: Iterable[Schema[Any]] = SCHEMAS) -> None:
+    def __init__(
+        self,
+        watch: WatchSet,
+        kinds: Iterable[Schema[Any]] = SCHEMAS,
+        rules: Rules = DEFAULT,
+    ) -> None:
+        self.rules = rules
         self.journal = Journal(watch)
-        self.catalog = Catalog(self.journal)
+        self.catalog = Catalog(self.journal, rules)
         self.reads = CatalogReads(self.catalog)
-        self.config = ConfigEntryTable(self.journal, self.catalog)
-        self.kv = KVTable(self.journal, self._find_session)
-        self.sessions = SessionTable(self.journal, self.catalog, self._end_session)
+        self.config = ConfigEntryTable(self.journal, self.catalog, rules)
+        self.kv = KVTable(self.journal, self._find_session, rules)
+        self.sessions = SessionTable(
+            self.journal, self.catalog, self._end_session, rules
+        )
         self.queries = PreparedQueryTable(self.journal, self._has_session)
         self.catalog.sessions = self.sessions
         self.coordinates = CoordinateTable(self.journal, self.catalog.has_node)
@@ -76,6 +87,18 @@ class Tables:
             self.sessions,
             partial(change_intention, self.config, self.intentions),
         )
+
+    def case_conflicts(self, rules: Rules) -> list[CaseConflict]:
+        """Return the records that would have the same key under other log rules."""
+        if rules.fold is self.rules.fold:
+            return []
+        return [*self.catalog.case_conflicts(), *self.config.case_conflicts()]
+
+    def use_rules(self, rules: Rules) -> None:
+        """Switch all tables to other log rules; there must be no case conflicts."""
+        self.rules = self.kv.rules = self.sessions.rules = rules
+        self.catalog.use_rules(rules)
+        self.config.use_rules(rules)
 
     def free(self) -> None:
         """Free all records; the tables must not be used afterwards.

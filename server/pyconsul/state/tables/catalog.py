@@ -9,13 +9,19 @@ case-insensitive, and the most recently written spelling is stored.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
 import msgspec
 
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX
+from pyconsul.state.rules.versions import Rules
+from pyconsul.state.tables.case_conflicts import (
+    CaseConflict,
+    DroppedRecord,
+    find_conflicts,
+)
 from pyconsul.state.tables.catalog_rows import (
     Instance,
     InstanceGroup,
@@ -62,14 +68,18 @@ class Catalog:
         "connect",
         "coordinates",
         "downstreams",
+        "dropped",
         "groups",
         "journal",
         "nodes",
+        "rules",
         "sessions",
     )
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: Journal, rules: Rules) -> None:
         self.journal = journal
+        self.rules = rules
+        self.dropped: list[DroppedRecord] = []
         self.sessions: SessionInvalidator | None = None
         self.coordinates: CoordinateTable | None = None
         self.nodes: dict[str, NodeEntry] = {}
@@ -105,6 +115,26 @@ class Catalog:
         """Return the nodes that have a ``serfHealth`` check."""
         return [e.node for e in self.nodes.values() if e.check(SERF_CHECK) is not None]
 
+    # -- log rules -------------------------------------------------------
+
+    def case_conflicts(self) -> Iterator[CaseConflict]:
+        """Yield the services and checks of one node whose IDs differ only by case."""
+        for entry in self.nodes.values():
+            yield from find_conflicts("service", entry.node.node, entry.instances)
+            yield from find_conflicts("check", entry.node.node, entry.checks)
+
+    def use_rules(self, rules: Rules) -> None:
+        """Switch to other log rules, under which the keys must remain unique."""
+        self.rules = rules
+        for entry in self.nodes.values():
+            entry.fold = rules.fold
+            for key, old in [*entry.instances.items()]:
+                if rules.fold(old.svc.id) != key:
+                    del entry.instances[key]
+                    self.load_service(entry, old.svc)
+                    self._remove_from_groups(old)
+            entry.rekey_checks()
+
     # -- commands --------------------------------------------------------
 
     def register(self, index: int, request: RegisterRequest) -> None:
@@ -136,7 +166,8 @@ class Catalog:
             check = msgspec.structs.replace(
                 check, node=check.node or node, check_id=check.check_id or check.name
             )
-        if check.node != node:
+        spelling = str if self.rules.exact_check_node else str.lower
+        if spelling(check.node) != spelling(node):
             raise CommandError(
                 f'check node "{check.node}" does not match node "{node}"'
             )
@@ -172,14 +203,14 @@ class Catalog:
         entry = self.nodes.get(key)
         if entry is not None:
             old = entry.node
-            if _equal_ignoring_indexes(old, node):
+            if self._is_unchanged(old, node):
                 return old
             created = old.create_index
         stored = msgspec.structs.replace(node, create_index=created, modify_index=index)
         journal = self.journal
         if entry is None:
             journal.changes.append(("", None, stored))
-            entry = NodeEntry(stored)
+            entry = NodeEntry(stored, self.rules.fold)
             journal.put(self.nodes, key, entry)
         else:
             self._set_node_row(entry, Row(stored))
@@ -212,7 +243,8 @@ class Catalog:
         if other.id.lower() == node.id.lower():
             return
         check = holder.check(SERF_CHECK)
-        if check is None or check.status == "critical":
+        is_dead = check is None or check.status == "critical"
+        if is_dead and (known is None or self.rules.renames_replace_dead_nodes):
             return
         label = f'"{node.id}"'
         if known is not None:
@@ -274,7 +306,7 @@ class Catalog:
                 weights=service.weights or Weights(),
             )
         meta = dict(service.meta or {})
-        if service.kind == "mesh-gateway":
+        if service.kind == "mesh-gateway" and self.rules.wan_federation_meta:
             meta.pop(WAN_FEDERATION_META_KEY, None)
         problem = metadata_problem(meta)
         if problem:
@@ -285,7 +317,7 @@ class Catalog:
         old = entry.instance(service.id)
         created = index
         if old is not None:
-            if _equal_ignoring_indexes(old.svc, service):
+            if self._is_unchanged(old.svc, service):
                 return old.svc
             created = old.svc.create_index
         stored = msgspec.structs.replace(
@@ -293,7 +325,7 @@ class Catalog:
         )
         instance = Instance(entry, stored)
         journal = self.journal
-        journal.put(entry.instances, stored.id.lower(), instance)
+        journal.put(entry.instances, entry.fold(stored.id), instance)
         if old is None:
             journal.changes.append((entry.node.node, None, stored))
         else:
@@ -312,7 +344,7 @@ class Catalog:
         for check in entry.checks_of(service_id):
             self.delete_check(index, node, check.check_id)
         self.journal.changes.append((entry.node.node, instance.svc, None))
-        self.journal.remove(entry.instances, service_id.lower())
+        self.journal.remove(entry.instances, entry.fold(service_id))
         self._unlink_instance(index, instance, None)
         self._bump_kind(index, instance.svc)
 
@@ -402,7 +434,7 @@ class Catalog:
         old = entry.check(check.check_id)
         created = index
         if old is not None:
-            if _equal_ignoring_indexes(old, check):
+            if self._is_unchanged(old, check):
                 return old
             created = old.create_index
             if old.service_id != check.service_id:
@@ -421,7 +453,7 @@ class Catalog:
 
     def _put_check(self, entry: NodeEntry, check_id: str, row: Row | None) -> None:
         if self.journal.undo is not None:
-            old = entry.checks.get(check_id.lower())
+            old = entry.checks.get(entry.fold(check_id))
             self.journal.undo.append(lambda: entry.put_check(check_id, old))
         entry.put_check(check_id, row)
 
@@ -465,6 +497,16 @@ class Catalog:
             instance.health_row = None
             self._bump_instances(index, (instance,))
 
+    def _is_unchanged(self, old: msgspec.Struct, new: msgspec.Struct) -> bool:
+        """Return whether two records are equal apart from their Raft indexes."""
+        is_exact = self.rules.empty_differs_from_nil
+        for name in old.__struct_fields__:
+            if name not in ("create_index", "modify_index"):
+                before, after = getattr(old, name), getattr(new, name)
+                if before != after and (is_exact or before or after):
+                    return False
+        return True
+
     # -- indexes ---------------------------------------------------------
 
     def _bump_instances(self, index: int, instances: Iterable[Instance]) -> None:
@@ -495,39 +537,43 @@ class Catalog:
         """Insert a node from a snapshot unless it exists, and return its entry."""
         entry = self.nodes.get(node.node.lower())
         if entry is None:
-            entry = NodeEntry(node)
+            entry = NodeEntry(node, self.rules.fold)
             self.nodes[entry.key] = entry
             if node.id:
                 self.by_id[node.id.lower()] = entry
         return entry
 
     def load_service(self, entry: NodeEntry, service: NodeService) -> None:
-        """Insert a service instance from a snapshot."""
+        """Insert a restored instance, keeping the newer of two with the same key."""
         instance = Instance(entry, service)
         old = entry.instances.get(instance.key[1])
         if old is not None:
-            # Older versions stored IDs that differ only by case separately. Keep the
-            # newer instance, as a server that replays the log does.
-            if old.svc.modify_index > service.modify_index:
+            if self._drop_older(entry, old.svc, service) is service:
                 return
             self._remove_from_groups(old)
         entry.instances[instance.key[1]] = instance
         self._add_to_groups(instance)
 
     def load_check(self, entry: NodeEntry, check: HealthCheck) -> None:
-        """Insert a health check from a snapshot, unless a newer one has the same ID."""
+        """Insert a restored check, keeping the newer of two with the same key."""
         old = entry.check(check.check_id)
-        if old is None or old.modify_index <= check.modify_index:
+        if old is None or self._drop_older(entry, old, check) is old:
             entry.put_check(check.check_id, Row(check))
 
-
-def _equal_ignoring_indexes(old: msgspec.Struct, new: msgspec.Struct) -> bool:
-    """Return whether two records are equal apart from their Raft indexes."""
-    return all(
-        getattr(old, name) == getattr(new, name)
-        for name in old.__struct_fields__
-        if name not in ("create_index", "modify_index")
-    )
+    def _drop_older(
+        self, entry: NodeEntry, *records: NodeService | HealthCheck
+    ) -> NodeService | HealthCheck:
+        """Add the older of two restored records to ``dropped`` and return it."""
+        older, newer = sorted(records, key=lambda record: record.modify_index)
+        first, second = (
+            one.id if isinstance(one, NodeService) else one.check_id
+            for one in (older, newer)
+        )
+        if first != second:
+            kind = "service" if isinstance(older, NodeService) else "check"
+            conflict = CaseConflict(kind, entry.node.node, first, second)
+            self.dropped.append(DroppedRecord(conflict, older))
+        return older
 
 
 def metadata_problem(meta: Mapping[str, str]) -> str:

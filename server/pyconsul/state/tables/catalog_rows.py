@@ -1,7 +1,7 @@
 """The catalog's in-memory nodes and service instances, with their cached rows.
 
 Names and IDs are case-insensitive, also for the order of results (as observed in Consul
-1.8).
+1.8). Under log rules 1, service and check IDs are case-sensitive.
 
 The records are immutable and are replaced as a whole. The composite rows
 (``ServiceInstance``, ``CheckServiceNode``) are built on first read and dropped when a
@@ -10,7 +10,7 @@ part changes, so their JSON is encoded only once.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from pyconsul.types.messages import Row
@@ -27,11 +27,20 @@ TRANSPARENT = "*"
 
 
 class NodeEntry:
-    """A node with its service instances and checks, keyed by lowercase ID."""
+    """A node with its service instances and checks, keyed by ``fold(ID)``."""
 
-    __slots__ = ("_checks_of", "_own_checks", "checks", "instances", "key", "row")
+    __slots__ = (
+        "_checks_of",
+        "_own_checks",
+        "checks",
+        "fold",
+        "instances",
+        "key",
+        "row",
+    )
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, fold: Callable[[str], str]) -> None:
+        self.fold = fold
         self.key = node.node.lower()
         self.row = Row(node)
         self.instances: dict[str, Instance] = {}
@@ -47,11 +56,11 @@ class NodeEntry:
 
     def instance(self, service_id: str) -> Instance | None:
         """Return an instance by its id."""
-        return self.instances.get(service_id.lower())
+        return self.instances.get(self.fold(service_id))
 
     def check(self, check_id: str) -> HealthCheck | None:
         """Return a check by its id."""
-        row = self.checks.get(check_id.lower())
+        row = self.checks.get(self.fold(check_id))
         return row.record if row is not None else None
 
     def invalidate_rows(self) -> None:
@@ -62,22 +71,31 @@ class NodeEntry:
     def put_check(self, check_id: str, row: Row | None) -> None:
         """Replace a check, or remove it (``None``)."""
         self._own_checks = None
-        check_id = check_id.lower()
+        check_id = self.fold(check_id)
         old = self.checks.pop(check_id, None)
         if old is not None:
-            service_id = old.record.service_id.lower()
+            service_id = self.fold(old.record.service_id)
             group = self._checks_of[service_id]
             del group[check_id]
             if not group:
                 del self._checks_of[service_id]
         if row is not None:
             self.checks[check_id] = row
-            service_id = row.record.service_id.lower()
+            service_id = self.fold(row.record.service_id)
             self._checks_of.setdefault(service_id, {})[check_id] = row
+
+    def rekey_checks(self) -> None:
+        """Move the checks to their new keys after ``fold`` has changed."""
+        rows = [*self.checks.values()]
+        self.checks.clear()
+        self._checks_of.clear()
+        for row in rows:
+            self.put_check(row.record.check_id, row)
+        self.invalidate_rows()
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
         """Return a service's checks sorted by ID; an empty ID selects node checks."""
-        checks = self._checks_of.get(service_id.lower())
+        checks = self._checks_of.get(self.fold(service_id))
         if checks is None:
             return []
         if len(checks) == 1:
@@ -116,7 +134,7 @@ class Instance:
     def __init__(self, home: NodeEntry, service: NodeService) -> None:
         self.node_entry = home
         self.svc = service
-        self.key = (home.key, service.id.lower())
+        self.key = (home.key, home.fold(service.id))
         """The instance's unique key, which is also its sort key in results."""
         self.catalog_row: Row | None = None
         self.health_row: Row | None = None

@@ -18,14 +18,19 @@ from pyconsul.mesh.chain_cache import ChainCache
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import TRANSIENT_INDEX_PREFIX, Schema, Table
 from pyconsul.state.memdb.watch import Cell, Read
-from pyconsul.state.tables.catalog import Catalog
-from pyconsul.state.tables.chain_validation import (
+from pyconsul.state.rules.chains_v2 import (
     ROUTES_TO_INDEX,
-    check_chains,
-    check_change,
     find_services_routing_to,
     routed_services,
 )
+from pyconsul.state.rules.versions import Rules
+from pyconsul.state.tables.case_conflicts import (
+    CaseConflict,
+    DroppedRecord,
+    find_conflicts,
+)
+from pyconsul.state.tables.catalog import Catalog
+from pyconsul.state.tables.chain_validation import check_change
 from pyconsul.types.config_entries import (
     FIXED_NAMES,
     KINDS,
@@ -64,29 +69,59 @@ _ROUTING_KINDS = frozenset(
 )
 _LINKS = "links"
 """The secondary index of terminating gateways by lowercase linked service name."""
+_INTENTIONS = "service-intentions"
 _GATEWAY_KINDS = ("ingress-gateway", "terminating-gateway")
 _LIMIT = 64 << 20
 
 
+def _row_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Row | None:
+    """Look up an entry for a read; under log rules 1 the key has the exact name."""
+    return rows.get((kind, name)) or rows.get(entry_key(kind, name))
+
+
 def _fields_in(rows: dict[tuple[str, str], Row], kind: str, name: str) -> Plain | None:
     """Look up an entry's fields; a bound method would create a reference cycle."""
-    row = rows.get(entry_key(kind, name))
+    row = _row_in(rows, kind, name)
     return None if row is None else row.record.fields
 
 
 class ConfigEntryTable(Table[ConfigEntry]):
     """Stores config entries by kind and name, and serves gateway and chain queries."""
 
-    __slots__ = ("_catalog", "_chains")
+    __slots__ = ("_catalog", "_chains", "dropped", "rules")
 
-    def __init__(self, journal: Journal, catalog: Catalog) -> None:
-        super().__init__(SCHEMA, journal)
+    def __init__(self, journal: Journal, catalog: Catalog, rules: Rules) -> None:
+        super().__init__(_schema(rules), journal)
+        self.rules = rules
+        self.dropped: list[DroppedRecord] = []
         self._catalog = catalog
         self._chains = ChainCache(partial(_fields_in, self.rows))
 
+    def row(self, kind: str, name: str) -> Row | None:
+        """Return the row of an entry; the name is case-insensitive."""
+        return _row_in(self.rows, kind, name)
+
     def find(self, key: tuple[str, str]) -> ConfigEntry | None:
         """Return the entry for a ``(kind, name)`` key; the name is case-insensitive."""
-        return super().find(entry_key(*key))
+        row = self.row(*key)
+        return None if row is None else row.record
+
+    def case_conflicts(self) -> Iterator[CaseConflict]:
+        """Yield the entries of one kind whose names differ only by case."""
+        names: dict[str, set[str]] = {}
+        for kind, name in self.rows:
+            names.setdefault(kind, set()).add(name)
+        for kind in sorted(names):
+            yield from find_conflicts(kind, "", names[kind])
+
+    def use_rules(self, rules: Rules) -> None:
+        """Switch to other log rules, under which the keys must remain unique."""
+        self.rules, self.schema = rules, _schema(rules)
+        for key, row in [*self.rows.items()]:
+            if self.schema.key(row.record) != key:
+                self._unlink(key, row.record)
+                del self.rows[key]
+                super().insert(row.record, row.record.modify_index)
 
     # -- writes
 
@@ -97,20 +132,20 @@ class ConfigEntryTable(Table[ConfigEntry]):
         """
         request = decode_record(body)
         entry = request.entry
-        key = _key(entry)
-        old = self.find(key)
+        key = self.schema.key(entry)
+        old = super().find(key)
         found = old.modify_index if old is not None else 0
         if request.op.endswith("-cas") and entry.modify_index != found:
             return False
         if request.op in ("delete", "delete-cas"):
             if self.delete(index, key):
-                check_chains(self, entry, old, request.datacenter)
+                self.rules.check_chains(self, entry, old, request.datacenter)
             return True
         if request.op not in ("upsert", "upsert-cas"):
             raise UnknownCommandError(f"ConfigEntry operation {request.op!r}")
         self._check_gateway_name(entry)
         self.put(index, entry)
-        check_chains(self, entry, old, request.datacenter)
+        self.rules.check_chains(self, entry, old, request.datacenter)
         return True
 
     def check_change(self, entry: ConfigEntry, datacenter: str, *, gone: bool) -> None:
@@ -124,23 +159,25 @@ class ConfigEntryTable(Table[ConfigEntry]):
             watch.touch(watch.tables, _ROUTING_OF + record.name.lower())
 
     def insert(self, record: ConfigEntry, last_index: int) -> None:
-        """Insert a restored entry, keeping the newer one if names differ only by case.
-
-        Earlier versions stored both entries.
-        """
-        known = self.find(_key(record))
+        """Insert a restored entry, keeping the newer one if two have the same key."""
+        key = self.schema.key(record)
+        known = super().find(key)
         if known is not None:
-            if known.modify_index > record.modify_index:
+            older, newer = sorted((known, record), key=lambda one: one.modify_index)
+            conflict = CaseConflict(record.kind, "", older.name, newer.name)
+            self.dropped.append(DroppedRecord(conflict, older))
+            if newer is known:
                 return
-            self._unlink(_key(record), known)
+            self._unlink(key, known)
         super().insert(record, last_index)
 
     def _check_gateway_name(self, entry: ConfigEntry) -> None:
         """Reject a gateway entry whose name a gateway of another kind already uses."""
         if entry.kind not in _GATEWAY_KINDS:
             return
+        name = self.rules.fold(entry.name)
         for other in _GATEWAY_KINDS:
-            if other != entry.kind and entry_key(other, entry.name) in self.rows:
+            if other != entry.kind and (other, name) in self.rows:
                 raise CommandError(
                     f'cannot create a "{entry.kind}" config entry with name'
                     f' "{entry.name}", a "{other}" config entry with that name'
@@ -183,7 +220,7 @@ class ConfigEntryTable(Table[ConfigEntry]):
         tables = [GATEWAYS]
         services: list[GatewayService] = []
         for kind in _GATEWAY_KINDS:
-            row = self.rows.get(entry_key(kind, gateway))
+            row = self.row(kind, gateway)
             if row is None:
                 continue
             declared = list(_declared_links(row.record))
@@ -302,10 +339,6 @@ def _declared_links(entry: ConfigEntry) -> Iterator[GatewayService]:
 # -- wire format
 
 
-def _key(entry: ConfigEntry) -> tuple[str, str]:
-    return entry_key(entry.kind, entry.name)
-
-
 def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
     """Build a ``ConfigEntry`` from a wire map, filling in missing fields with zeros."""
     try:
@@ -318,6 +351,9 @@ def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
         raise MsgpackError("msgpack decode error: config entry is malformed")
     if kind in KINDS:
         fields = fill_zero_values(KINDS[kind], fields)
+    if kind == _INTENTIONS:
+        for source in fields["Sources"] or ():
+            _normalise_source(source)
     return ConfigEntry(
         kind=kind,
         name=name,
@@ -325,6 +361,13 @@ def entry_from_wire(kind: str, plain: Plain) -> ConfigEntry:
         create_index=created,
         modify_index=modified,
     )
+
+
+def _normalise_source(source: Plain) -> None:
+    """Complete a source intention, which Consul's leaders log before normalising it."""
+    source["Type"] = source["Type"] or "consul"
+    if not source["LegacyID"]:
+        source["LegacyCreateTime"] = source["LegacyUpdateTime"] = None
 
 
 def wire_entry(entry: ConfigEntry) -> Plain | bytes:
@@ -363,8 +406,8 @@ def encode_config_entry(request: ConfigEntryRequest) -> bytes:
     return bytes((CONFIG_ENTRY,)) + record_body(request)
 
 
-def decode_record(body: Any) -> ConfigEntryRequest:
-    """Decode a command or snapshot record from its raw; raises ``MsgpackError``."""
+def unpack_record(body: Any) -> tuple[str, Plain]:
+    """Return the kind and the wire map of a request's raw; raises ``MsgpackError``."""
     if not isinstance(body, str | bytes):
         raise MsgpackError("msgpack decode error: config entry is not a raw value")
     values = list(unpack_stream([raw_bytes(body)], _LIMIT))
@@ -374,11 +417,17 @@ def decode_record(body: Any) -> ConfigEntryRequest:
     entry = plain.get("Entry")
     if isinstance(entry, str):
         entry = unpack(raw_bytes(entry))
+    return values[0], plain | {"Entry": _map(entry)}
+
+
+def decode_record(body: Any) -> ConfigEntryRequest:
+    """Decode a command or snapshot record from its raw; raises ``MsgpackError``."""
+    kind, plain = unpack_record(body)
     return ConfigEntryRequest(
         op=str(plain.get("Op") or ""),
         datacenter=str(plain.get("Datacenter") or ""),
         token=str(plain.get("Token") or ""),
-        entry=entry_from_wire(values[0], _map(entry)),
+        entry=entry_from_wire(kind, plain["Entry"]),
     )
 
 
@@ -394,13 +443,19 @@ def _linked(entry: ConfigEntry) -> set[str]:
     return {one["Name"].lower() for one in entry.fields["Services"] or ()}
 
 
-SCHEMA = Schema(
-    name="config-entries",
-    number=CONFIG_ENTRY,
-    key=_key,
-    read=lambda body: decode_record(body).entry,
-    write=lambda entry: _raw(ConfigEntryRequest(op="", entry=entry)),
-    indexes={ROUTES_TO_INDEX: routed_services, _LINKS: _linked},
-    also_bumps=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
-    commands={CONFIG_ENTRY: ConfigEntryTable.apply},
-)
+def _schema(rules: Rules) -> Schema[ConfigEntry]:
+    def key(entry: ConfigEntry) -> tuple[str, str]:
+        # Log rules 1 could not write intentions, so these never have exact keys.
+        fold = str.lower if entry.kind == _INTENTIONS else rules.fold
+        return entry.kind, fold(entry.name)
+
+    return Schema(
+        name="config-entries",
+        number=CONFIG_ENTRY,
+        key=key,
+        read=lambda body: decode_record(body).entry,
+        write=lambda entry: _raw(ConfigEntryRequest(op="", entry=entry)),
+        indexes={ROUTES_TO_INDEX: routed_services, _LINKS: _linked},
+        also_bumps=lambda entry: (GATEWAYS,) if entry.kind in _GATEWAY_KINDS else (),
+        commands={CONFIG_ENTRY: ConfigEntryTable.apply},
+    )

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from pyconsul.state.memdb.schema import Table, maps, plain_map
-from pyconsul.state.tables.chain_validation import check_chains
 from pyconsul.state.tables.config_entries import ConfigEntryTable, entry_from_wire
 from pyconsul.types.config_entries import entry_key
 from pyconsul.types.errors import CommandError, UnknownCommandError
@@ -74,7 +73,7 @@ def _change_source(
     sources.sort(key=lambda source: -int(source["Precedence"] or 0))
     entry = entry_from_wire(KIND, fields | {"Sources": sources})
     config.put(index, entry)
-    check_chains(config, entry, old, datacenter)
+    config.rules.check_chains(config, entry, old, datacenter)
 
 
 _WITHOUT_ID = {"LegacyID": "", "LegacyCreateTime": None, "LegacyUpdateTime": None}

@@ -11,6 +11,7 @@ from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.key_encoding import from_byte_key, from_byte_keys, to_byte_key
 from pyconsul.state.memdb.ordered import Chunk, OrderedTable, finish_truncated_list
 from pyconsul.state.memdb.watch import Cell, Read
+from pyconsul.state.rules.versions import Rules
 from pyconsul.types.errors import CommandError
 from pyconsul.types.messages import Row
 from pyconsul.types.records import DirEntry, Session
@@ -46,9 +47,11 @@ class KVTable:
         "_tombstones",
         "locks_by_session",
         "rows",
+        "rules",
     )
 
-    def __init__(self, journal: Journal, session: FindSession) -> None:
+    def __init__(self, journal: Journal, session: FindSession, rules: Rules) -> None:
+        self.rules = rules
         self._journal = journal
         self._session = session
         self.rows: OrderedTable[Row] = OrderedTable(_index_of)
@@ -230,6 +233,9 @@ class KVTable:
 
     def delete_tree(self, index: int, prefix: str) -> None:
         """Delete all keys under a prefix, leaving one tombstone for the prefix."""
+        if not self.rules.byte_prefixes and not prefix.isascii():
+            self._delete_by_characters(index, prefix)
+            return
         taken = self.rows.pop_prefix(to_byte_key(prefix))
         if not taken:
             return
@@ -244,6 +250,16 @@ class KVTable:
         if prefix:
             self._add_tombstone(index, prefix)
         self._bump_index(index)
+
+    def _delete_by_characters(self, index: int, prefix: str) -> None:
+        """Delete the keys that start with the characters of a non-empty prefix."""
+        found = (row.record.key for row in self.rows.values(to_byte_key(prefix)))
+        keys = [key for key in found if key.startswith(prefix)]
+        for key in keys:
+            self._remove(index, key)
+        if keys:
+            self._add_tombstone(index, prefix)
+            self._bump_index(index)
 
     def _locks_in(self, taken: list[Chunk[Row]]) -> list[tuple[str, str]]:
         """Return the locks in the removed chunks as ``(session, key)`` pairs.

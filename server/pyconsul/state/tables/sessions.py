@@ -12,12 +12,14 @@ from pyconsul.state.commands import SESSION
 from pyconsul.state.memdb.journal import Journal
 from pyconsul.state.memdb.schema import Schema, Table, struct_reader
 from pyconsul.state.memdb.watch import Read
+from pyconsul.state.rules.versions import Rules
 from pyconsul.types.errors import CommandError
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.messages import SessionRequest
 from pyconsul.types.records import HealthCheck, Session
 
 _UUID = re.compile(r"[0-9a-fA-F-]{36}")  # Consul does not check dash positions.
+_STRICT_UUID = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 
 class CatalogLookup(Protocol):
@@ -35,22 +37,25 @@ class CatalogLookup(Protocol):
 class SessionTable(Table[Session]):
     """Stores sessions by ID, with a secondary index by node."""
 
-    __slots__ = ("_catalog", "_release")
+    __slots__ = ("_catalog", "_release", "rules")
 
     def __init__(
         self,
         journal: Journal,
         catalog: CatalogLookup,
         release: Callable[[int, Session], list[str]],
+        rules: Rules,
     ) -> None:
         super().__init__(SCHEMA, journal)
+        self.rules = rules
         self._catalog = catalog
         self._release = release
 
     def look_up(self, session_id: str) -> Session | None:
         """Return a session; raises ``CommandError`` for a malformed id."""
         session = self.find(session_id)
-        if session is None and (reason := uuid_problem(session_id)):
+        strict = self.rules.strict_session_ids
+        if session is None and (reason := uuid_problem(session_id, strict=strict)):
             raise CommandError(f"failed session lookup: index error: {reason}")
         return session
 
@@ -100,9 +105,10 @@ class SessionTable(Table[Session]):
 
     def check_failed(self, index: int, node: str, check_id: str) -> None:
         """Invalidate the sessions that depend on a critical or deregistered check."""
-        failed = check_id.lower()
+        fold = self.rules.fold
+        failed = fold(check_id)
         for session in self.of_node(node):
-            if any(failed == one.lower() for one in check_ids(session)):
+            if any(failed == fold(one) for one in check_ids(session)):
                 self._invalidate(index, session)
 
     def of_node(self, node: str) -> list[Session]:
@@ -121,9 +127,9 @@ def check_ids(session: Session) -> list[str]:
     return ids
 
 
-def uuid_problem(uuid: str) -> str:
+def uuid_problem(uuid: str, *, strict: bool = False) -> str:
     """Return the reason why a string is not a UUID, or ``""`` if it is valid."""
-    if _UUID.fullmatch(uuid):
+    if (_STRICT_UUID if strict else _UUID).fullmatch(uuid):
         return ""
     if len(uuid) != 36:
         return "UUID must be 36 characters"

@@ -172,7 +172,7 @@ class Transactions:
 
     def _node(self, index: int, op: TxnNodeOp) -> Iterable[TxnResult]:
         catalog, node, verb = self._catalog, op.node, op.verb
-        if node.id and verb == "get":
+        if node.id and (verb == "get" or not catalog.rules.txn_finds_nodes_by_name):
             entry = catalog.by_id.get(node.id.lower())
         else:
             # As observed in Consul 1.8, writes find the node by name only.

@@ -1,0 +1,248 @@
+"""Decide which log rules a server starts with, and when the cluster switches.
+
+Releases before the rules had versions left no mark in the log. A server therefore
+derives the rules of the start of its log from its data directory or from the other
+servers, and records them in a file. See ``docs/design/log-rules.md``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from pathlib import Path
+from typing import Any
+
+from pyconsul.endpoints.leader.gossip_pools import Pool, Remote, server_of
+from pyconsul.net.raft.driver import RaftDriver
+from pyconsul.state import commands
+from pyconsul.state.rules.versions import DEFAULT, LATEST, RULES, V1, V2, Rules
+from pyconsul.state.store import StateStore
+from pyconsul.types.errors import (
+    UNKNOWN_METHOD_PREFIX,
+    ConsulError,
+    PermissionDeniedError,
+    StartError,
+    format_os_error,
+)
+from pyconsul.types.messages import EmptyRequest
+from pyconsul.types.operator import LogRulesStatus
+from pyconsul_client.backoff import backoff_delay
+from pyconsul_client.system.atomic_files import replace_file
+
+log = logging.getLogger("server")
+FILE = "log-rules"
+"""The file in ``raft/`` with the version of the rules at the start of the log."""
+POLL_S = 5.0
+"""Seconds between checks of whether all servers support the latest rules."""
+CONFLICT_POLL_S = 60.0
+"""Seconds between checks of whether the conflicting records still exist."""
+_UNKNOWN = "unknown"
+_RULES_2_FILE = "agent.lock"
+_LOGGED_CONFLICTS = 20
+_TIMEOUT_S = 5.0
+_RETRY_S, _RETRY_MAX_S = 0.02, 2.0
+_UNVERSIONED_BUILD = "1.10.11:"
+"""The ``build`` tag of the releases without ``Status.LogRules``; Consul's differs."""
+
+
+def mark_unversioned_log(data_dir: str) -> None:
+    """Record the rules of the release that last used a data directory.
+
+    Call this before locking the directory: the lock file is the only sign that the
+    release used rules 2. Raises ``StartError``.
+    """
+    directory = Path(data_dir)
+    path = directory / "raft" / FILE
+    try:
+        if data_dir and path.with_name("state").exists() and not path.exists():
+            rules = V2 if (directory / _RULES_2_FILE).exists() else V1
+            _write(path, rules)
+            log.info("found the log of an earlier release: rules=%d", rules.version)
+    except OSError as error:
+        raise StartError(f"cannot write {path}: {format_os_error(error)}") from None
+
+
+def _write(path: Path, rules: Rules | None) -> None:
+    text = _UNKNOWN if rules is None else rules.version
+    replace_file(path, f"{text}\n".encode(), lasting=True)
+
+
+def _read_or_create(path: Path, rules: Rules | None) -> Rules | None:
+    """Return the recorded rules, recording ``rules`` if the file does not exist."""
+    try:
+        if not path.exists():
+            _write(path, rules)
+        text = path.read_text(errors="replace").strip()
+    except OSError as error:
+        raise StartError(f"cannot use {path}: {format_os_error(error)}") from None
+    choices = {str(version): one for version, one in RULES.items()}
+    if text != _UNKNOWN and text not in choices:
+        raise StartError(
+            f"{path} is damaged: copy it from another server of this datacenter, or "
+            f"write {DEFAULT.version} into it if the cluster never ran commit de10d50"
+        )
+    return choices.get(text)
+
+
+class LogRules:
+    """Finds a server's initial log rules, and is the leader routine that upgrades."""
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        state: StateStore,
+        pool: Pool,
+        remote: Remote,
+        datacenter: str,
+    ) -> None:
+        self._driver = driver
+        self._state = state
+        self._pool = pool
+        self._remote = remote
+        self._datacenter = datacenter
+        self._learning: asyncio.Task[None] | None = None
+        self._upgrading: asyncio.Task[None] | None = None
+
+    def open(self, directory: Path | None, *, bootstrap: bool) -> None:
+        """Give the state its initial rules before Raft starts; raises ``StartError``.
+
+        A server that joins with an empty log applies nothing until it has learned them.
+        """
+        rules = DEFAULT if bootstrap else None
+        path = None if directory is None else directory / FILE
+        if path is not None:
+            rules = _read_or_create(path, rules)
+        self._state.start_with(rules)
+        if rules is None:
+            self._driver.pause_applying()
+            self._learning = asyncio.get_running_loop().create_task(self._learn(path))
+
+    def close(self) -> None:
+        """Cancel all work."""
+        self.stop()
+        if self._learning is not None:
+            self._learning.cancel()
+
+    # -- initial rules
+
+    async def _learn(self, path: Path | None) -> None:
+        driver, changed = self._driver, asyncio.Event()
+        driver.on_leader_known.append(lambda _: changed.set())
+        for failures in itertools.count(1):
+            while not driver.leader_address:
+                changed.clear()
+                await changed.wait()
+            try:
+                if (rules := await self._ask_cluster()) is not None:
+                    if path is not None:
+                        await asyncio.to_thread(_write, path, rules)
+                    self._state.start_with(rules)
+                    driver.resume_applying()
+                    return
+            except (ConsulError, OSError) as error:
+                log.warning('failed to determine the log rules: error="%s"', error)
+            await asyncio.sleep(backoff_delay(failures, _RETRY_S, _RETRY_MAX_S))
+
+    async def _ask_cluster(self) -> Rules | None:
+        """Return the cluster's initial rules, or ``None`` if the leader lacks them."""
+        if self._driver.leader_address != self._driver.address:
+            return await self._initial_rules_of(self._driver.leader_address)
+        results = await asyncio.gather(
+            *map(self._initial_rules_of, self._other_servers()), return_exceptions=True
+        )
+        errors = [one for one in results if isinstance(one, BaseException)]
+        if errors and len(errors) == len(results):
+            raise errors[0]
+        return next((one for one in results if isinstance(one, Rules)), DEFAULT)
+
+    async def _initial_rules_of(self, address: str) -> Rules | None:
+        if (status := await self._status_of(address)) is not None:
+            return RULES.get(status.initial)
+        if self._build_of(address) != _UNVERSIONED_BUILD:
+            return DEFAULT
+        try:
+            # The method was added between the releases with rules 1 and rules 2.
+            await self._call(address, "Operator.ListSegments")
+        except PermissionDeniedError:
+            pass
+        except ConsulError as error:
+            if UNKNOWN_METHOD_PREFIX not in str(error):
+                raise
+            return V1
+        return V2
+
+    def _build_of(self, address: str) -> str:
+        for member in self._pool.members():
+            server = server_of(member, self._datacenter)
+            if server is not None and server.address == address:
+                return member.tags.get("build", "")
+        raise ConsulError(f"the server at {address} is not a known gossip member yet")
+
+    # -- leader routine
+
+    def start(self) -> None:
+        """Start switching to the latest rules, unless they already apply."""
+        self.stop()
+        if self._state.rules is not LATEST:
+            self._upgrading = asyncio.get_running_loop().create_task(self._upgrade())
+
+    def stop(self) -> None:
+        """Stop switching to the latest rules."""
+        if self._upgrading is not None:
+            self._upgrading.cancel()
+            self._upgrading = None
+
+    async def _upgrade(self) -> None:
+        while self._state.rules is not LATEST:
+            try:
+                wait_s = await self._try_upgrade()
+            except ConsulError as error:
+                log.debug('cannot upgrade the log rules yet: error="%s"', error)
+                wait_s = POLL_S
+            await asyncio.sleep(wait_s)
+
+    async def _try_upgrade(self) -> float:
+        """Switch to the newest rules that all servers support; return the next wait."""
+        servers = self._other_servers()
+        version = LATEST.version
+        for address in servers:
+            status = await self._status_of(address)
+            version = min(version, 0 if status is None else status.supported)
+        if version <= self._state.rules.version or servers != self._other_servers():
+            return POLL_S
+        if conflicts := self._state.case_conflicts(RULES[version]):
+            for conflict in conflicts[:_LOGGED_CONFLICTS]:
+                log.warning(
+                    "IDs stay case-sensitive until you remove or rename one of these, "
+                    "which differ only by case: %s",
+                    conflict,
+                )
+            return CONFLICT_POLL_S
+        await self._driver.propose(commands.encode_log_rules(version))
+        log.info("all servers now use newer log rules: version=%d", version)
+        return POLL_S
+
+    # -- RPC
+
+    def _other_servers(self) -> list[str]:
+        driver = self._driver
+        return [
+            driver.addresses.get(peer.id, peer.address)
+            for peer in driver.configuration.servers
+            if peer.id != driver.node_id
+        ]
+
+    async def _status_of(self, address: str) -> LogRulesStatus | None:
+        """Return a server's rules, or ``None`` for Consul and unversioned releases."""
+        try:
+            return await self._call(address, "Status.LogRules")
+        except ConsulError as error:
+            if UNKNOWN_METHOD_PREFIX not in str(error):
+                raise
+            return None
+
+    async def _call(self, address: str, method: str) -> Any:
+        request = EmptyRequest(datacenter=self._datacenter)
+        reply = await self._remote.call(address, method, request, timeout_s=_TIMEOUT_S)
+        return reply.value

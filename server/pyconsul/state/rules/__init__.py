@@ -1,0 +1,1 @@
+"""The frozen, versioned rules that define the effect of each Raft command."""

@@ -1,0 +1,318 @@
+"""The discovery chain check of log rules 2. This module is frozen.
+
+It walks a chain in the same order as ``mesh/chain.py`` did when the rules were frozen,
+but shares no code with it, so that the compiler can change. The first problem decides,
+and some problems are tolerated. The leader's check (``tables/chain_validation.py``) is
+stricter, so this one rejects a new write only if it raced with another write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from pyconsul.state.memdb.schema import Table
+from pyconsul.types.config_entries import ConfigEntry
+from pyconsul.types.errors import CommandError
+from pyconsul.types.gomsgpack import Plain
+
+ROUTES_TO_INDEX = "mentions"
+"""The secondary index of config entries by the services that they route to."""
+_DEFAULTS = "service-defaults"
+_INGRESS = "ingress-gateway"
+_INTENTIONS = "service-intentions"
+_PROXIES = "proxy-defaults"
+_RESOLVER = "service-resolver"
+_ROUTER = "service-router"
+_SPLITTER = "service-splitter"
+_ROUTING = (_ROUTER, _SPLITTER, _RESOLVER)
+_CHECKED_KINDS = frozenset((*_ROUTING, _INGRESS, _PROXIES, _DEFAULTS))
+_HTTP_FAMILY = frozenset(("http", "http2", "grpc"))
+_MAX_SPLITS = 10_000
+
+
+def check_chains(
+    table: Table[ConfigEntry],
+    entry: ConfigEntry,
+    old: ConfigEntry | None,
+    datacenter: str,
+) -> None:
+    """Raise ``CommandError`` if the write to the table has broken a discovery chain."""
+    if entry.kind == _INTENTIONS:
+        _check_permissions(_Chains(table, datacenter), entry.name)
+    elif entry.kind in _CHECKED_KINDS:
+        chains = _Chains(table, datacenter)
+        new = table.find((entry.kind, entry.name))
+        for name in affected_names(table, entry, old, new):
+            if any(chains.fields(kind, name) for kind in _ROUTING):
+                chains.protocol(name)
+
+
+def _check_permissions(chains: _Chains, name: str) -> None:
+    sources: list[Plain] = chains.fields(_INTENTIONS, name).get("Sources") or []
+    if name != "*" and any(source.get("Permissions") for source in sources):
+        found = chains.protocol(name)
+        if found and found not in _HTTP_FAMILY:
+            raise CommandError(
+                f'service "{name}" has protocol "{found}", which is'
+                " incompatible with L7 intentions permissions"
+            )
+
+
+def routed_services(entry: ConfigEntry) -> Iterable[str]:
+    """Return the lowercase names of the services that a config entry routes to."""
+    fields: Plain = entry.fields
+    found: set[str] = set()
+    if entry.kind == _INGRESS:
+        listeners: list[Plain] = fields["Listeners"] or []
+        found = {one["Name"] for each in listeners for one in each["Services"] or ()}
+    elif entry.kind == _ROUTER:
+        routes: list[Plain] = fields["Routes"] or []
+        found = {
+            route["Destination"]["Service"] for route in routes if route["Destination"]
+        }
+    elif entry.kind == _SPLITTER:
+        found = {split["Service"] for split in fields["Splits"] or ()}
+    elif entry.kind == _RESOLVER:
+        onward: list[Plain] = [*(fields["Failover"] or {}).values()]
+        onward.append(fields["Redirect"] or {"Service": ""})
+        found = {one["Service"] for one in onward}
+    return sorted({name.lower() for name in found if name})
+
+
+def find_services_routing_to(table: Table[ConfigEntry], name: str) -> Iterable[str]:
+    """Return a service, followed by all services that route to it transitively."""
+    found = {name.lower(): name}
+    todo = [*found]
+    while todo:
+        for entry in table.where(ROUTES_TO_INDEX, todo.pop()):
+            key = entry.name.lower()
+            if key not in found:
+                found[key] = entry.name
+                if entry.kind != _INGRESS:
+                    todo.append(key)
+    return found.values()
+
+
+def affected_names(
+    table: Table[ConfigEntry],
+    entry: ConfigEntry,
+    old: ConfigEntry | None,
+    new: ConfigEntry | None,
+) -> Iterable[str]:
+    """Return the names whose config entries the change may have invalidated.
+
+    Thousands of services can route to one service, so they are included only if the
+    change can affect them.
+    """
+    kind, name = entry.kind, entry.name
+    if kind in (_INGRESS, _INTENTIONS):
+        return (name,)
+    if kind == _PROXIES:
+        if _shared_protocol(old) == _shared_protocol(new):
+            return ()
+        return sorted({one.name for one in table.all()})
+    if kind == _DEFAULTS:
+        shared = table.find((_PROXIES, "global"))
+        if _chain_settings(old, shared) == _chain_settings(new, shared):
+            return ()
+    # A router affects only requests that start at its service.
+    elif kind == _ROUTER:
+        found = table.where(ROUTES_TO_INDEX, name.lower())
+        return (name, *(one.name for one in found if one.kind == _INGRESS))
+    elif kind == _RESOLVER and _same_routing(old, new):
+        return (name,)
+    return find_services_routing_to(table, name)
+
+
+def _shared_protocol(proxies: ConfigEntry | None) -> Any:
+    config: Plain = (proxies and proxies.fields.get("Config")) or {}
+    return config.get("protocol") or "tcp"
+
+
+def _chain_settings(defaults: ConfigEntry | None, shared: ConfigEntry | None) -> Any:
+    """Return the protocol and external SNI that a service's defaults give a chain."""
+    fields: Plain = defaults.fields if defaults else {}
+    protocol = fields.get("Protocol") or _shared_protocol(shared)
+    return protocol, fields.get("ExternalSNI") or ""
+
+
+def _same_routing(old: ConfigEntry | None, new: ConfigEntry | None) -> bool:
+    """Return whether a resolver keeps its redirect, failover and existing subsets."""
+    before: Plain = old.fields if old else {}
+    after: Plain = new.fields if new else {}
+    return (
+        all(
+            (before.get(name) or None) == (after.get(name) or None)
+            for name in ("Redirect", "Failover")
+        )
+        and (before.get("Subsets") or {}).keys() <= (after.get("Subsets") or {}).keys()
+    )
+
+
+class _ToleratedError(Exception):
+    """A problem that ends the walk of a chain without rejecting the write."""
+
+
+class _Target(NamedTuple):
+    service: str
+    subset: str
+    datacenter: str
+
+    def redirected(self, onward: Plain, datacenter: str) -> _Target:
+        """Return the target of a redirect or failover; a new service has no subset."""
+        service = onward["Service"] or self.service
+        subset = self.subset if service == self.service else ""
+        return _Target(
+            service, onward["ServiceSubset"] or subset, datacenter or self.datacenter
+        )
+
+
+class _Chains:
+    """Walks the chains of an unchanging table, and each valid part only once."""
+
+    def __init__(self, table: Table[ConfigEntry], datacenter: str) -> None:
+        self._rows = table.rows
+        self._datacenter = datacenter
+        shared = _shared_protocol(table.find((_PROXIES, "global")))
+        self._default_protocol = shared if isinstance(shared, str) else "tcp"
+        # The valid parts, each with the protocol that it uses throughout.
+        self._valid_targets: set[tuple[str, str, str]] = set()
+        self._valid_redirects: dict[tuple[str, _Target], _Target] = {}
+        self._valid_splitters: dict[tuple[str, str], int] = {}
+        # The state of the current walk.
+        self._root = self._protocol = ""
+        self._splitters: set[str] = set()
+        self._split_count = 0
+
+    def fields(self, kind: str, name: str) -> Plain:
+        """Return the fields of a config entry, or an empty dict."""
+        row = self._rows.get((kind, name.lower()))
+        return {} if row is None else row.record.fields
+
+    def protocol(self, service: str) -> str:
+        """Return a chain's protocol, or ``""`` if it has a tolerated problem.
+
+        Raises ``CommandError`` for any other problem.
+        """
+        self._start_walk(service)
+        router = self.fields(_ROUTER, service)
+        try:
+            if router:
+                self._check_protocol(service)
+            for route in router.get("Routes") or ():
+                destination: Plain = route["Destination"] or {}
+                name = destination.get("Service") or service
+                if subset := destination.get("ServiceSubset"):
+                    self._resolve(name, subset)
+                else:
+                    self._split(name)
+            self._split(service)
+        except _ToleratedError:
+            return ""
+        if self._protocol not in _HTTP_FAMILY and (router or self._splits(service)):
+            raise CommandError(
+                f'discovery chain "{service}" uses a protocol "{self._protocol}" that'
+                " does not permit advanced routing or splitting behavior"
+            )
+        return self._protocol
+
+    def _start_walk(self, service: str) -> None:
+        self._root, self._protocol = service, ""
+        self._splitters, self._split_count = set(), 0
+
+    def _check_protocol(self, service: str) -> None:
+        own = self.fields(_DEFAULTS, service).get("Protocol")
+        found = own or self._default_protocol
+        self._protocol = self._protocol or found
+        if found != self._protocol:
+            raise CommandError(
+                f'discovery chain "{self._root}" uses inconsistent protocols;'
+                f' service "{service}" has "{found}" which is not "{self._protocol}"'
+            )
+
+    def _splits(self, service: str) -> list[Plain]:
+        return self.fields(_SPLITTER, service).get("Splits") or []
+
+    def _count_splits(self, count: int) -> None:
+        self._split_count += count
+        if self._split_count > _MAX_SPLITS:
+            raise _ToleratedError
+
+    def _split(self, service: str) -> None:
+        splits = self._splits(service)
+        if not splits:
+            self._resolve(service, "")
+            return
+        if service in self._splitters:
+            return
+        self._splitters.add(service)
+        if count := self._valid_splitters.get((self._protocol, service)):
+            self._count_splits(count)
+            return
+        before = self._split_count
+        path: dict[str, Iterator[Plain]] = {service: iter(splits)}
+        while path:
+            current = next(reversed(path))
+            split = next(path[current], None)
+            if split is None:
+                del path[current]
+                continue
+            self._count_splits(1)
+            name, subset = split["Service"] or current, split["ServiceSubset"]
+            if name == current or subset or not (nested := self._splits(name)):
+                self._resolve(name, subset)
+            elif name in path:
+                raise _ToleratedError
+            else:
+                path[name] = iter(nested)
+        self._valid_splitters[self._protocol, service] = self._split_count - before
+
+    def _resolve(self, service: str, subset: str) -> None:
+        if (self._protocol, service, subset) in self._valid_targets:
+            return
+        target = self._follow(_Target(service, subset, self._datacenter))
+        plans: Plain = self.fields(_RESOLVER, target.service).get("Failover") or {}
+        if plan := plans.get(target.subset) or plans.get("*"):
+            for datacenter in plan["Datacenters"] or ("",):
+                if (other := target.redirected(plan, datacenter)) != target:
+                    self._follow(other)
+        self._valid_targets.add((self._protocol, service, subset))
+
+    def _follow(self, target: _Target) -> _Target:
+        """Follow redirects and default subsets, and return the final target."""
+        path: dict[_Target, None] = {}
+        inherits_subset = False
+        while (end := self._valid_redirects.get((self._protocol, target))) is None:
+            self._check_protocol(target.service)
+            resolver = self.fields(_RESOLVER, target.service)
+            onward = target
+            if redirect := resolver.get("Redirect"):
+                onward = target.redirected(redirect, redirect["Datacenter"])
+                inherits_subset = not redirect["ServiceSubset"]
+            if resolver and onward == target and not target.subset:
+                onward = target._replace(subset=resolver["DefaultSubset"])
+            path[target] = None
+            if onward == target:
+                self._check_final(target, resolver, inherits_subset=inherits_subset)
+                self._valid_redirects[self._protocol, target] = target
+            elif onward in path:
+                raise _ToleratedError
+            target = onward
+        for passed in path:
+            self._valid_redirects[self._protocol, passed] = end
+        return end
+
+    def _check_final(
+        self, target: _Target, resolver: Plain, *, inherits_subset: bool
+    ) -> None:
+        is_external = self.fields(_DEFAULTS, target.service).get("ExternalSNI")
+        if is_external and any(map(resolver.get, ("Redirect", "Subsets", "Failover"))):
+            raise _ToleratedError
+        if target.subset and target.subset not in (resolver.get("Subsets") or ()):
+            if inherits_subset:
+                raise _ToleratedError
+            raise CommandError(
+                f'service "{target.service}" does not have a subset named'
+                f' "{target.subset}"'
+            )

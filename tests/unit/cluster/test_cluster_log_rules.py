@@ -1,0 +1,150 @@
+"""How a server learns its initial log rules, and when the leader switches them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from jumping_time import run
+
+from pyconsul.agent.cluster.log_rules import POLL_S, LogRules, mark_unversioned_log
+from pyconsul.raft.messages import Configuration, Peer
+from pyconsul.serf.consul import ServerTags, lan_tags
+from pyconsul.serf.member import Member, Status
+from pyconsul.state.rules.versions import V1, V2
+from pyconsul.state.store import StateStore
+from pyconsul.types.errors import UNKNOWN_METHOD_PREFIX, ConsulError, StartError
+from pyconsul.types.messages import Reply
+from pyconsul.types.operator import LogRulesStatus
+
+OWN = "127.0.0.1:1"
+DOWN = ("1.10.11", None)
+
+
+def current(initial):
+    return "1.10.11", {"Status.LogRules": LogRulesStatus(initial=initial, supported=2)}
+
+
+DE10D50 = ("1.10.11", {})
+AT_9A3411B = ("1.10.11", {"Operator.ListSegments": [""]})
+CONSUL = ("1.7.3", {})
+
+
+class World:
+    """The Raft driver, gossip pool and RPC pool of a server with the given peers."""
+
+    address = node_id = OWN
+
+    def __init__(self, *peers):
+        self.peers = {f"127.0.0.1:{port}": one for port, one in enumerate(peers, 2)}
+        everyone = (OWN, *self.peers)
+        self.configuration = Configuration(
+            servers=tuple(Peer(id=one, address=one) for one in everyone)
+        )
+        self.addresses = {}
+        self.leader_address = ""
+        self.on_leader_known = []
+        self.is_paused = False
+        self.state = StateStore()
+        self.rules = LogRules(self, self.state, self, self, "dc1")
+
+    def elect(self, address):
+        self.leader_address = address
+        for callback in self.on_leader_known:
+            callback(address)
+
+    def pause_applying(self):
+        self.is_paused = True
+
+    def resume_applying(self):
+        self.is_paused = False
+
+    async def propose(self, command):
+        return self.state.apply(1, command)
+
+    def members(self):
+        for address, (version, _) in self.peers.items():
+            port = int(address.partition(":")[2])
+            tags = ServerTags(datacenter="dc1", node_id="x", version=version, port=port)
+            yield Member(
+                name=address,
+                host="127.0.0.1",
+                port=port,
+                tags=lan_tags(tags),
+                status=Status.ALIVE,
+            )
+
+    async def call(self, address, method, args, *, timeout_s):
+        methods = self.peers[address][1]
+        if methods is None:
+            raise ConsulError("connection refused")
+        if method not in methods:
+            raise ConsulError(UNKNOWN_METHOD_PREFIX + method)
+        return Reply(methods[method])
+
+
+@pytest.mark.parametrize("leader", [OWN, "127.0.0.1:2"])
+@pytest.mark.parametrize(
+    ("peer", "expected"),
+    [(DE10D50, V1), (AT_9A3411B, V2), (CONSUL, V2), (current(1), V1), (current(2), V2)],
+)
+def test_an_empty_server_applies_nothing_until_it_knows_the_rules(
+    leader, peer, expected
+):
+    async def main():
+        world = World(DOWN, DOWN)
+        world.rules.open(None, bootstrap=False)
+        world.elect(leader)
+        await asyncio.sleep(10)
+        assert world.is_paused
+        world.peers["127.0.0.1:2"] = peer
+        await asyncio.sleep(10)
+        assert (world.is_paused, world.state.rules) == (False, expected)
+
+    run(main)
+
+
+def test_only_the_leader_of_a_new_cluster_chooses_the_rules():
+    async def main():
+        world = World(current(0))
+        world.rules.open(None, bootstrap=False)
+        world.elect("127.0.0.1:2")
+        await asyncio.sleep(10)
+        assert world.is_paused
+        world.elect(OWN)
+        await asyncio.sleep(10)
+        assert world.state.initial_rules is V2
+
+    run(main)
+
+
+@pytest.mark.parametrize("last", [DE10D50, CONSUL, DOWN])
+def test_the_leader_switches_once_every_server_supports_the_rules(last):
+    async def main():
+        world = World(current(1), last)
+        world.state.start_with(V1)
+        world.rules.start()
+        await asyncio.sleep(10 * POLL_S)
+        assert world.state.rules is V1
+        world.peers["127.0.0.1:3"] = current(1)
+        await asyncio.sleep(2 * POLL_S)
+        assert world.state.rules is V2
+        world.rules.close()
+
+    run(main)
+
+
+def test_the_rules_of_a_data_directory_are_determined_once(tmp_path):
+    raft = tmp_path / "raft"
+    raft.mkdir()
+    (raft / "state").touch()
+    for _ in range(2):
+        mark_unversioned_log(str(tmp_path))
+        (tmp_path / "agent.lock").touch()
+        world = World()
+        world.rules.open(raft, bootstrap=True)
+        assert world.state.rules is V1
+
+    (raft / "log-rules").write_text("7\n")
+    with pytest.raises(StartError, match="log-rules is damaged"):
+        World().rules.open(raft, bootstrap=True)
