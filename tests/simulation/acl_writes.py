@@ -4,7 +4,8 @@ Each round sends random writes through the agent API, the catalog, transactions 
 RPC interface. Writes with the management token are in flight at the same time. The
 server, the agent and the HTTP routes are the real ones; only the Raft log is in memory.
 
-``make soak`` runs ``SOAK_SEEDS`` seeds (2000) from ``SOAK_FIRST`` (0). To repeat one::
+``make soak`` runs ``SOAK_SEEDS`` seeds (2000) from ``SOAK_FIRST`` (0), for at most
+``SOAK_SECONDS``. To repeat one seed::
 
     python tests/simulation/acl_writes.py 17
 """
@@ -17,6 +18,7 @@ import logging
 import os
 import sys
 import tempfile
+import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -203,17 +205,22 @@ class World:
             for (kind, node, *_), check in records.items()
             if kind == "check"
             and check.service_id
-            and check.service_name
-            != records["service", node, check.service_id.lower()].service
+            and check.service_name != service_of(records, node, check).service
         }
 
     def local(self) -> Records:
         """Return the agent's services and checks, in the format of ``stored``."""
         services, checks = self.agent.services(), self.agent.checks()
         return {
-            **{("service", AGENT_NODE, key.lower()): v for key, v in services.items()},
-            **{("check", AGENT_NODE, key.lower()): v for key, v in checks.items()},
+            **{("service", AGENT_NODE, key): v for key, v in services.items()},
+            **{("check", AGENT_NODE, key): v for key, v in checks.items()},
         }
+
+
+def service_of(records: Records, node: str, check: Any) -> Any:
+    """Return a check's service; only the catalog's keys are in lower case."""
+    exact = records.get(("service", node, check.service_id))
+    return exact or records["service", node, check.service_id.lower()]
 
 
 def is_writable(profile: Profile, records: Records, key: Any, *, deleted: bool) -> bool:
@@ -231,8 +238,10 @@ def is_writable(profile: Profile, records: Records, key: Any, *, deleted: bool) 
             return deleted or not destination or can_write(destination)
         if not record.service_id:
             return owns_node
-        service = records["service", key[1], record.service_id.lower()]
-        if key[2] in ("serfhealth", "_node_maintenance") and not (deleted or owns_node):
+        service = service_of(records, key[1], record)
+        if key[2].lower() in ("serfhealth", "_node_maintenance") and not (
+            deleted or owns_node
+        ):
             return False
         return service.service != "consul" and can_write(service.service)
     if kind == "key":
@@ -247,12 +256,8 @@ def violations(profile: Profile, before: Records, after: Records) -> list[str]:
         old, new = before.get(key), after.get(key)
         if old == new:
             continue
-        # A record that is replaced loses its owner, but the node's owner gains nothing.
-        keeps = {k: v for k, v in before.items() if new is None or k[0] != "node"}
-        records = keeps if key[0] == "service" else before
-        deleted = new is None or key[0] == "service"
         if (
-            old is not None and not is_writable(profile, records, key, deleted=deleted)
+            old is not None and not is_writable(profile, before, key, deleted=not new)
         ) or (new is not None and not is_writable(profile, after, key, deleted=False)):
             found.append(f"{key}: {old} became {new}")
     return found
@@ -390,7 +395,10 @@ def main() -> None:
     first = int(os.environ.get("SOAK_FIRST", "0"))
     seeds = range(first, first + int(os.environ.get("SOAK_SEEDS", "2000")))
     statuses: Counter[bool] = Counter()
+    deadline = time.monotonic() + float(os.environ.get("SOAK_SECONDS", "inf"))
     for seed in [int(one) for one in sys.argv[1:]] or seeds:
+        if time.monotonic() > deadline:
+            break
         for (path, allowed), count in run_seed(seed).statuses.items():
             statuses[allowed] += count * (path not in ("GET", "start"))
     print(f"ok: {statuses[True]} writes succeeded and {statuses[False]} were rejected")
