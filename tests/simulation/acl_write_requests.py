@@ -111,7 +111,7 @@ class Requests:
             "Node": node,
             "CheckID": self._check_id(),
             "ServiceID": self._service_id() if self._chance(0.6) else "",
-            "ServiceName": "" if self._admin else self._pick("", "blog"),
+            "ServiceName": "" if self._admin else self._pick("", "blog", "blog"),
             "Status": self._random.choice(("passing", "warning")),
             "Output": str(self._port()),
         }

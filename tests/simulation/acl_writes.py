@@ -1,4 +1,4 @@
-"""A seeded property test: a narrow token changes and sees only what it may.
+"""A seeded property test: a narrow token cannot change or see foreign records.
 
 Each round sends random writes through the agent API, the catalog, transactions and the
 RPC interface. Writes with the management token are in flight at the same time. The
@@ -55,7 +55,7 @@ Records = dict[tuple[str, ...], Any]
 
 @dataclass(frozen=True)
 class Profile:
-    """A token's rules, and an independent statement of what they let it write."""
+    """A token's rules, and an independent list of the names that it can write."""
 
     rules: str
     granted: frozenset[str] = frozenset()

@@ -83,7 +83,7 @@ TAKEOVERS = [
     (TXN, [service_op("set", BLOG | PROXY | TO_PAYMENTS)]),
     (TXN, [check_op("delete", "disk", ServiceName="blog")]),
     (TXN, [check_op("set", "new", ServiceID="p1", ServiceName="blog")]),
-    (TXN, [check_op("set", "P1-UP", ServiceID="b1")]),
+    (TXN, [check_op("set", "P1-UP", ServiceID="b1", ServiceName="blog")]),
     (TXN, [{"Node": {"Verb": "set", "Node": {"Node": "kiosk", "ID": NODE_ID}}}]),
     (TXN, [{"KV": {"Verb": "delete-tree", "Key": ".pyconsul/areas/"}}]),
     (TXN, [{"KV": {"Verb": "get-tree", "Key": ".pyconsul/"}}]),
@@ -126,7 +126,7 @@ def test_a_transaction_can_add_a_service_with_its_check():
         world = await populated()
         ops = [
             service_op("set", BLOG | {"ID": "b2"}),
-            check_op("set", "b2-up", ServiceID="b2"),
+            check_op("set", "b2-up", ServiceID="b2", ServiceName="blog"),
         ]
         assert (await world.send(NARROW, (TXN, ops)))[0] == 200
         assert world.state.get_check("vault", "b2-up").service_name == "blog"

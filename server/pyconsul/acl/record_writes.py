@@ -28,7 +28,7 @@ _SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 
 
 class RecordKind(Enum):
-    """The kinds of ``RecordKey``; each states what its owners are."""
+    """The kinds of ``RecordKey``; each docstring describes the kind's owners."""
 
     NODE = auto()
     """The node's name as it is stored, or ``ABSENT``."""
@@ -99,7 +99,7 @@ class RecordWrites:
         return [node, *filter(None, self._owners(RecordKind.NODE, node))]
 
     def node(self, name: str) -> bool:
-        """Return whether the token may change what belongs to a node."""
+        """Return whether the token has ``node:write`` on every spelling of a name."""
         return all(map(self._authz.node_write, self._spellings(name)))
 
     def set_node(self, name: str, node_id: str) -> bool:

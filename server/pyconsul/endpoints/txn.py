@@ -183,6 +183,9 @@ def _allowed(op: TxnOp, authz: Authorizer, writes: RecordWrites) -> bool:
         return verb == "get" or writes.set_service(node, service)
     if op.check is not None:
         verb, check = op.check.verb, op.check.check
+        # Observed: Consul 1.10 requires node:write for any check without a ServiceName.
+        if verb != "get" and not (check.service_name or writes.node(check.node)):
+            return False
         if verb in _DELETES:
             return writes.check_owner(check.node, check.service_id) and writes.check(
                 check.node, check.check_id, must_exist=False
