@@ -11,6 +11,8 @@ from endpoints_fakes import run
 
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.endpoints.pending_writes import PendingWrites
+from pyconsul.types.messages import KVSRequest
+from pyconsul.types.records import DirEntry
 
 NODE_ID = "3f0c1a52-7b1e-4c55-9d20-6a8e5b7c9d11"
 VAULT = {"Node": "vault", "Address": "127.0.9.1"}
@@ -188,5 +190,29 @@ def test_internal_keys_are_unreachable_even_for_the_management_token():
         assert (await world.send(ROOT, (TXN, ops)))[0] == 409
         await world.admin("DELETE kv/?recurse")
         assert len(await world.admin("GET operator/area")) == 1
+
+    run(main)
+
+
+def test_an_agent_repeats_the_check_after_saving_a_registration(tmp_path):
+    async def main() -> None:
+        world = World(str(tmp_path))
+        await world.start(PROFILES[0].rules)
+        first = world.send(ROOT, (AGENT, {"ID": "x", "Name": "payments"}))
+        second = world.send(NARROW, (AGENT, {"ID": "x", "Name": "blog"}))
+        assert [one[0] for one in await asyncio.gather(first, second)] == [200, 403]
+        assert world.agent.service("x").service == "payments"
+
+    run(main)
+
+
+def test_deleting_all_keys_keeps_an_area_that_is_being_written():
+    async def main() -> None:
+        world = await populated()
+        entry = DirEntry(key=".pyconsul/areas/dc3", value=b"{}")
+        write = "RPC KVS.Apply", KVSRequest(op="set", dir_ent=entry)
+        delete = "DELETE kv/?recurse", None
+        await asyncio.gather(world.send(ROOT, write), world.send(ROOT, delete))
+        assert world.state.get_key(entry.key) is not None
 
     run(main)

@@ -131,3 +131,18 @@ def test_rules_that_are_refused(text: str, error: str) -> None:
     with pytest.raises(ConsulError) as refused:
         parse(text)
     assert str(refused.value).startswith(error)
+
+
+def test_a_rule_restricts_every_spelling_but_grants_only_its_own():
+    rules = parse(
+        'service_prefix "" { policy = "write" } service "pay" { policy = "deny" }'
+        'node "web" { policy = "write" }'
+        'key_prefix "" { policy = "write" } key "pay" { policy = "deny" }'
+    )
+    authz = Authorizer(rules, default_allow=False)
+    assert not authz.service_read("PAY")
+    assert authz.decide("service", "Pay").rule in rules
+    assert authz.service_write("PAYROLL")
+    assert authz.node_write("web")
+    assert not authz.node_write("Web")
+    assert authz.key_write("PAY")
