@@ -377,14 +377,17 @@ def path_of(call: Call) -> str:
 def run_seed(seed: int, rounds: int = ROUNDS) -> Run:
     """Run one seed; with a quarter of the seeds, the agent has a ``data_dir``."""
 
+    persists = seed % 8 >= 6
+
     async def main() -> Run:
-        one = Run(seed, directory if seed % 8 >= 6 else "")
+        one = Run(seed, directory if persists else "")
         await one.run(rounds)
         return one
 
     with tempfile.TemporaryDirectory() as directory:
         try:
-            return run(main)
+            # Virtual time would race ahead while a thread writes the agent's files.
+            return asyncio.run(main()) if persists else run(main)
         except BaseException:
             print(f"repeat: python tests/simulation/acl_writes.py {seed}", flush=True)
             raise

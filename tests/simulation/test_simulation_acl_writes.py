@@ -12,7 +12,7 @@ from endpoints_fakes import run
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.types.messages import KVSRequest
-from pyconsul.types.records import DirEntry
+from pyconsul.types.records import DirEntry, NodeService
 
 NODE_ID = "3f0c1a52-7b1e-4c55-9d20-6a8e5b7c9d11"
 VAULT = {"Node": "vault", "Address": "127.0.9.1"}
@@ -198,12 +198,12 @@ def test_an_agent_repeats_the_check_after_saving_a_registration(tmp_path):
     async def main() -> None:
         world = World(str(tmp_path))
         await world.start(PROFILES[0].rules)
-        first = world.send(ROOT, (AGENT, {"ID": "x", "Name": "payments"}))
-        second = world.send(NARROW, (AGENT, {"ID": "x", "Name": "blog"}))
-        assert [one[0] for one in await asyncio.gather(first, second)] == [200, 403]
+        saving = world.send(NARROW, (AGENT, {"ID": "x", "Name": "blog"}))
+        world.agent.local.add_service(NodeService(id="x", service="payments"))
+        assert (await saving)[0] == 403
         assert world.agent.service("x").service == "payments"
 
-    run(main)
+    asyncio.run(main())
 
 
 def test_deleting_all_keys_keeps_an_area_that_is_being_written():
