@@ -13,7 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import anyio
-import anyio.lowlevel
 
 from pyconsul_client.queries import Query
 from pyconsul_client.system.file_watcher import WatchedFiles
@@ -39,6 +38,13 @@ log = logging.getLogger("pyconsul_template")
 
 OUTAGE_CHECK_S = 2.0
 """Seconds between scans of template directories and reports of failing queries."""
+REST_SHARE = 0.2
+"""The minimum pause between passes, as a share of the time that rendering took.
+
+A response needs several event loop iterations to reach the engine. Without the pause, a
+render would run between each two of them whenever changes are frequent.
+"""
+REST_MAX_S = 0.05
 
 
 class Runner:
@@ -78,6 +84,7 @@ class Runner:
         """Templates with a newly issued secret. They are rendered in one pass whatever
         their ``wait``, so that no command sees a new certificate with the old key."""
         self._outage = False
+        self._rest_s = 0.0
         self._checks_at = 0.0
         self._failures: dict[Query, int] = {}
         self._fatal_error: str | None = None
@@ -214,13 +221,12 @@ class Runner:
             self._give_up_on_missing()
             if self.engine.all_fetched():
                 self._on_fetched()
+            await anyio.sleep(min(self._rest_s, REST_MAX_S))
+            self._rest_s = 0.0
             delay = self._next_timer() - anyio.current_time()
             if delay > 0:
                 with anyio.move_on_after(delay):
                     await self._wake.wait()
-            else:
-                # Yield to the views' tasks even when passes run back to back.
-                await anyio.lowlevel.checkpoint()
             self._housekeeping()
 
     # One pass
@@ -256,6 +262,8 @@ class Runner:
             log.error("%s; keeping the previous output", error)
             return
         finally:
+            if state.rendered_at:
+                self._rest_s += (anyio.current_time() - now) * REST_SHARE
             self._files.add(template.files() | self._watched_sources(template))
         causes = self.engine.rendered(index, made.outcome, now)
         self._key_timeouts.update(
