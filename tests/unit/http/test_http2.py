@@ -416,3 +416,17 @@ def test_unfinished_headers_time_out(files):
         assert connection.overdue(1061.0)
 
     run(files, work)
+
+
+def test_a_read_continues_in_time_slices(files, monkeypatch):
+    monkeypatch.setattr(http2, "_INLINE_S", 0.0)
+    monkeypatch.setattr("pyconsul.lib.timeslice.SLICE_S", 1e-9)
+
+    async def work(room):
+        client = Streams()
+        await client.connect_plain(room)
+        for _ in range(2):
+            sent = {client.ask(f"/v1/kv/{number}") for number in range(90)}
+            assert {(await client.until(StreamEnded)).stream_id for _ in sent} == sent
+
+    run(files, work)

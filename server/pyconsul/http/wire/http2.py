@@ -28,6 +28,7 @@ from pyconsul.http.wire.http2_format import request_key
 from pyconsul.http.wire.stream import Stream
 from pyconsul.http.wire.uploads import close_upload, spool
 from pyconsul.lib.futures import when_done
+from pyconsul.lib.timeslice import SlicedWork, run_sliced
 from pyconsul_client.http2 import core, hpack
 from pyconsul_client.http2.errors import ErrorCode, RemoteProtocolError
 from pyconsul_client.http2.messages import Headers
@@ -38,7 +39,8 @@ BODIES_BYTES_MAX = Limit(8 << 20, "http2_body_bytes")
 """Request bodies buffered on one HTTP/2 connection, unless there is only one; the
 stream is refused and can be retried.
 """
-_TIME_SLICE_S = 0.005
+_INLINE_S = 0.001
+"""The time after which the rest of a read continues in shared time slices."""
 _FRAMES_PER_STEP = 8
 _SLOW_BYTES = 1 << 16
 """The amount of queued data at which a streamed response pauses."""
@@ -85,18 +87,28 @@ class Http2Connection(asyncio.Protocol):
         if self._is_admitted:
             self._server.leave(self, self._remote)
         self.core.close()
-        exchanges = list(self._exchanges.values())
-        # Subscribers go first, so that none of them takes over a coalesced read.
-        exchanges.sort(key=lambda exchange: exchange.subscribed_to is None)
-        for exchange in exchanges:
-            self._release(exchange)
         self._server.write_backlog.remove(self)
+        # No subscriber of this connection may take over a coalesced read.
+        for exchange in self._exchanges.values():
+            if exchange.subscribed_to is not None:
+                exchange.subscribed_to.leave(exchange)
+        run_sliced(self._release_all())
 
     def data_received(self, data: bytes) -> None:
         """Handle the frames in ``data``."""
         self.core.feed(data)
-        if not self._has_input:
-            self._process()
+        if self._has_input:
+            return
+        # Responses are written together, when the frames have been handled.
+        self._will_flush = True
+        ends = time.perf_counter() + _INLINE_S
+        while self._process():
+            if time.perf_counter() > ends:
+                self._has_input = True
+                self._update_reading()
+                run_sliced(self._process_rest())
+                break
+        self._flush()
 
     def pause_writing(self) -> None:
         """Stop sending bodies and accepting requests, because the client is slow."""
@@ -123,22 +135,24 @@ class Http2Connection(asyncio.Protocol):
 
     # --- input and output
 
-    def _process(self) -> None:
-        """Handle frames for one time slice, and write all responses together."""
-        loop = self._server.loop
-        now, ends = loop.time(), time.perf_counter() + _TIME_SLICE_S
-        self._has_input, self._will_flush = False, True
+    def _process(self) -> bool:
+        """Handle a few frames, and return whether more might be buffered."""
         try:
-            while self.core.process(now, _FRAMES_PER_STEP):
-                if time.perf_counter() > ends:
-                    self._has_input = True
-                    loop.call_soon(self._process)
-                    break
+            return self.core.process(self._server.loop.time(), _FRAMES_PER_STEP)
         except RemoteProtocolError:
             self._close()
-            return
-        self._flush()
+            return False
+
+    def _process_rest(self) -> SlicedWork[None]:
+        try:
+            while self._process():
+                yield
+        except Exception:
+            self.abort()  # asyncio does the same when ``data_received`` fails.
+            raise
+        self._has_input = False
         self._update_reading()
+        self._flush_soon()
 
     def _update_reading(self) -> None:
         wanted = not (self._has_input or self._is_paused)
@@ -352,6 +366,11 @@ class Http2Connection(asyncio.Protocol):
         self.core.reset(exchange.stream_id, code)
         self._flush_soon()
         self._release(exchange)
+
+    def _release_all(self) -> SlicedWork[None]:
+        for exchange in list(self._exchanges.values()):
+            self._release(exchange)
+            yield
 
     def _release(self, exchange: Exchange) -> None:
         if self._exchanges.pop(exchange.stream_id, None) is None:
