@@ -159,6 +159,12 @@ class Decoder:
                 elif not index:
                     raise _invalid("header index 0")
                 field = table[index]
+            elif not first and block[at] < 0x7F > block[at + 1 + block[at]]:
+                # The usual field of our own encoder: a short plain name and value.
+                middle = at + 1 + block[at]
+                stop = middle + 1 + block[middle]
+                field = (block[at + 1 : middle], block[middle + 1 : stop])
+                at = stop
             elif first & 0x60 == 0x20:
                 # An encoder needs at most two updates (RFC 7541, section 4.2).
                 if fields or at > 8:
@@ -184,6 +190,8 @@ class Decoder:
             if room < 0:
                 raise headers_too_large(self._max_bytes)
             fields.append(field)
+        if at > end:
+            raise _invalid("truncated header block")
         return fields
 
     def _resize(self, block: bytes, at: int, capacity: int) -> int:

@@ -45,17 +45,22 @@ def test_blocks_of_the_oracle_are_decoded(seed):
         assert decoder.decode(block) == fields
 
 
-def test_the_oracle_decodes_our_blocks():
+def test_both_decoders_read_our_blocks():
     rng = random.Random(0)
     for _ in range(200):
         fields = random_fields(rng)
-        assert oracle.Decoder().decode(hpack.encode(fields), raw=True) == fields
+        block = hpack.encode(fields)
+        assert oracle.Decoder().decode(block, raw=True) == fields
+        assert hpack.Decoder().decode(block) == fields
 
 
-def test_mutated_blocks_are_decoded_or_rejected_as_the_oracle_does():
+@pytest.mark.parametrize(
+    "encode", [lambda it: oracle.Encoder().encode(it), hpack.encode]
+)
+def test_mutated_blocks_are_decoded_or_rejected_as_the_oracle_does(encode):
     rng = random.Random(0)
     fields = [(b":path", b"/v1/kv/a"), (b"x-a", b"b"), (b"x-a", b"b"), (b"age", b"1")]
-    valid = oracle.Encoder().encode(fields)
+    valid = encode(fields)
     rejected = 0
     for _ in range(3000):
         block = bytearray(valid[: rng.choice((len(valid), rng.randrange(1, 20)))])
