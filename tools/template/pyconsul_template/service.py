@@ -29,7 +29,6 @@ from pyconsul_template.actions.commands import server_environment
 from pyconsul_template.actions.rolling import RollingReloader
 from pyconsul_template.data.connection import Connection, connection_key
 from pyconsul_template.data.dedup import DedupViews
-from pyconsul_template.data.http_json import UrlViews
 from pyconsul_template.data.providers import Providers
 from pyconsul_template.data.source import ViewsLike
 from pyconsul_template.engine.runner import Runner
@@ -169,7 +168,7 @@ class Service:
         return RenderedOutput(
             runner.settings.render_visibility,
             [plan.output_rules.encoding for plan in runner.settings.templates],
-            [state.texts for state in runner.states],
+            [state.visible_texts() for state in runner.states],
         )
 
     def _handle_signals(self) -> None:
@@ -397,11 +396,8 @@ class Service:
 
     async def _supervised(self, runner: Runner, client: Client, views: Views) -> int:
         settings = self._settings
-        async with (
-            self._shared(runner, client, views) as consul,
-            UrlViews(consul, runner.changed, runner.failed) as source,
-        ):
-            self._providers.start_run(settings, source)
+        async with self._shared(runner, client, views) as consul:
+            self._providers.start_run(settings, consul)
             runner.prepare(self._providers)
             if settings.explain:
                 with contextlib.suppress(TimeoutError):

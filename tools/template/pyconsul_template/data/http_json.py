@@ -7,8 +7,6 @@ response changes, and the last response stays in use during an outage.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from types import TracebackType
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
@@ -23,7 +21,8 @@ from pyconsul_client.transport import HttpTransport
 from pyconsul_template.data.source import SCHEMES, QueryResult, redact_url
 
 if TYPE_CHECKING:
-    from pyconsul_template.data.source import ViewsLike
+    from pyconsul_template.data.providers import Listener
+    from pyconsul_template.settings.plans import Settings
 
 FETCH_S = 10.0
 """Request timeout in seconds."""
@@ -34,11 +33,6 @@ RESPONSE_BYTES_MAX = Limit(16 * 1024 * 1024, "template_answer_bytes")
 failure.
 """
 INTERVAL = "interval"
-
-
-def is_url(query: Query) -> bool:
-    """Return whether a query is an ``http_json`` URL rather than a Consul path."""
-    return query.path.startswith(SCHEMES)
 
 
 class UrlResult:
@@ -56,37 +50,17 @@ class UrlResult:
         self.body = b""
 
 
-class UrlViews:
-    """Adds polled URL views to Consul's views. Use it as an async context manager."""
+class UrlProvider:
+    """The ``Provider`` of URL queries."""
 
-    def __init__(
-        self,
-        consul: ViewsLike,
-        on_change: Callable[[Query], None],
-        on_error: Callable[[Query, Exception], None],
-    ) -> None:
-        """``on_change`` and ``on_error`` are called only for URL queries."""
-        self._consul = consul
-        self._on_change = on_change
-        self._on_error = on_error
+    def __init__(self, settings: Settings, listener: Listener) -> None:
+        del settings
+        self._listener = listener
         self._found: dict[Query, UrlResult] = {}
         self._tasks: dict[Query, asyncio.Task[None]] = {}
 
-    async def __aenter__(self) -> UrlViews:
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        await self._stop(list(self._tasks))
-
     def get(self, query: Query) -> QueryResult:
         """Return the view of a query, starting it on first use."""
-        if not is_url(query):
-            return self._consul.get(query)
         found = self._found.get(query)
         if found is None:
             found = self._found[query] = UrlResult()
@@ -95,15 +69,19 @@ class UrlViews:
 
     def keep(self, queries: set[Query]) -> None:
         """Stop the views of all queries except ``queries``."""
-        for query in [query for query in self._found if query not in queries]:
+        for query in self._found.keys() - queries:
             del self._found[query]
             self._tasks.pop(query).cancel()
-        self._consul.keep({query for query in queries if not is_url(query)})
 
-    async def _stop(self, queries: list[Query]) -> None:
-        tasks = [self._tasks.pop(query) for query in queries]
-        for task in tasks:
-            task.cancel()
+    def reload(self, settings: Settings) -> None:
+        """Fetch every URL again."""
+        del settings
+        self.keep(set())
+
+    async def aclose(self) -> None:
+        """Stop all views."""
+        tasks = list(self._tasks.values())
+        self.keep(set())
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _poll(self, query: Query, found: UrlResult) -> None:
@@ -116,13 +94,13 @@ class UrlViews:
                     found.data = _decoded(query.path, body)
                     found.body, found.ready = body, True
                     found.index += 1
-                    self._on_change(query)
+                    self._listener.changed(query)
                 found.error = None
                 backoff.reset()
                 await asyncio.sleep(interval)
             except ClientError as error:
                 found.error = error
-                self._on_error(query, error)
+                self._listener.failed(query, error)
                 await asyncio.sleep(backoff.next_delay())
 
 

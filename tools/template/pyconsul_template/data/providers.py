@@ -16,6 +16,8 @@ from pyconsul_template.data.source import QueryResult, ViewsLike
 from pyconsul_template.settings.plans import Settings
 
 PROVIDERS = {
+    "http": "pyconsul_template.data.http_json:UrlProvider",
+    "https": "pyconsul_template.data.http_json:UrlProvider",
     "vault": "pyconsul_template.data.vault_provider:VaultProvider",
 }
 """The class for each scheme. It is imported at its first query, and is called with
@@ -34,7 +36,7 @@ class Listener(Protocol):
     ) -> None:
         """Handle a failed request.
 
-        ``attempts`` consecutive failures before the first render end the run, and 0
+        ``attempts`` consecutive failures before the first render stop the run, and 0
         means no limit. ``None`` applies Consul's retry settings.
         """
         ...

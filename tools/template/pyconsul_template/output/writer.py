@@ -56,6 +56,12 @@ class TemplateState(Struct):
     has_secrets: bool = False
     """Whether the template reads secrets."""
 
+    def visible_texts(self) -> dict[Path, bytes]:
+        """Return ``texts``, with a placeholder for output that can contain secrets."""
+        return (
+            dict.fromkeys(self.texts, HIDDEN_OUTPUT) if self.has_secrets else self.texts
+        )
+
     def wrote(self) -> None:
         """Record that the template's output changed."""
         self.written += 1
@@ -102,7 +108,7 @@ class Writer:
         target = plan.target
         content = plan.output_rules.encoded(content)
         if self._settings.render_visibility != NO and target is not None:
-            state.texts[target.path] = HIDDEN_OUTPUT if state.has_secrets else content
+            state.texts[target.path] = content
         current = None if target is None else read_current(target)
         if current == content and target is not None:
             if not self._settings.dry:

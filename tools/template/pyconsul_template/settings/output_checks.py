@@ -38,7 +38,9 @@ class OutputRules(Struct, frozen=True):
         try:
             return content.decode().encode(self.encoding)
         except UnicodeError as error:
-            text = f"the text cannot be written as {self.encoding}: {error}"
+            # The error's own message quotes a character, which can be from a secret.
+            at = getattr(error, "start", "?")
+            text = f"the text cannot be written as {self.encoding} (at offset {at})"
             raise OutputError(text) from error
 
     def rejection_reason(self, old: bytes | None, new: bytes) -> str:
