@@ -141,7 +141,7 @@ def test_gives(template: str, text: str, monkeypatch: pytest.MonkeyPatch) -> Non
         ('{{parseYAML "a: [1"}}', "yaml: line"),
         ('{{exportedServices "x"}}', "Enterprise"),
         ('{{$s := "xxxxxxxx"}}{{range loop 40}}{{$s = print $s $s}}{{end}}', "text is over"),
-        ('{{printf "%1000000d%1000000d" 1 2 | len}}{{writeToFile "a" "" "" "0644" "x"}}', "sandbox_path"),
+        ('{{printf "%1000000d%1000000d" 1 2 | len}}{{writeToFile ".." "" "" "0644" "x"}}', "not the name of a file"),
     ],
 )  # fmt: skip
 def test_refuses(template: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ class GoTemplate:
         self._environment = Environment(
             lookups=self._lookups,
             denied=source.denied,
-            file_root=source.file_root,
+            file_root=source.file_root or source.destination_root,
             execute=self._execute,
         )
         functions = self._functions = function_table(self._environment)

@@ -1,7 +1,7 @@
 """The ``writeToFile`` function, with which a template writes additional files.
 
-Files are written only under ``sandbox_path``, never through a symbolic link, and only
-after a complete render.
+Files are written only after a complete render, and never through a symbolic link. They
+must be under ``sandbox_path``, or else ``destination_root``, if either is set.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from pathlib import Path
 from msgspec import Struct
 
 from pyconsul_template.ctmpl.values import go_bytes
-from pyconsul_template.data.lookups import BadLookupError
 from pyconsul_template.data.result import Written
 from pyconsul_template.errors import GoExecError
 
@@ -41,12 +40,14 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
     name, user, group, perms = args[:4]
     flags = args[4] if len(args) == 6 else ""
     content = args[-1]
-    if root is None:
-        raise BadLookupError("writeToFile: the template has no sandbox_path")
     # The directory path can contain symbolic links, but the file must not be one.
     path = Path(os.path.realpath(Path(name).parent)) / Path(name).name
-    if not path.is_relative_to(os.path.realpath(root)) or path.name in ("", ".."):
-        raise GoExecError(f"writeToFile: {name} is outside sandbox_path {root}")
+    if Path(name).name in ("", ".."):
+        raise GoExecError(f"writeToFile: {name!r} is not the name of a file")
+    if root is not None and not path.is_relative_to(os.path.realpath(root)):
+        raise GoExecError(
+            f"writeToFile: {name} is outside sandbox_path or destination_root {root}"
+        )
     if not re.fullmatch(r"0?[0-7]{3,4}", perms):
         raise GoExecError(f"writeToFile: invalid permissions {perms!r}")
     words = {word.strip() for word in flags.split(",") if word.strip()}

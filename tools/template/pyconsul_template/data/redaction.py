@@ -18,9 +18,10 @@ _WITHOUT_VALUES = re.compile(
     r"|wrong number of args for \w+: [\w ]+"
     r"|'\w+' is undefined"
     r"|\w+ is denied by function_denylist"
+    r"|writeToFile: \S+ is outside sandbox_path or destination_root .+"
     r")"
 )
-"""Messages that quote only the template's own text and the names of types."""
+"""Messages that quote only the template's own text, type names and file names."""
 _ARGUMENT = re.compile(r"""(["`][\w.\-]+\s*=)(?:\\.|[^"`\\])*""")
 """A ``"name=value"`` literal in the action that a Go error quotes."""
 _CALL = re.compile(r"error calling \w+: ")

@@ -30,7 +30,7 @@ _USES_CA = re.compile(r"\.(CA|CAChain|ca|ca_chain|issuing_ca)\b")
 
 
 class VaultView:
-    """What one query sees of a subscription."""
+    """The result of one query, derived from its subscription."""
 
     def __init__(self) -> None:
         self.ready = False

@@ -116,7 +116,7 @@ class Writes:
     """Queues ``writeToFile`` calls until a render is complete."""
 
     def __init__(self, root: Path | None) -> None:
-        """Files must be under ``root``; if it is ``None``, all writes are rejected."""
+        """Files must be under ``root``, unless it is ``None``."""
         self._root = root
         self._writes: list[Write] = []
 

@@ -100,7 +100,7 @@ class Template:
         self._label = str(source.path) if source.path else source.name or "contents"
         self._lookups = AllLookups(data, source.file_root, source.destination)
         self._scratch = Scratch()
-        self._writes = Writes(source.file_root)
+        self._writes = Writes(source.file_root or source.destination_root)
         self._environment = self._make_environment()
         self._template = self._load()
 

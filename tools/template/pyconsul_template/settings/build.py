@@ -282,6 +282,7 @@ def _plan(
         is_dry=dry,
         file_root=Path(block.sandbox_path) if block.sandbox_path else None,
         include_path=tuple(Path(folder).absolute() for folder in file.template_path),
+        destination_root=root,
         destination="" if block.for_each else block.destination,
         for_each=block.for_each,
         pattern=block.destination if block.for_each else "",

@@ -77,6 +77,8 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     """The directory to which ``file`` is confined, or ``None`` for no limit."""
     include_path: tuple[Path, ...] = ()
     """Directories that ``include`` searches after the template's own directory."""
+    destination_root: Path | None = None
+    """The directory that ``writeToFile`` cannot leave if there is no ``file_root``."""
     destination: str = ""
     """The output file, in which ``pkiCert`` looks for a certificate to reuse."""
     for_each: str = ""
