@@ -68,6 +68,8 @@ class Api:
                 raise
             token = await self._tokens.current()
             needs = f"the policy needs {_CAPABILITIES[request.operation]} on {path}"
+            if not mount:
+                needs += " (with data/ or metadata/ after a KV version 2 mount)"
             if not token.value:
                 needs = f"no token is set; check {token.credential.setting}"
             raise DeniedError(f"permission denied (403): {needs}", 403) from None
@@ -81,7 +83,7 @@ class Api:
         return (response.auth or response).lease_duration
 
     async def time_left(self, secret: Secret) -> int | None:
-        """Return the seconds until a lease ends, or ``None`` if it has ended."""
+        """Return the seconds until a lease expires, or ``None`` if it is invalid."""
         try:
             left = (await self._on_lease(secret, "lookup")).fields().get("ttl")
         except (RejectedError, MissingSecretError) as error:

@@ -294,6 +294,8 @@ def _unreachable(error: Exception, settings: VaultSettings) -> VaultError:
                 f"cannot verify the certificate of {where}: {cause.verify_message}; "
                 "check vault.ssl.ca_cert and vault.ssl.server_name"
             )
+        if getattr(cause, "reason", "") == "WRONG_VERSION_NUMBER":
+            return RejectedError(f"{where} does not use TLS; check {_ADDRESS}")
         alert = str(getattr(cause, "reason", "")).partition("_ALERT_")[2]
         if "CERTIFICATE" in alert or alert == "UNKNOWN_CA":
             return DeniedError(

@@ -1,4 +1,4 @@
-"""What all parts of the Vault client share; a reload replaces its contents."""
+"""The state that all parts of the Vault client share; a reload replaces it."""
 
 from __future__ import annotations
 

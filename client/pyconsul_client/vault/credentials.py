@@ -16,7 +16,7 @@ FILE_BYTES_MAX = 64 * 1024
 
 
 class Credential(NamedTuple):
-    """A token, or what is exchanged for a token."""
+    """A token, a wrapping token, or the fields of a login."""
 
     setting: str
     """The setting that errors name."""

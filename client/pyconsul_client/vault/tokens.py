@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 from collections.abc import Callable
@@ -77,8 +78,13 @@ class TokenKeeper:
     async def current(self) -> Token:
         """Return the token for a request; raises ``VaultError``."""
         token = self.token
-        if token is None or self._is_stale or self._is_dead(token):
+        if token is None or self._is_dead(token):
             return await self._refresh()
+        if self._is_stale:
+            # If the new credential is unusable, ``run`` reports that, and the old
+            # token keeps the leases alive.
+            with contextlib.suppress(VaultError):
+                return await self._refresh()
         return token
 
     def _is_dead(self, token: Token) -> bool:
@@ -212,7 +218,7 @@ class TokenKeeper:
 
     async def _maintain(self) -> float:
         """Send the request that is due, if any; return the time of the next one."""
-        token = await self.current()
+        token = await (self._refresh() if self._is_stale else self.current())
         logs_in = bool(token.credential.login_path)
         if not token.value or not (self._renews() or self._owns_leases or logs_in):
             return math.inf

@@ -31,7 +31,7 @@ def vault(tmp_path_factory, consul):
         ask = server.ask
         ask("PUT", "sys/mounts/kv1", type="kv")
         ask("PUT", "sys/mounts/kv2", type="kv", options={"version": "2"})
-        for engine in ("pki", "consul", "transit", "ssh"):
+        for engine in ("pki", "consul", "transit"):
             ask("PUT", f"sys/mounts/{engine}", type=engine)
         ask("PUT", "pki/root/generate/internal", common_name="ca", key_type="ec")
         ask("PUT", "pki/roles/web", allow_any_name=True, key_type="ec")

@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import time
 import urllib.error
 import urllib.request
@@ -17,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from real_vault import needs_vault
-from template_process import run, until
+from template_process import PROGRAM, run, until
 
 pytestmark = needs_vault
 
@@ -254,6 +255,8 @@ def test_a_token_file_can_appear_late_and_each_wrapped_token_is_unwrapped_once(
     write_token()
     assert text_of(tmp_path / "out", first + "hunter2").endswith("hunter2")
     assert "unwrap" not in tool.text()
+    (tmp_path / "token").write_text("not-a-wrapping-token")
+    tool.said("cannot unwrap the token (vault.vault_agent_token_file)")
 
 
 @pytest.mark.parametrize("call", ['"pki/issue/web"', '"pki/sign/web" "key_type=ec"'])
@@ -336,6 +339,32 @@ def test_an_error_names_the_path_and_keeps_the_file(
     done = run(tmp_path, "-once", config, "-vault-retry-attempts=2")
     assert (done.returncode, (tmp_path / "out").read_text()) == (14, "old")
     assert words in done.stderr.splitlines()[-1]
+
+
+def test_a_set_of_files_and_a_diff_hide_secrets(tmp_path, configure, start):
+    block = {"contents": PASSWORD, "destination": "out", "atomic_dir": "set"}
+    top = {"template": [block], "atomic_dir": {"set": {"path": "set"}}, "syntax": "go"}
+    start(configure(top=top), STATUS).wrote("set/out", "hunter2")
+    assert page(tmp_path, "/render/0").startswith("(the output is hidden")
+    reader, terminal = os.openpty()
+    with open(reader, "rb", 0) as screen, open(terminal, "wb") as output:
+        argv = [PROGRAM, "-once", "-dry", configure(new=PASSWORD)]
+        subprocess.run(argv, cwd=tmp_path, stdout=output, timeout=60, check=True)
+        assert b"+1 -0 lines (the output is hidden" in screen.read(4096)
+
+
+def test_a_key_from_write_to_file_counts_and_stays_inside_destination_root(
+    tmp_path, vault, configure
+):
+    text = """{{ with pkiCert "pki/issue/web" "common_name=a.test" "ttl=1h" }}
+{{ .Cert }}{{ .Key | writeToFile "tls/key" "" "" "0600" }}{{ end }}"""
+    before = issued(vault)
+    for _ in range(2):
+        once(tmp_path, configure(crt=text))
+    assert issued(vault) == before + 1
+    assert belong_together(*((tmp_path / n).read_text() for n in ("crt", "tls/key")))
+    done = run(tmp_path, "-once", configure(**{"in/crt": text}), "-destination-root=in")
+    assert "tls/key is outside" in done.stderr
 
 
 def test_check_advises_permissions_and_finds_a_wrong_address(tmp_path, configure):
