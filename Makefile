@@ -2,6 +2,7 @@
 #   make demo       HAProxy follows a service whose instances fail
 #   make demo-wan   DNS fails over to a second datacenter
 #   make demo-mesh  an intention allows a request, then denies it
+#   make demo-vault an application gets a rotated credential from Vault
 #   make demo-ui    the web UI with a sample cluster
 #   make test       unit, simulation and conformance tests (a few minutes)
 #   make test-all   end-to-end, interop and cluster conformance tests
@@ -25,7 +26,7 @@ PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile --durations 10 \
 	--durations-min 2 $(ARGS)
 
 .DEFAULT_GOAL := test
-.PHONY: demo demo-wan demo-mesh demo-ui screenshots test test-all unit conformance conformance-cluster \
+.PHONY: demo demo-wan demo-mesh demo-vault demo-ui screenshots test test-all unit conformance conformance-cluster \
 	conformance-security e2e lowest lint format docs \
 	bench bench-cluster bench-mesh bench-tools bench-ui bench-acl bench-tls bench-wan bench-gossip bench-stalls soak clean
 
@@ -47,6 +48,9 @@ demo-wan: $(VENV)/.runtime
 
 demo-mesh: $(VENV)/.runtime
 	$(BIN)/python demo/mesh.py
+
+demo-vault: $(VENV)/.runtime
+	$(BIN)/python demo/vault.py
 
 demo-ui: $(VENV)/.runtime
 	$(BIN)/python demo/ui.py
