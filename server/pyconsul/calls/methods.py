@@ -718,6 +718,7 @@ _TABLE = (
         "QueryResult",
         READ,
         _QUERY_RESULTS,
+        NON_BLOCKING,
     ),
     Method(
         "PreparedQuery.Explain",

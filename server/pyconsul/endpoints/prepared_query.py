@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from asyncio import Future
+from functools import partial
 from random import Random
 
 from msgspec.structs import replace
@@ -193,6 +194,17 @@ def execute(
     query = server.state.resolve_query(args.query_id_or_name, args.agent.segment)
     if query is None:
         return Reply(None, 1)
+    return then(
+        _authorizer(server, query, authz), partial(_execute, server, query, args)
+    )
+
+
+def _execute(
+    server: FederationContext,
+    query: PreparedQuery,
+    args: PreparedQueryExecuteRequest,
+    authz: Authorizer,
+) -> Reply | Future[Reply]:
     nodes = _matching_instances(server, query, args.connect, authz)
     if not nodes and (
         query.service.failover.datacenters or query.service.failover.nearest_n
@@ -208,13 +220,29 @@ def execute(
 
 def execute_remote(
     server: Context, args: PreparedQueryExecuteRemoteRequest, authz: Authorizer
-) -> Read:
+) -> Reply | Future[Reply]:
     """``PreparedQuery.ExecuteRemote``: run a query for a datacenter that fails over.
 
     The instances are returned in random order.
     """
-    nodes = _matching_instances(server, args.query, args.connect, authz)
-    return Read(_result(server, args.query, nodes, args.limit), 1, ())
+
+    def run(authz: Authorizer) -> Reply:
+        nodes = _matching_instances(server, args.query, args.connect, authz)
+        return Reply(_result(server, args.query, nodes, args.limit), 1)
+
+    return then(_authorizer(server, args.query, authz), run)
+
+
+def _authorizer(
+    server: Context, query: PreparedQuery, caller: Authorizer
+) -> Authorizer | Future[Authorizer]:
+    """Return the authorizer of a query's own token, or else that of the caller.
+
+    In a secondary datacenter, the token might have to be looked up in the primary.
+    """
+    if not query.token:
+        return caller
+    return server.resolver.prepare(query.token) or server.resolver.resolve(query.token)
 
 
 def _matching_instances(
@@ -225,8 +253,6 @@ def _matching_instances(
     rows = server.state.check_service_nodes(
         wanted.service, connect=wanted.connect or connect
     ).value
-    if query.token:
-        authz = server.resolver.resolve(query.token)
     if (wanted.connect or connect) and not authz.service_read(wanted.service):
         return []
     nodes = [row.record for row in rows if selects(wanted, row.record)]
@@ -310,7 +336,9 @@ READS = {
     "PreparedQuery.List": list_queries,
     "PreparedQuery.Get": get,
     "PreparedQuery.Explain": explain,
+}
+QUERIES = {
+    "PreparedQuery.Execute": execute,
     "PreparedQuery.ExecuteRemote": execute_remote,
 }
-QUERIES = {"PreparedQuery.Execute": execute}
 WRITES = {"PreparedQuery.Apply": apply}

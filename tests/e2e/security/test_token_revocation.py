@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import time
 import uuid
@@ -10,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from dnslib import DNSRecord
 
-from pyconsul.testing import run_cluster
+from pyconsul.testing import run_agent, run_cluster
 
 ROOT = "0e2c0d8e-31a4-4d5c-8f5b-000000000001"
 READ = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
@@ -148,3 +149,56 @@ def test_a_log_stream_ends_with_its_token(agent):
         assert response.isclosed()
     finally:
         connection.close()
+
+
+def test_the_registration_token_can_be_set_on_a_running_agent():
+    settings = {
+        "acl": {"tokens": {"config_file_service_registration": str(uuid.uuid4())}},
+        "services": [{"name": "web", "port": 1, "check": {"ttl": "1h"}}],
+        "checks": [{"name": "disk", "ttl": "1h"}],
+    }
+    with run_agent(token=ROOT, settings=settings) as agent:
+        token = Token(agent, READ.replace('"read"', '"write"'))
+        assert not agent.request("GET", "/v1/catalog/service/web")
+        path = "/v1/agent/token/config_file_service_registration"
+        agent.request("PUT", path, {"Token": token.secret})
+        agent.wait_for(
+            "/v1/health/state/critical",
+            lambda checks: (
+                {one["CheckID"] for one in checks} == {"service:web", "disk"}
+            ),
+            30,
+        )
+
+
+def test_a_prepared_query_uses_its_token_in_a_secondary_datacenter():
+    primary = {"primary_datacenter": "dc1"}
+    acl = {"enabled": True, "default_policy": "deny", "token_ttl": "1s"}
+    acl["tokens"] = {"agent": ROOT, "replication": ROOT}
+    with contextlib.ExitStack() as stack:
+        one = stack.enter_context(run_agent(token=ROOT, settings=primary))
+        join = f"-retry-join-wan=127.0.0.1:{one.ports['serf_wan']}"
+        settings = primary | {"acl": acl}
+        two = stack.enter_context(
+            run_agent(
+                "-datacenter=dc2", join, name="two", settings=settings, token=ROOT
+            )
+        )
+        one.wait_for("/v1/catalog/datacenters", lambda names: len(names) > 1)
+        two.request("PUT", "/v1/catalog/register", PAYMENTS)
+        near, far = Token(one), Token(one)
+        anonymous = type("Anonymous", (), {"secret": ""})
+        service = {"Service": "payments"}
+        query = {"Name": "near", "Token": near.secret, "Service": service}
+        one.request("POST", "/v1/query?dc=dc2", query)
+        failover = service | {"Failover": {"Datacenters": ["dc2"]}}
+        query = {"Name": "far", "Token": far.secret, "Service": failover}
+        one.request("POST", "/v1/query", query)
+        for agent, name, token in ((two, "near", near), (one, "far", far)):
+
+            def visible(agent=agent, name=name):
+                return ADDRESS in get(agent, f"/v1/query/{name}/execute", anonymous)[2]
+
+            assert visible()
+            token.delete()
+            until(lambda: not visible())

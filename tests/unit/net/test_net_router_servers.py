@@ -2,7 +2,8 @@ from __future__ import annotations
 
 from random import Random
 
-from pyconsul.net.rpc.server_list import ServerList, TokenBucket
+from pyconsul.lib.token_bucket import TokenBucket
+from pyconsul.net.rpc.server_list import ServerList
 
 
 def three(seed: int = 1) -> ServerList:

@@ -26,7 +26,7 @@ from pyconsul.agent.local.from_files import (
     validate_definitions,
     with_token,
 )
-from pyconsul.agent.local.records import PlannedCheck, PlannedService
+from pyconsul.agent.local.records import SIDECAR_SUFFIX, PlannedCheck, PlannedService
 from pyconsul.calls.watch import await_call
 from pyconsul.config.definitions import ServiceDefinition
 from pyconsul.config.model import AgentConfig
@@ -55,6 +55,8 @@ class Agent(Registrations):
         self.remote_exec = RemoteExec(
             config.node_name, caller, lambda: self.tokens.agent
         )
+        self._registration_token = self.tokens.registration
+        self.tokens.on_change.append(self._apply_registration_token)
         self._file_services: dict[str, tuple[ServiceDefinition, list[PlannedService]]]
         self._file_services = {}
         self._file_checks: dict[str, PlannedCheck] = {}
@@ -77,7 +79,10 @@ class Agent(Registrations):
 
         As after a restart, a file overrides an API registration with the same ID.
         """
-        fresh = {one.id or one.name: with_token(one, config) for one in config.services}
+        fresh = {
+            one.id or one.name: with_token(one, self._registration_token)
+            for one in config.services
+        }
         for service_id in self._file_services.keys() - fresh.keys():
             del self._file_services[service_id]
             if service_id in self._configured_services:
@@ -113,7 +118,10 @@ class Agent(Registrations):
 
     def _load_checks(self, config: AgentConfig) -> None:
         """Apply the checks in the configuration; a changed check keeps its result."""
-        fresh = {one.key or one.name: with_token(one, config) for one in config.checks}
+        fresh = {
+            one.key or one.name: with_token(one, self._registration_token)
+            for one in config.checks
+        }
         for check_id in self._file_checks.keys() - fresh.keys():
             del self._file_checks[check_id]
             if check_id in self._configured_checks:
@@ -127,6 +135,29 @@ class Agent(Registrations):
             self._drop_overridden("", [check_id])
             self._add_check(plan, configured=True)
             self._file_checks[check_id] = plan
+
+    def _apply_registration_token(self) -> None:
+        """Give a new registration token to the definitions that have no token.
+
+        They are not registered again, so their checks keep running.
+        """
+        old, new = self._registration_token, self.tokens.registration
+        if old == new:
+            return
+        self._registration_token = new
+        config = self.config
+        services = {one.id or one.name for one in config.services if not one.token}
+        services |= {service_id + SIDECAR_SUFFIX for service_id in services}
+        checks = {one.key or one.name for one in config.checks if not one.token}
+        for service_id in services & self._file_services.keys():
+            checks |= _check_ids(self._file_services[service_id][1])
+        # A registration that the API has replaced keeps the token of its request.
+        self.local.replace_token(
+            services & self._configured_services,
+            checks & self._configured_checks,
+            old,
+            new,
+        )
 
     def _restore_services(self) -> None:
         for stored in list(self._store.services()):

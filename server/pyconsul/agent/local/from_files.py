@@ -45,11 +45,8 @@ def validate_definitions(config: AgentConfig) -> None:
             validate_check(check)
 
 
-def with_token(definition: D, config: AgentConfig) -> D:
-    """Return a definition whose token defaults to the config file registration
-    token.
-    """
-    token = config.acl_tokens.get("config_file_service_registration", "")
+def with_token(definition: D, token: str) -> D:
+    """Return a definition whose token defaults to ``token``."""
     if definition.token or not token:
         return definition
     return replace(definition, token=token)

@@ -10,7 +10,7 @@ This module does no I/O. Callers supply the monotonic time in seconds and a ``Ra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from random import Random
 
@@ -129,6 +129,17 @@ class LocalState:
         self._marked_services[service.id] = None
         self._changed()
         return True
+
+    def replace_token(
+        self, service_ids: Container[str], check_ids: Container[str], old: str, new: str
+    ) -> None:
+        """Replace the token ``old`` with ``new`` in these services and checks."""
+        for service_id, service in self._services.items():
+            if service_id in service_ids and service.token == old:
+                service.token = new
+        for check_id, entry in self._checks.items():
+            if check_id in check_ids and entry.token == old:
+                entry.token = new
 
     def remove_service(self, service_id: str) -> bool:
         """Mark a service for removal; the caller must remove its checks."""

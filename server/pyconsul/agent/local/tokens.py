@@ -33,6 +33,7 @@ _KINDS: Final = {
     "agent_master": "agent_recovery",
     "dns": "dns",
     "dns_token": "dns",
+    "config_file_service_registration": "config_file_service_registration",
     "acl_token": "default",
     "acl_agent_token": "agent",
     "acl_agent_master_token": "agent_recovery",
@@ -74,6 +75,11 @@ class AgentTokens:
     def dns(self) -> str:
         """The token for DNS lookups."""
         return self._secrets.get("dns", "") or self.default
+
+    @property
+    def registration(self) -> str:
+        """The token for services and checks in files that specify no token."""
+        return self._secrets.get("config_file_service_registration", "")
 
     @property
     def replication(self) -> str:

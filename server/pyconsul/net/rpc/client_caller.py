@@ -24,8 +24,9 @@ from pyconsul.calls.forwarding import (
 from pyconsul.calls.methods import (
     READ_METHODS,
 )
+from pyconsul.lib.token_bucket import TokenBucket
 from pyconsul.net.rpc.forwarder import CallPool
-from pyconsul.net.rpc.server_list import ServerList, TokenBucket
+from pyconsul.net.rpc.server_list import ServerList
 from pyconsul.types.errors import ConsulError, NoServersError, TooManyRequestsError
 from pyconsul.types.messages import EmptyRequest, Reply
 from pyconsul_client.limits import Limit

@@ -7,7 +7,6 @@ front, which spreads a cluster's agents across its servers.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 
 REBALANCE_MIN_S = 120.0
@@ -107,24 +106,3 @@ class ServerList:
             return OFFLINE_RETRY_S * (0.5 + self._random.random())
         minimum_s = REBALANCE_MIN_S + self._random.random() * REBALANCE_STAGGER_S
         return max(minimum_s, REBALANCE_PER_NODE_S * nodes / max(len(self._order), 1))
-
-
-class TokenBucket:
-    """A rate limiter that allows ``rate`` calls per second and bursts of ``burst``."""
-
-    def __init__(self, rate: float, burst: int, clock: Callable[[], float]) -> None:
-        self._rate = rate
-        self._burst = float(burst)
-        self._tokens = float(burst)
-        self._clock = clock
-        self._at = clock()
-
-    def take(self) -> bool:
-        """Consume a token if one is available; return whether the call is allowed."""
-        now = self._clock()
-        self._tokens = min(self._burst, self._tokens + (now - self._at) * self._rate)
-        self._at = now
-        if self._tokens < 1.0:
-            return False
-        self._tokens -= 1.0
-        return True

@@ -26,6 +26,7 @@ _TYPES = {
     "recovery": "agent_master",
     "replication": "replication",
     "dns": "dns",
+    "config_file_service_registration": "config_file_service_registration",
 }
 
 
@@ -124,7 +125,9 @@ SET_AGENT_TOKEN = Command(
     "    agent        used for the agent's own requests\n"
     "    recovery     manages the agent while no server is reachable (also: master)\n"
     "    replication  used to replicate from the primary datacenter\n"
-    "    dns          used for DNS queries",
+    "    dns          used for DNS queries\n"
+    "    config_file_service_registration\n"
+    "                 registers the services and checks of configuration files",
     _set_agent_token,
     operand=words(*_TYPES),
     server=True,
