@@ -138,4 +138,4 @@ async def _new_token(
     return token.secret_id
 
 
-WRITES = {"AutoConfig.InitialConfiguration": initial_configuration}
+HANDLERS = {"AutoConfig.InitialConfiguration": initial_configuration}

@@ -271,16 +271,14 @@ def _done(result: object) -> Reply:
     return Reply(True)
 
 
-READS = {
+HANDLERS = {
+    "Catalog.Deregister": deregister,
+    "Catalog.ListDatacenters": list_datacenters,
     "Catalog.ListNodes": list_nodes,
     "Catalog.ListServices": list_services,
+    "Catalog.NodeServiceList": node_services,
+    "Catalog.NodeServices": node_services,
+    "Catalog.Register": register,
     "Catalog.ServiceList": service_list,
     "Catalog.ServiceNodes": service_nodes,
-    "Catalog.NodeServices": node_services,
-    "Catalog.NodeServiceList": node_services,
 }
-WRITES = {
-    "Catalog.Register": register,
-    "Catalog.Deregister": deregister,
-}
-LOCAL = {"Catalog.ListDatacenters": list_datacenters}

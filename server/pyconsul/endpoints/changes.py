@@ -47,4 +47,4 @@ def _can_read(authz: Authorizer, change: Change) -> bool:
     )
 
 
-READS = {"Internal.Changes": changes}
+HANDLERS = {"Internal.Changes": changes}

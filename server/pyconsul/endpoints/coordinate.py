@@ -203,12 +203,10 @@ def round_trips(
     )
 
 
-READS = {
+HANDLERS = {
+    "Coordinate.ListDatacenters": list_datacenters,
     "Coordinate.ListNodes": list_nodes,
     "Coordinate.Node": node,
-}
-WRITES = {"Coordinate.Update": update}
-LOCAL = {
-    "Coordinate.ListDatacenters": list_datacenters,
     "Coordinate.RoundTrips": round_trips,
+    "Coordinate.Update": update,
 }

@@ -11,7 +11,6 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
 from pyconsul.types.errors import AclDisabledError
 from pyconsul.types.messages import Reply
-from pyconsul.types.passthrough import ACL_READS, ACL_WRITES
 
 
 def without_acls(server: Context, args: Any, authz: Authorizer) -> Reply:
@@ -19,4 +18,4 @@ def without_acls(server: Context, args: Any, authz: Authorizer) -> Reply:
     raise AclDisabledError
 
 
-LOCAL = dict.fromkeys(ACL_READS | ACL_WRITES, without_acls)
+HANDLERS = dict.fromkeys(("ACL.Bootstrap", "ACL.GetPolicy"), without_acls)

@@ -66,9 +66,9 @@ def service_nodes(
     return sort_instances(server, args.source, read)
 
 
-READS = {
+HANDLERS = {
+    "Health.ChecksInState": checks_in_state,
     "Health.NodeChecks": node_checks,
     "Health.ServiceChecks": service_checks,
-    "Health.ChecksInState": checks_in_state,
     "Health.ServiceNodes": service_nodes,
 }

@@ -201,13 +201,11 @@ async def _on_pool(
     )
 
 
-READS = {
+HANDLERS = {
+    "Internal.EventFire": event_fire,
     "Internal.GatewayServiceDump": gateway_service_dump,
+    "Internal.KeyringOperation": keyring_operation,
     "Internal.NodeDump": node_dump,
     "Internal.NodeInfo": node_info,
     "Internal.ServiceDump": service_dump,
-}
-LOCAL = {
-    "Internal.EventFire": event_fire,
-    "Internal.KeyringOperation": keyring_operation,
 }

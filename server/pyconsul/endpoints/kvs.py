@@ -131,9 +131,9 @@ def _applied(result: Any) -> Reply:
     return Reply(result is not False)
 
 
-READS = {
+HANDLERS = {
+    "KVS.Apply": apply,
     "KVS.Get": get,
     "KVS.List": list_entries,
     "KVS.ListKeys": list_keys,
 }
-WRITES = {"KVS.Apply": apply}

@@ -201,17 +201,15 @@ def list_segments(
     return Reply(sorted(server.cluster.segments.pools))
 
 
-READS = {
+HANDLERS = {
     "Operator.AutopilotGetConfiguration": autopilot_config,
-    "Operator.AutopilotState": all_servers,
-    "Operator.RaftGetConfiguration": raft_configuration,
-    "Operator.ReplicationStatus": replication_status,
-    "Operator.ServerHealth": server_health,
-}
-WRITES = {
     "Operator.AutopilotSetConfiguration": set_autopilot_config,
+    "Operator.AutopilotState": all_servers,
+    "Operator.ListSegments": list_segments,
+    "Operator.RaftGetConfiguration": raft_configuration,
     "Operator.RaftRemovePeerByAddress": remove_peer_by_address,
     "Operator.RaftRemovePeerByID": remove_peer_by_id,
+    "Operator.ReplicationStatus": replication_status,
+    "Operator.ServerHealth": server_health,
     "Operator.TransferLeader": transfer_leader,
 }
-LOCAL = {"Operator.ListSegments": list_segments}

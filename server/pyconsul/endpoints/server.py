@@ -32,6 +32,12 @@ from pyconsul.calls.acl_cache import CachingAclResolver
 from pyconsul.calls.blocking import BlockingQueries
 from pyconsul.calls.coalescing import ReadCoalescer
 from pyconsul.calls.forwarding import ForwardedCall, ForwardedCalls, RpcTimeouts
+from pyconsul.calls.method_spec import Flag, Kind
+from pyconsul.calls.methods import (
+    METHODS,
+    READ_METHODS,
+    method_names,
+)
 from pyconsul.calls.rate_limit import RequestLimiter
 from pyconsul.calls.read_index import ReadIndexBatcher
 from pyconsul.endpoints import (
@@ -135,98 +141,61 @@ ReadHandler = Callable[["Server", Any, Authorizer], Read]
 QueryHandler = Callable[["Server", Any, Authorizer], "Reply | Future[Reply]"]
 WriteHandler = Callable[["Server", Any, Authorizer], "Reply | Future[Reply]"]
 
-READS: dict[str, ReadHandler] = {
-    **acl_methods.READS,
-    **acl_legacy.READS,
+_HANDLERS: dict[str, Any] = {
+    **acl_authorize.HANDLERS,
+    **acl_bootstrap.HANDLERS,
+    **acl_legacy.HANDLERS,
+    **acl_logins.HANDLERS,
+    **acl_methods.HANDLERS,
     **acl_policies.READS,
-    **acl_authorize.READS,
-    **acl_replication_status.READS,
-    **acl_tokens.READS,
-    **catalog.READS,
-    **changes.READS,
-    **config_entry.READS,
-    **ca.READS,
-    **coordinate.READS,
-    **discovery_chain.READS,
-    **federation_state.READS,
-    **health.READS,
-    **intention.READS,
-    **internal.READS,
-    **kvs.READS,
-    **operator.READS,
-    **prepared_query.READS,
-    **service_config.READS,
-    **session.READS,
-    **topology.READS,
-}
-WRITES: dict[str, WriteHandler] = {
-    **acl_bootstrap.WRITES,
-    **acl_logins.WRITES,
-    **acl_methods.WRITES,
-    **acl_legacy.WRITES,
     **acl_policies.WRITES,
-    **acl_tokens.WRITES,
-    **auto_config.WRITES,
-    **catalog.WRITES,
+    **acl_replication_status.HANDLERS,
+    **acl_tokens.HANDLERS,
+    **areas.HANDLERS,
+    **auto_config.HANDLERS,
+    **ca.HANDLERS,
+    **catalog.HANDLERS,
+    **changes.HANDLERS,
+    **config_entry.READS,
     **config_entry.WRITES,
-    **ca.WRITES,
-    **coordinate.WRITES,
-    **federation_state.WRITES,
+    **coordinate.HANDLERS,
+    **disabled.HANDLERS,
+    **discovery_chain.HANDLERS,
+    **federation_state.HANDLERS,
+    **health.HANDLERS,
+    **intention.READS,
     **intention_apply.WRITES,
-    **kvs.WRITES,
-    **operator.WRITES,
+    **internal.HANDLERS,
+    **kvs.HANDLERS,
+    **operator.HANDLERS,
+    **prepared_query.READS,
+    **prepared_query.QUERIES,
     **prepared_query.WRITES,
-    **session.WRITES,
-    **txn.WRITES,
+    **service_config.HANDLERS,
+    **session.HANDLERS,
+    **status.HANDLERS,
+    **topology.READS,
+    **txn.HANDLERS,
 }
-QUERIES: dict[str, QueryHandler] = {**prepared_query.QUERIES, **txn.QUERIES}
-"""Methods that have the consistency modes of reads but never block."""
-LOCAL: dict[str, WriteHandler] = {
-    **acl_authorize.LOCAL,
-    **areas.LOCAL,
-    **status.LOCAL,
-    **internal.LOCAL,
-    **catalog.LOCAL,
-    **coordinate.LOCAL,
-    **operator.LOCAL,
-    **disabled.LOCAL,
-}
-"""Methods that any server handles locally, whether or not it is the leader."""
-PRIMARY_ONLY = (
-    config_entry.PRIMARY_ONLY
-    | intention_apply.PRIMARY_ONLY
-    | acl_legacy.READS.keys()
-    | acl_legacy.WRITES.keys()
-    | acl_policies.WRITES.keys()
-    | federation_state.PRIMARY_ONLY
-)
-"""Methods that the primary datacenter handles, whichever one the request specifies."""
-# To add an endpoint module, import it above and add it to each table that it defines.
-
-_LAZY_READS = kvs.READS.keys() - {"KVS.Get"} | {"ACL.TokenList"}
-"""Reads whose value may be ``LazyValue``."""
-
-_STATE_READS = (READS.keys() | QUERIES.keys()) - operator.READS.keys()
-"""Reads that depend only on replicated state, so an up-to-date follower can serve
-them.
-"""
+assert _HANDLERS.keys() == METHODS.keys(), _HANDLERS.keys() ^ METHODS.keys()
 
 
-_TOKEN_IGNORED = frozenset(
-    (
-        "ACL.BootstrapTokens",
-        "ACL.Get",
-        "ACL.Login",
-        "ACL.ReplicationStatus",
-        "Catalog.ListDatacenters",
-        "ConnectCA.Roots",
-        "Coordinate.ListDatacenters",
-    )
-)
-"""Methods that ignore the request's token, even if it is expired or unknown."""
+def _handlers(names: frozenset[str]) -> dict[str, Any]:
+    return {name: _HANDLERS[name] for name in names}
 
-_NEEDS_TOKEN = frozenset((*acl_tokens.WRITES.values(), *acl_logins.WRITES.values()))
-"""Write handlers that need the request's token, which is stripped for all others."""
+
+_LOCAL_METHODS = method_names(flag=Flag.LOCAL)
+_NON_BLOCKING = method_names(flag=Flag.NON_BLOCKING)
+LOCAL: dict[str, WriteHandler] = _handlers(_LOCAL_METHODS)
+QUERIES: dict[str, QueryHandler] = _handlers(_NON_BLOCKING)
+READS: dict[str, ReadHandler] = _handlers(READ_METHODS - _LOCAL_METHODS - _NON_BLOCKING)
+WRITES: dict[str, WriteHandler] = _handlers(method_names(Kind.WRITE) - _LOCAL_METHODS)
+PRIMARY_ONLY = method_names(flag=Flag.PRIMARY)
+_LAZY_READS = method_names(flag=Flag.LAZY)
+_STATE_READS = READ_METHODS - method_names(flag=Flag.LEADER)
+"""Reads that an up-to-date follower can serve."""
+_TOKEN_IGNORED = method_names(flag=Flag.IGNORES_TOKEN)
+_NEEDS_TOKEN = method_names(flag=Flag.READS_TOKEN)
 
 
 class Server:
@@ -468,7 +437,7 @@ class Server:
             if writes_locally is not None and not writes_locally(self, args):
                 return self._forward_to_primary(method, args)
         token = args.token
-        if token and write not in _NEEDS_TOKEN:
+        if token and method not in _NEEDS_TOKEN:
             # The token authorizes the write but must not enter the Raft log.
             args = msgspec.structs.replace(args, token="")
         return self._call_authorized(method, write, args, token)

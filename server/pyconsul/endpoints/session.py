@@ -122,12 +122,10 @@ def renew(
     return Reply(found)
 
 
-READS = {
+HANDLERS = {
+    "Session.Apply": apply,
     "Session.Get": get,
     "Session.List": list_sessions,
     "Session.NodeSessions": node_sessions,
-}
-WRITES = {
-    "Session.Apply": apply,
     "Session.Renew": renew,
 }

@@ -55,7 +55,7 @@ def ping(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
     return Reply(True)
 
 
-LOCAL = {
+HANDLERS = {
     "Status.Leader": leader,
     "Status.LogRules": log_rules,
     "Status.Peers": peers,

@@ -211,5 +211,4 @@ def _can_read(result: TxnResult, authz: Authorizer) -> bool:
     return result.check is None or can_read_check(authz, result.check)
 
 
-WRITES = {"Txn.Apply": apply}
-QUERIES = {"Txn.Read": read}
+HANDLERS = {"Txn.Apply": apply, "Txn.Read": read}

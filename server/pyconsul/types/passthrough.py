@@ -16,9 +16,3 @@ class PassthroughRequest(QueryOptions, frozen=True, kw_only=True):
     """Undecoded request arguments; ``plain`` holds every field by its wire name."""
 
     plain: dict[str, Any] = msgspec.field(default_factory=dict[str, Any])
-
-
-ACL_READS = frozenset(("ACL.GetPolicy",))
-ACL_WRITES = frozenset(("ACL.Bootstrap",))
-PASSTHROUGH_METHODS = ACL_READS | ACL_WRITES
-"""All methods that use ``PassthroughRequest``."""

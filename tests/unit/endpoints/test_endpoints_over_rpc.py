@@ -25,6 +25,7 @@ from endpoints_fakes import Cluster, run
 from pyconsul.endpoints import prepared_query
 from pyconsul.endpoints.acl.bootstrap import AclInitializer
 from pyconsul.endpoints.context import AclOptions
+from pyconsul.endpoints.disabled import HANDLERS as UNSUPPORTED
 from pyconsul.http.app import HttpApp
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
@@ -35,14 +36,13 @@ from pyconsul.net.rpc.errors import error_from_text
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.gomsgpack import pack, unpack
 from pyconsul.types.messages import Reply
-from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 
 Line = tuple[str, Any]
 Outcome = tuple[int, bytes, bytes, bytes]
 
 
 # What agents and servers of Consul ask ours; its HTTP face is of a later stage.
-ASKED_BY_CONSUL = PASSTHROUGH_METHODS | {
+ASKED_BY_CONSUL = set(UNSUPPORTED) | {
     "ACL.PolicyBatchRead",
     "ACL.PolicyResolve",
     "ACL.RoleBatchRead",

@@ -13,6 +13,7 @@ from routing_fakes import Asked, Broken, FakePool
 
 from pyconsul.types.errors import ConsulError
 from pyconsul.types.messages import (
+    DCSpecificRequest,
     EmptyRequest,
     KeyRequest,
     Reply,
@@ -226,8 +227,9 @@ async def test_what_is_wrong_with_a_read_is_told_to_it_alone(
 async def test_blocking_and_raft_reads_go_to_the_leader(cluster: Follower) -> None:
     cluster.get(min_query_index=5)
     cluster.call("Operator.ServerHealth", EmptyRequest())
+    cluster.call("ACL.ReplicationStatus", DCSpecificRequest())
     asked = [one.method for one in cluster.pool.asked]
-    assert asked == ["KVS.Get", "Operator.ServerHealth"]
+    assert asked == ["KVS.Get", "Operator.ServerHealth", "ACL.ReplicationStatus"]
 
 
 def test_a_leader_without_lease_does_not_say_that_it_leads() -> None:

@@ -17,6 +17,7 @@ import uvloop
 from endpoints_fakes import Cluster
 
 from pyconsul.endpoints.context import ConnectOptions
+from pyconsul.endpoints.disabled import HANDLERS as UNSUPPORTED
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.framing import PairReader, encode_pair
 from pyconsul.net.rpc.server import RpcServer, RpcServerLimits
@@ -28,7 +29,6 @@ from pyconsul.types.config_entries import (
     fill_zero_values,
 )
 from pyconsul.types.gomsgpack import pack
-from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 
 DATA = Path(__file__).parents[2] / "data" / "rpc" / "rpc.json"
 CALLS: dict[str, dict[str, Any]] = {
@@ -167,7 +167,7 @@ def test_without_connect_the_methods_of_the_mesh_say_so(call: str) -> None:
     assert body == {}
 
 
-@pytest.mark.parametrize("method", sorted(PASSTHROUGH_METHODS))
+@pytest.mark.parametrize("method", sorted(UNSUPPORTED))
 def test_methods_of_features_that_are_off_refuse_any_arguments(method: str) -> None:
     request = encode_pair({"Seq": 7, "ServiceMethod": method}, {"Any": ["thing"]})
     ((_, (header, body)),) = play((request.hex(),))

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from pyconsul.endpoints.disabled import HANDLERS as UNSUPPORTED
 from pyconsul.net.rpc.codec.methods import METHODS
 from pyconsul.net.rpc.codec.replies import REPLY_FORMATS
 from pyconsul.net.rpc.framing import encode_pair
@@ -33,7 +34,6 @@ from pyconsul.types import (
 from pyconsul.types.gomsgpack import pack, raw_bytes, unpack
 from pyconsul.types.gotime import write_time
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 
 DATA = Path(__file__).parents[2] / "data" / "rpc"
 CALLS: list[dict[str, Any]] = json.loads((DATA / "rpc.json").read_text())["rpc"]
@@ -304,7 +304,7 @@ def test_zero_arguments_as_go_writes_them_are_read_as_ours(name: str):
         )
         return
     args = method.args_from_plain(unpack(bytes.fromhex(zero)))
-    if name in PASSTHROUGH_METHODS:
+    if name in UNSUPPORTED:
         assert pack(method.args_to_plain(args)).hex() == zero
         args = replace(args, plain={})
     assert args == method.kind()
@@ -326,7 +326,7 @@ def test_a_zero_reply_as_go_writes_it_is_read(name: str):
         return
     args = method.kind()
     plain = unpack(bytes.fromhex(zero))
-    if name in PASSTHROUGH_METHODS:
+    if name in UNSUPPORTED:
         written = method.reply_to_plain(method.reply_from_plain(plain, args), args)
         assert pack(written).hex() == zero
     reply = method.reply_from_plain(plain, args)

@@ -230,15 +230,13 @@ def delete_rule(
     return then_shielded(done, lambda _: Reply(True))
 
 
-READS = {
+HANDLERS = {
+    "ACL.AuthMethodDelete": delete_method,
     "ACL.AuthMethodList": list_methods,
     "ACL.AuthMethodRead": read_method,
-    "ACL.BindingRuleList": list_rules,
-    "ACL.BindingRuleRead": read_rule,
-}
-WRITES = {
-    "ACL.AuthMethodDelete": delete_method,
     "ACL.AuthMethodSet": write_method,
     "ACL.BindingRuleDelete": delete_rule,
+    "ACL.BindingRuleList": list_rules,
+    "ACL.BindingRuleRead": read_rule,
     "ACL.BindingRuleSet": write_rule,
 }

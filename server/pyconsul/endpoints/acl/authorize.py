@@ -127,5 +127,4 @@ def _deciders(
     )
 
 
-READS = {"ACL.Explain": explain}
-LOCAL = {"ACL.Authorize": authorize}
+HANDLERS = {"ACL.Authorize": authorize, "ACL.Explain": explain}

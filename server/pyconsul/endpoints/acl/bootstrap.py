@@ -194,4 +194,4 @@ def _reset_index(name: str) -> int:
     return 0
 
 
-WRITES = {"ACL.BootstrapTokens": bootstrap}
+HANDLERS = {"ACL.BootstrapTokens": bootstrap}

@@ -148,5 +148,4 @@ def _check(server: Context, given: ACL) -> None:
         raise ConsulError(f"ACL rule compilation failed: {error}") from None
 
 
-READS = {"ACL.Get": read, "ACL.List": list_tokens}
-WRITES = {"ACL.Apply": write}
+HANDLERS = {"ACL.Apply": write, "ACL.Get": read, "ACL.List": list_tokens}

@@ -153,4 +153,4 @@ def logout(server: Context, args: ACLLogoutRequest, authz: Authorizer) -> Future
     return then_shielded(done, lambda _: Reply(True))
 
 
-WRITES = {"ACL.Login": login, "ACL.Logout": logout}
+HANDLERS = {"ACL.Login": login, "ACL.Logout": logout}

@@ -60,4 +60,4 @@ def status(
     )
 
 
-READS = {"ACL.ReplicationStatus": status}
+HANDLERS = {"ACL.ReplicationStatus": status}

@@ -405,13 +405,11 @@ def _updated_token(given: ACLToken, stored: ACLToken) -> ACLToken:
     )
 
 
-READS = {
+HANDLERS = {
     "ACL.TokenBatchRead": read_batch,
-    "ACL.TokenList": list_tokens,
-    "ACL.TokenRead": read,
-}
-WRITES = {
     "ACL.TokenClone": clone,
     "ACL.TokenDelete": delete,
+    "ACL.TokenList": list_tokens,
+    "ACL.TokenRead": read,
     "ACL.TokenSet": write,
 }

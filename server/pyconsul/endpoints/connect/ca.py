@@ -156,10 +156,11 @@ def _read_ca_files(options: ConnectOptions) -> list[str]:
     return found
 
 
-READS = {"ConnectCA.ConfigurationGet": configuration, "ConnectCA.Roots": roots}
-WRITES = {
+HANDLERS = {
     "AutoEncrypt.Sign": sign_agent,
+    "ConnectCA.ConfigurationGet": configuration,
     "ConnectCA.ConfigurationSet": configure,
+    "ConnectCA.Roots": roots,
     "ConnectCA.Sign": sign,
     "ConnectCA.SignIntermediate": sign_intermediate,
 }

@@ -37,4 +37,4 @@ def get(server: CAContext, args: DiscoveryChainRequest, authz: Authorizer) -> Re
     return read
 
 
-READS = {"DiscoveryChain.Get": get}
+HANDLERS = {"DiscoveryChain.Get": get}

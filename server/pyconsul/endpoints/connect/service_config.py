@@ -184,4 +184,4 @@ def _block_settings(settings: Plain) -> Iterator[tuple[str, Any]]:
         yield "mesh_gateway", to_plain(gateway)
 
 
-READS = {"ConfigEntry.ResolveServiceConfig": resolve}
+HANDLERS = {"ConfigEntry.ResolveServiceConfig": resolve}

@@ -214,7 +214,7 @@ def _task(
     return method
 
 
-LOCAL = {
+HANDLERS = {
     "Area.Apply": _task(_apply, changes=True),
     "Area.Join": _task(_join, changes=True),
     "Area.List": list_areas,

@@ -115,9 +115,8 @@ def _command(op: str, state: FederationState) -> bytes:
     return commands.encode_plain(_COMMAND, body)
 
 
-WRITES = {"FederationState.Apply": apply}
-PRIMARY_ONLY = frozenset(WRITES)
-READS = {
+HANDLERS = {
+    "FederationState.Apply": apply,
     "FederationState.Get": get,
     "FederationState.List": list_states,
     "FederationState.ListMeshGateways": mesh_gateways,

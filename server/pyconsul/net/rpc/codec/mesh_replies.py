@@ -52,7 +52,6 @@ from pyconsul.types.mesh import (
     SignedResponse,
 )
 from pyconsul.types.messages import Reply, Row
-from pyconsul.types.passthrough import PASSTHROUGH_METHODS
 from pyconsul.types.records import CheckServiceNode, Node, NodeService
 from pyconsul.types.topology import IndexedServiceTopology
 
@@ -241,7 +240,7 @@ _passed = bare(identity, identity)
 _intentions = meta_record(Intentions)
 
 REPLY_FORMATS: dict[str, ReplyFormat] = {
-    **dict.fromkeys(PASSTHROUGH_METHODS, _passed),
+    **dict.fromkeys(("ACL.Bootstrap", "ACL.GetPolicy"), _passed),
     "AutoConfig.InitialConfiguration": bare(
         _auto_config_to_plain, _auto_config_from_plain
     ),
