@@ -49,6 +49,7 @@ LATER = AREAS | {
     "Operator.ListSegments",
     "Operator.ReplicationStatus",
     "Operator.TransferLeader",
+    "Status.LogRules",
 }
 """Methods of later versions, and ours: the schema of 1.10 does not have them."""
 OURS = [call for call in CALLS if call["method"] in METHODS]
