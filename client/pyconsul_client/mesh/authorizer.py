@@ -16,6 +16,8 @@ from ..errors import ClientError
 from ..queries import Query
 from ..records import Record
 from .intentions import (
+    BY_ACLS,
+    BY_DEFAULT_POLICY,
     WILDCARD,
     Decision,
     DefaultPolicy,
@@ -32,7 +34,6 @@ if TYPE_CHECKING:
 _RETRY_S = 1.0
 _UNUSED_SERVICE = "no-service-has-this-name"
 _MATCHED = "Matched "
-_BY_ACLS = "Default behavior configured by ACLs"
 
 
 class Intention(Record, frozen=True, kw_only=True):
@@ -138,7 +139,12 @@ class IntentionAuthorizer:
             except (ClientError, msgspec.MsgspecError):
                 pass  # Keep the last known default.
             await asyncio.sleep(_RETRY_S)
-        default = DefaultPolicy(result.authorized, has_acls=result.reason == _BY_ACLS)
+        by_acls = result.reason == BY_ACLS
+        # An unknown reason must never turn the agent's denial into an approval.
+        is_explicit = result.reason == BY_DEFAULT_POLICY or not (
+            by_acls or result.authorized
+        )
+        default = DefaultPolicy(result.authorized, by_acls, is_explicit)
         if default != self._default:
             self._default = default
             self._notify()

@@ -11,6 +11,8 @@ from .names import ServiceName, SpiffeError, parse_spiffe_uri
 ALLOW = "allow"
 WILDCARD = "*"
 NAMESPACE = "default"
+BY_ACLS = "Default behavior configured by ACLs"
+BY_DEFAULT_POLICY = "Default intention policy"
 
 
 class Rule(Protocol):
@@ -57,10 +59,20 @@ R = TypeVar("R", bound=Rule)
 
 @dataclass(frozen=True, slots=True)
 class DefaultPolicy:
-    """The ACL default policy, which applies when no intention matches."""
+    """The decision for connections that match no intention."""
 
     allows: bool = True
     has_acls: bool = False
+    is_explicit: bool = False
+    """Whether ``default_intention_policy`` decides, and not the default ACL policy."""
+
+    def decision(self) -> tuple[bool, str]:
+        """Return whether such connections are allowed, and the reason."""
+        if self.is_explicit:
+            return self.allows, BY_DEFAULT_POLICY
+        if self.has_acls:
+            return self.allows, BY_ACLS
+        return True, "ACLs disabled, access is allowed by default"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +94,7 @@ def decide(intentions: Iterable[R], source: str, default: DefaultPolicy) -> Deci
     for one in intentions:
         if one.source_name in (source, WILDCARD):
             return Decision(allows(one), _reason(one), one)
-    if default.has_acls:
-        return Decision(default.allows, "Default behavior configured by ACLs")
-    return Decision(True, "ACLs disabled, access is allowed by default")
+    return Decision(*default.decision())
 
 
 def caller(uri: str) -> ServiceName:

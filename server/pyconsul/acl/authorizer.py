@@ -12,7 +12,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from pyconsul.acl.rules import INTENTION, NAMED_RESOURCES, Level, Rule
+from pyconsul.acl.rules import (
+    INTENTION,
+    NAMED_RESOURCES,
+    UNNAMED_RESOURCES,
+    Level,
+    Rule,
+)
 
 _READ, _LIST, _WRITE = Level.READ, Level.LIST, Level.WRITE
 _CASE_INSENSITIVE = frozenset(("node", "service", "session", "query", INTENTION))
@@ -205,6 +211,19 @@ class Authorizer:
             if rule.level < lowest.level:
                 lowest = Decision(rule.level, rule)
         return lowest
+
+    def can_write_any(self, resource: str) -> bool:
+        """Return whether the token may write at least one name of a resource type."""
+        names = self._names.get(resource)
+        if names is None:
+            return self.decide(resource).level is _WRITE
+        if names.find_prefix("") is None and self._default.level is _WRITE:
+            return True
+        return any(rule.level is _WRITE for rule in names.below(""))
+
+    def can_write_anything(self) -> bool:
+        """Return whether the token has any write permission."""
+        return any(map(self.can_write_any, (*self._names, *UNNAMED_RESOURCES)))
 
     # -- permissions
 

@@ -195,7 +195,7 @@ class RecordWrites:
             return all(map(self._authz.intention_write, names))
         if kind in _SERVICE_ENTRY_KINDS:
             return all(map(self._authz.service_write, names))
-        return self._authz.operator_write()
+        return self._authz.mesh_write()
 
     def prepared_query(self, query: PreparedQuery) -> bool:
         """Authorize a prepared query and the query that has the same ID."""

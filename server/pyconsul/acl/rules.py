@@ -82,6 +82,21 @@ def unknown_keys(text: str) -> list[str]:
     return [name for name in hcl.loads(text, mixed=True) if name.lower() not in known]
 
 
+def check_enforceable(text: str) -> None:
+    """Validate a new policy's rules; raises ``ConsulError``.
+
+    Rules inside a namespace or partition block are not enforced, so a ``deny`` there
+    would silently have no effect.
+    """
+    parse(text)
+    for name in unknown_keys(text):
+        if name.lower().removesuffix("_prefix") in ("namespace", "partition"):
+            raise ConsulError(
+                f'Failed to parse ACL rules: "{name}" blocks are a Consul Enterprise '
+                "feature; move their rules to the top level of the policy"
+            )
+
+
 def _rules(found: Mapping[str, Any]) -> Iterator[Rule]:
     for resource in NAMED_RESOURCES:
         for prefix in (False, True):

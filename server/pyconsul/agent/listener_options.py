@@ -28,6 +28,7 @@ def http_options(config: AgentConfig) -> HttpOptions:
         segment=config.segment,
         acl_enabled=config.acl_enabled,
         default_policy=config.acl_default_policy,
+        default_intention=config.default_intention,
         pretty=config.dev_mode,
         kv_max_value_size=config.limits.kv_max_value_size,
         txn_max_req_len=config.limits.txn_max_req_len,

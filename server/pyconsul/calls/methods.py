@@ -127,7 +127,7 @@ _ENTRY_READ = requires(
     note="depends on the kind; `proxy-defaults` and `mesh` are public",
 )
 _ENTRY_WRITE = requires(
-    conditional="service:write intention:write operator:write",
+    conditional="service:write intention:write mesh:write",
     note="depends on the kind",
 )
 _RELATED_SERVICES = requires("service:read", filters="service:read")

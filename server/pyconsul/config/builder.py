@@ -42,6 +42,9 @@ from pyconsul.types.durations import (
 )
 from pyconsul.types.errors import ConfigError
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul_client.mesh.intentions import DefaultPolicy
+
+_DOWN_POLICIES = ("allow", "deny", "extend-cache", "async-cache")
 
 _DEV_GOSSIP = {
     "gossip_interval": "100ms",
@@ -123,8 +126,7 @@ class _Builder:
             "telemetry.prometheus_retention_time",
             telemetry.get("prometheus_retention_time", "0s"),
         )
-        ttl = raw.get("acl", {}).get("token_ttl") or raw.get("acl_ttl") or "30s"
-        result_fields["acl_token_ttl"] = self._duration("acl.token_ttl", ttl)
+        result_fields["acl_token_ttl"] = self._acl_ttl()
         self._problems += [
             f"allow_write_http_from: invalid cidr: {text}"
             for text in raw.get("http_config", {}).get("allow_write_http_from", ())
@@ -136,6 +138,13 @@ class _Builder:
         result_fields |= addresses.fields()
         self._warnings += addresses.warnings
         result_fields |= self._derived()
+        result_fields["default_intention"] = self._default_intention(result_fields)
+        if result_fields["acl_down_policy"] not in _DOWN_POLICIES:
+            self._warnings.append(
+                f'acl.down_policy: "{result_fields["acl_down_policy"]}" is not one of '
+                f"{', '.join(_DOWN_POLICIES)}; using deny"
+            )
+            result_fields["acl_down_policy"] = "deny"
         if self._dev:
             result_fields["data_dir"] = ""
         expect = int(raw.get("bootstrap_expect", 0))
@@ -207,11 +216,29 @@ class _Builder:
             "raw": raw,
         }
 
+    def _acl_ttl(self) -> int:
+        """Return the shortest ACL cache TTL, since one cache entry covers all three."""
+        acl = self._raw.get("acl", {})
+        ttls = {
+            "token_ttl": acl.get("token_ttl") or self._raw.get("acl_ttl") or "30s",
+            **{key: acl[key] for key in ("policy_ttl", "role_ttl") if acl.get(key)},
+        }
+        return min(self._duration(f"acl.{key}", ttl) for key, ttl in ttls.items())
+
+    def _default_intention(self, fields: Mapping[str, Any]) -> DefaultPolicy:
+        policy = self._raw.get("default_intention_policy", "")
+        if policy not in ("", "allow", "deny"):
+            raise_config_errors(
+                [f'default_intention_policy must be "allow" or "deny", not "{policy}"']
+            )
+        has_acls = fields["acl_enabled"]
+        by_acls = fields["acl_default_policy"] if has_acls else "allow"
+        return DefaultPolicy((policy or by_acls) == "allow", has_acls, bool(policy))
+
     def _harmless_values(self, result_fields: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values of unimplemented keys that need no warning."""
         return {
             "acl.default_policy": "allow",
-            "default_intention_policy": "allow",
             "peering": {"enabled": True},
             "primary_datacenter": result_fields["datacenter"],
         }

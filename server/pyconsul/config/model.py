@@ -13,6 +13,7 @@ from typing import Any
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
 from pyconsul.types.durations import HOUR, MINUTE, SECOND
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul_client.mesh.intentions import DefaultPolicy
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,6 +223,8 @@ class AgentConfig:
     acl_enabled: bool = False
     acl_default_policy: str = "allow"
     acl_down_policy: str = "extend-cache"
+    default_intention: DefaultPolicy = field(default_factory=DefaultPolicy)
+    """The decision for mesh connections that match no intention."""
     acl_token_ttl: int = 30 * SECOND
     acl_key_lists: bool = False
     acl_keeps_tokens: bool = False

@@ -116,7 +116,9 @@ _VERIFY_RPC = B(
     default="false",
 )
 _VERIFY_INCOMING = B(
-    "Enables both `verify_incoming_https` and `verify_incoming_rpc`.", default="false"
+    "Enables both `verify_incoming_https` and `verify_incoming_rpc`. In "
+    "`tls.defaults`, it also applies to `ports.grpc_tls`.",
+    default="false",
 )
 _VERIFY_OUTGOING = B(
     "Requires TLS for connections to servers, and verifies their certificates "
@@ -339,8 +341,8 @@ SCHEMA = obj(
             "How long client agents cache a token's permissions, as a duration.",
             default="30s",
         ),
-        policy_ttl=S("", no_effect("`token_ttl` also applies to a token's policies")),
-        role_ttl=S("", no_effect("`token_ttl` also applies to a token's roles")),
+        policy_ttl=S("Replaces `token_ttl` if it is shorter.", default="`token_ttl`"),
+        role_ttl=S("Replaces `token_ttl` if it is shorter.", default="`token_ttl`"),
         enable_key_list_policy=B("Requires `list` permission to list KV keys."),
         enable_token_replication=B(
             "In a secondary datacenter, replicates global tokens from "
@@ -531,7 +533,11 @@ SCHEMA = obj(
         "Directory in which the agent stores its state. Required except with `-dev`."
     ),
     datacenter=S("Name of the agent's datacenter."),
-    default_intention_policy=S("", MESH),
+    default_intention_policy=S(
+        "Whether to `allow` or `deny` service mesh connections that match no "
+        "intention. Use the same value on all agents.",
+        default="`acl.default_policy`; `allow` without ACLs",
+    ),
     default_query_time=DURATION(
         "How long a blocking query waits if it has no `wait` parameter."
     ),

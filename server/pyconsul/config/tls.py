@@ -37,8 +37,8 @@ LISTENERS = {
 }
 """Maps each listener to the top-level keys that make it require client certificates.
 
-Envoy proxies have no certificate from the agents' CA, so only ``tls.grpc`` can require
-one from them.
+As in Consul, the top-level keys do not apply to gRPC, and ``tls.defaults`` applies only
+if ``ports.grpc_tls`` is open.
 """
 
 
@@ -70,7 +70,10 @@ def tls_settings(raw: Mapping[str, Any], listener: str = "") -> TlsSettings:
         if name in own:
             return bool(own[name])
         if listener == "grpc":
-            return False
+            has_tls_port = raw.get("ports", {}).get("grpc_tls", -1) > 0
+            return (
+                name == "verify_incoming" and has_tls_port and bool(defaults.get(name))
+            )
         return any(raw.get(key) for key in keys or (name,)) or bool(defaults.get(name))
 
     version = text("tls_min_version") or "tls12"

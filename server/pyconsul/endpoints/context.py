@@ -23,6 +23,7 @@ from pyconsul.endpoints.pending_writes import PendingWrites
 from pyconsul.raft.messages import Configuration
 from pyconsul.state.store import StateStore
 from pyconsul.types.operator import DEFAULT_AUTOPILOT, AutopilotConfig
+from pyconsul_client.mesh.intentions import DefaultPolicy
 
 
 class Log(Protocol):
@@ -122,6 +123,8 @@ class AclOptions:
     enabled: bool = False
     default_allow: bool = True
     """Whether the default ACL policy is ``allow``."""
+    default_intention: DefaultPolicy | None = None
+    """The decision for connections that match no intention, if it is configured."""
     replicates_tokens: bool = False
     """Whether a secondary datacenter replicates global tokens and allows local tokens
     (``enable_token_replication``).
@@ -136,6 +139,11 @@ class AclOptions:
     """Additional tokens that are created once, when the ACL system is bootstrapped."""
     reset_file: str = ""
     """The file in which an operator writes the reset index to bootstrap ACLs again."""
+
+    def intention_policy(self) -> DefaultPolicy:
+        """Return the decision for mesh connections that match no intention."""
+        allows = self.default_allow or not self.enabled
+        return self.default_intention or DefaultPolicy(allows, self.enabled)
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

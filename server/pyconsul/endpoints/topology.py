@@ -13,7 +13,7 @@ from pyconsul.endpoints.catalog import can_read_instance
 from pyconsul.endpoints.context import Context
 from pyconsul.mesh.chain import ChainError, CompileRequest
 from pyconsul.mesh.entries import TCP
-from pyconsul.mesh.intentions import DefaultPolicy, decide
+from pyconsul.mesh.intentions import decide
 from pyconsul.state.memdb.watch import Cell, Read
 from pyconsul.types.discovery_chain import CompiledDiscoveryChain
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
@@ -66,8 +66,7 @@ class _TopologyBuilder:
         self._index = 1
         self._cells: dict[Cell, None] = {}
         self._hidden = False
-        acl = server.options.acl
-        self._default = DefaultPolicy(allows=acl.default_allow, has_acls=acl.enabled)
+        self._default = server.options.acl.intention_policy()
         self._intentions: dict[str, list[Intention]] = {}
         for one in self._track(server.state.intentions()):
             self._intentions.setdefault(one.destination_name, []).append(one)
@@ -251,7 +250,7 @@ class _TopologyBuilder:
             has_permissions=bool(one and one.permissions),
             external_source=((one and one.meta) or {}).get(_EXTERNAL, ""),
             has_exact=one is not None and _is_exact(one),
-            default_allow=self._default.allows or not self._default.has_acls,
+            default_allow=self._default.allows,
         )
 
 

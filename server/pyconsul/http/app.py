@@ -17,6 +17,8 @@ from pyconsul.acl.permissions import (
 )
 from pyconsul.acl.resolver import AllowAllResolver, Resolver
 from pyconsul.calls.query_cache import QueryCache
+from pyconsul.http.admission import UNCHECKED_BODY_BYTES, admit_body
+from pyconsul.http.compression import GZIP_MIN, accepts_gzip
 from pyconsul.http.cross_origin import is_cross_origin_write, is_dns_rebinding
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import HttpOptions
@@ -40,11 +42,9 @@ from pyconsul.http.routing import (
     redirect,
     text_response,
 )
+from pyconsul.lib.futures import then
 from pyconsul.types.gomsgpack import replace_invalid_utf8
 from pyconsul.types.messages import Caller
-
-GZIP_MIN = 1400
-"""Minimum body size in bytes that is compressed for clients that accept gzip."""
 
 GZIP_LINE = b"Content-Encoding: gzip\r\n"
 
@@ -206,15 +206,12 @@ class HttpApp:
             refusal = self._check_restrictions(request)
             if refusal is not None:
                 return refusal
-        if (
-            b"origin" in request.headers
-            and not route.own_forms
-            and is_cross_origin_write(
-                request.method,
-                request.headers,
-                self.options.response_headers,
-                request.remote,
-            )
+        if b"origin" in request.headers and is_cross_origin_write(
+            request.method,
+            request.headers,
+            self.options.response_headers,
+            request.remote,
+            has_cookie=bool(route.find_token(request)),
         ):
             return text_response(403, CROSS_ORIGIN_MESSAGE)
         if b"accept-language" in request.headers and is_dns_rebinding(
@@ -232,6 +229,10 @@ class HttpApp:
         if request.body_length > route.body_limit:
             return self.too_large(request)
         try:
+            # A spooled body has been checked while it was read, and is not decoded.
+            is_large = request.body_length > UNCHECKED_BODY_BYTES and not route.spooled
+            if is_large and (admission := admit_body(request)) is not None:
+                return then(admission, lambda denial: denial or handler(request))
             return handler(request)
         except Exception as error:
             return error_response(error)
@@ -288,19 +289,6 @@ class HttpApp:
             % (lines, response.content_type, response.headers, len(body)),
             body,
         )
-
-
-def accepts_gzip(request: Request) -> bool:
-    """Return whether the client accepts gzip, honouring ``q=0``."""
-    value = request.headers.get(b"accept-encoding")
-    if not value or b"gzip" not in (value := value.lower()):
-        return False
-    for part in value.split(b","):
-        coding, _, quality = part.partition(b";")
-        if coding.strip() == b"gzip":
-            name, _, number = quality.strip().partition(b"=")
-            return not (name == b"q" and number.strip(b"0.") == b"")
-    return False
 
 
 def _absolute(raw: bytes) -> bytes:

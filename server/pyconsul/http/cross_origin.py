@@ -21,11 +21,14 @@ def is_cross_origin_write(
     headers: Mapping[bytes, bytes],
     allowed: Mapping[str, str],
     remote: str = "",
+    *,
+    has_cookie: bool = False,
 ) -> bool:
     """Return whether a request is a cross-origin write from a browser.
 
     ``allowed`` is the configured response headers; the origin in their
     ``Access-Control-Allow-Origin`` can also write. ``remote`` is the client's address.
+    As in CORS, ``*`` does not cover a request whose token is in a cookie.
     """
     if method in _READS:
         return False
@@ -42,9 +45,13 @@ def is_cross_origin_write(
         and not (scheme == b"http" and _is_loopback(remote) and _is_public_name(host))
     ):
         return False
+    # A reverse proxy can rewrite Host. Other origins cannot send this header.
+    forwarded = headers.get(b"x-forwarded-host", b"").partition(b",")[0]
+    if site is None and host and host == forwarded.strip().lower() != _host(headers):
+        return False
     for name, value in allowed.items():
         if name.lower() == "access-control-allow-origin":
-            return value not in ("*", origin.decode("latin-1"))
+            return value != origin.decode("latin-1") and (value != "*" or has_cookie)
     return True
 
 

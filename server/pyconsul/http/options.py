@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network
 
 from pyconsul_client.limits import Limit
+from pyconsul_client.mesh.intentions import DefaultPolicy
 
 DEFAULT_HEAD_BYTES = Limit(1 << 20, "http_head_bytes")
 """Size of a request line and its headers (`http_config.max_header_bytes`); larger
@@ -23,6 +24,7 @@ class HttpOptions:
     datacenter: str = ""
     segment: str = ""
     default_policy: str = "allow"
+    default_intention: DefaultPolicy = field(default_factory=DefaultPolicy)
     acl_enabled: bool = False
     pretty: bool = False
     """Always indent JSON (dev mode)."""

@@ -19,7 +19,7 @@ from pyconsul.http.bodies.json_stream import JsonStream, array_stream
 from pyconsul.http.bodies.numbers import NumberError, parse_uint
 from pyconsul.http.errors import error_response
 from pyconsul.http.response_cache import ANY_CONTACT, FROM_AGENT_CACHE
-from pyconsul.http.routing import HandlerResult, Request, Response
+from pyconsul.http.routing import HandlerResult, Request, Response, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import (
@@ -51,28 +51,6 @@ _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 View = Callable[[Request, Reply, bytes], HandlerResult]
 """Builds a response from a request, an RPC reply and the read's header lines."""
-
-
-def token_of(request: Request) -> str:
-    """Return the request's ACL token.
-
-    The precedence is ``?token``, ``X-Consul-Token``, a bearer token, and then the
-    agent's default token.
-    """
-    query, headers = request.query, request.headers
-    if query:
-        token = query.get("token")
-        if token:
-            return token
-    if b"x-consul-token" in headers:
-        token = request.header(b"x-consul-token")
-        if token:
-            return token
-    if b"authorization" in headers:
-        words = request.header(b"authorization").split()
-        if len(words) > 1 and words[0].lower() == "bearer":
-            return words[1]
-    return request.app.default_token
 
 
 def check_edition(request: Request) -> None:

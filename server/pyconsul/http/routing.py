@@ -152,6 +152,12 @@ class Query:
         """Return the names of all parameters."""
         return list(self._values)
 
+    def without(self, name: str) -> Query:
+        """Return the query without one parameter."""
+        if name not in self._values:
+            return self
+        return Query({key: self._values[key] for key in self._values if key != name})
+
     def encode(self, without: Sequence[str] = ()) -> str:
         """Return the query sorted by name and escaped, as Go prints it."""
         return "&".join(
@@ -260,7 +266,7 @@ class Route:
     - ``body_option`` is the configuration key to mention if a body is too large.
     - ``spooled`` writes the body to a file, ``Request.upload``.
     - ``other`` handles all other methods, replacing the default 405 and ``OPTIONS``.
-    - ``own_forms`` skips the cross-origin check, as the handler has CSRF protection.
+    - ``find_token`` returns an ACL token that is not in the usual places, or ``""``.
     - ``permissions`` has the declared ACL permission of each HTTP method.
     """
 
@@ -268,9 +274,9 @@ class Route:
         "allow",
         "body_limit",
         "body_option",
+        "find_token",
         "handlers",
         "other",
-        "own_forms",
         "permissions",
         "spooled",
         "v1",
@@ -284,10 +290,9 @@ class Route:
         body_option: str,
         spooled: bool = False,
         other: Handler | None = None,
-        own_forms: bool = False,
     ) -> None:
         self.spooled = spooled
-        self.own_forms = own_forms
+        self.find_token: Callable[[Request], str] = lambda request: ""
         self.permissions: dict[str, Permission] = {}
         self.handlers = handlers
         self.other = other
@@ -313,7 +318,7 @@ class Routes:
         body_option: str = "",
         spooled: bool = False,
         other: Handler | None = None,
-        own_forms: bool = False,
+        find_token: Callable[[Request], str] | None = None,
         acl: Permission | None = None,
         write_acl: Permission | None = None,
         **handlers: Handler,
@@ -328,8 +333,9 @@ class Routes:
             body_option,
             spooled,
             other,
-            own_forms,
         )
+        if find_token is not None:
+            route.find_token = find_token
         for method in handlers:
             permission = acl if method in ("GET", "HEAD") else write_acl or acl
             if permission is not None:
@@ -396,6 +402,7 @@ class Request:
     """
 
     __slots__ = (
+        "admission",
         "app",
         "argument",
         "body",
@@ -404,6 +411,7 @@ class Request:
         "coalesce_s",
         "early_response",
         "headers",
+        "is_body_checked",
         "method",
         "path",
         "query",
@@ -412,6 +420,8 @@ class Request:
         "route",
         "upload",
     )
+
+    admission: asyncio.Future[Response | None] | None
 
     def __init__(
         self,
@@ -436,6 +446,8 @@ class Request:
         """
         self.body_length = 0
         self.chunked = False
+        self.is_body_checked = False
+        """Whether ``admission`` is set; see ``admission.py``."""
         self.route: Route | None = None
         self.remaining_wait_s = 0.0
         """The remaining ``wait`` of a blocking query in seconds; 0 means the full
@@ -452,3 +464,25 @@ class Request:
         """Return a header by its lower-case name, or ``""``."""
         value = self.headers.get(name)
         return value.decode("latin-1") if value else ""
+
+
+def token_of(request: Request) -> str:
+    """Return the request's ACL token.
+
+    The precedence is ``?token``, ``X-Consul-Token``, a bearer token, and then the
+    agent's default token.
+    """
+    query, headers = request.query, request.headers
+    if query:
+        token = query.get("token")
+        if token:
+            return token
+    if b"x-consul-token" in headers:
+        token = request.header(b"x-consul-token")
+        if token:
+            return token
+    if b"authorization" in headers:
+        words = request.header(b"authorization").split()
+        if len(words) > 1 and words[0].lower() == "bearer":
+            return words[1]
+    return request.app.default_token

@@ -7,6 +7,7 @@ fields, sorted), request bodies (any spelling) and JSON responses (table order, 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal, cast
 
@@ -27,13 +28,15 @@ class Field:
     ``of`` is a basic type or the fields of a nested struct. Responses show a
     ``duration`` as a string and ``nanoseconds`` as a number. A ``time`` is in Go's
     marshalled format. ``form`` is ``value``, ``pointer`` (nullable), ``list`` or
-    ``map`` (with string keys).
+    ``map`` (with string keys). An ``optional`` field is newer than Consul 1.10 and is
+    stored only if it is set, so that other entries keep their wire format.
     """
 
     name: str
     of: Basic | tuple[Field, ...]
     form: Literal["value", "pointer", "list", "map"] = "value"
     omit: bool = True
+    optional: bool = False
 
     @property
     def zero(self) -> Any:
@@ -45,6 +48,7 @@ class Field:
         return _ZERO[self.of]
 
 
+_TENANCY = ("Namespace", "Partition")
 _ZERO: dict[str, Any] = {
     "str": "",
     "int": 0,
@@ -72,8 +76,23 @@ def fill_zero_values(fields: tuple[Field, ...], given: Plain) -> Plain:
     """
     result = dict(given)
     for field in fields:
-        result[field.name] = _completed(field, given.get(field.name))
+        if field.name in given or not field.optional:
+            result[field.name] = _completed(field, given.get(field.name))
     return dict(sorted(result.items()))
+
+
+def unknown_fields(fields: tuple[Field, ...], stored: Plain) -> Iterator[str]:
+    """Yield the names of the non-zero fields that only a newer Consul understands."""
+    known = {field.name: field for field in fields}
+    for name, value in stored.items():
+        field = known.get(name)
+        if field is None:
+            if value and (name not in _TENANCY or value != "default"):
+                yield name
+        elif isinstance(field.of, tuple) and value:
+            items: Any = value.values() if field.form == "map" else value
+            for item in items if field.form in ("list", "map") else [value]:
+                yield from unknown_fields(field.of, item)
 
 
 def _completed(field: Field, value: Any) -> Any:
@@ -344,11 +363,23 @@ _TERMINATING_GATEWAY = (
     ),
     _META,
 )
+_REQUEST_NORMALIZATION = (
+    Field("InsecureDisablePathNormalization", "bool"),
+    Field("MergeSlashes", "bool"),
+    *_string_fields("PathWithEscapedSlashesAction", "HeadersWithUnderscoresAction"),
+)
+_MESH_INCOMING = (Field("RequestNormalization", _REQUEST_NORMALIZATION, "pointer"),)
 _MESH = (
     Field(
         "TransparentProxy",
         (Field("MeshDestinationsOnly", "bool", omit=False),),
         omit=False,
+    ),
+    Field(
+        "HTTP",
+        (Field("Incoming", _MESH_INCOMING, "pointer"),),
+        "pointer",
+        optional=True,
     ),
     _META,
 )

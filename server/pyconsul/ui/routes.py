@@ -8,6 +8,7 @@ from importlib import import_module
 
 from pyconsul.acl.permissions import public
 from pyconsul.http.routing import Request, Response, Routes
+from pyconsul.ui.cookies import TOKEN, cookie
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def add_routes(routes: Routes, path: str) -> None:
 
     routes.add(
         path,
-        own_forms=True,
+        find_token=lambda request: cookie(request, TOKEN),
         GET=answer,
         HEAD=answer,
         POST=answer,

@@ -12,10 +12,9 @@ from typing import Any
 from urllib.parse import quote
 
 from pyconsul.calls.cache import Version
-from pyconsul.http.app import accepts_gzip
+from pyconsul.http.compression import accepts_gzip
 from pyconsul.http.errors import status_of
-from pyconsul.http.reads import token_of
-from pyconsul.http.routing import HTML, Request, Response, header_line
+from pyconsul.http.routing import HTML, Request, Response, header_line, token_of
 from pyconsul.types.errors import (
     ConsulError,
     NoPathToDatacenterError,
@@ -126,7 +125,8 @@ class Site:
             path,
             options.datacenter if is_common else datacenter,
             names,
-            request.query,
+            # Pages repeat the query in their links and forms.
+            request.query.without("token"),
             token or token_of(request),
             logged_in=bool(token),
             theme=theme if theme in ("light", "dark") else "",

@@ -86,6 +86,17 @@ def test_requests_go_where_entries_send_them(
     wait_for_response(into, "/admin/secret", "shop.test", "403")  # a permission
     for same in ("/admin/x/../secret", "/admin/%73ecret"):
         assert fetch(into, same, "shop.test") == "403"
+    rules = {
+        "MergeSlashes": True,
+        "PathWithEscapedSlashesAction": "UNESCAPE_AND_FORWARD",
+    }
+    assert fetch(into, "/admin//secret", "shop.test") != "403"
+    put(
+        "/v1/config",
+        {"Kind": "mesh", "HTTP": {"Incoming": {"RequestNormalization": rules}}},
+    )
+    for same in ("/admin//secret", "/admin/%2fsecret", "/admin/x%2F..%2Fsecret"):
+        wait_for_response(into, same, "shop.test", "403")
     wait_for_response(into, "/x", "nobody.test", "404")
 
     entry("service-intentions", "shop", Sources=[{"Name": "edge", "Action": "deny"}])

@@ -47,6 +47,9 @@ TLS_LISTENERS = ("tls.internal_rpc.", "tls.https.", "tls.grpc.")
 
 SAMPLES: dict[str, Any] = {
     "acl.token_ttl": "7s",
+    "acl.policy_ttl": "7s",
+    "acl.role_ttl": "7s",
+    "default_intention_policy": "deny",
     "acl_ttl": "7s",
     "acl.first_tokens": [{"name": "a", "secret": ID, "rules": 'acl = "read"'}],
     **{

@@ -390,6 +390,20 @@ def test_an_agent_without_a_certificate_gets_all_it_needs(tmp_path: Path) -> Non
     run(main)
 
 
+def test_a_request_with_too_many_names_is_not_signed() -> None:
+    async def main() -> None:
+        cluster = Cluster(connect=ON)
+        cluster.log.lead(True)
+        await ask(cluster, "GET roots")
+        for count in (1001, 20_000):
+            names = [f"n{number}.test" for number in range(count)]
+            with pytest.raises(ConsulError, match="Request too large: the CSR has"):
+                await sign(cluster, WEB, "ConnectCA.Sign", *names)
+        cluster.server.stop()
+
+    run(main)
+
+
 def test_more_than_the_rate_waits() -> None:
     async def main() -> None:
         cluster = Cluster(connect=ON)

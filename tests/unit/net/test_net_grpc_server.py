@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 
+import pytest
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from h2.settings import SettingCodes
@@ -26,12 +27,14 @@ class Greeter:
 
 
 @contextlib.asynccontextmanager
-async def open_call(path, window=65535):
+async def open_call(path, window=65535, idle_s=None):
     """Yield the client's connection and a function that waits for an event type."""
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=ours)
     server_reader, server_writer = await asyncio.open_connection(sock=theirs)
-    server = GrpcConnection({}, server_reader, server_writer, {"/a/Greet": Greeter})
+    server = GrpcConnection(
+        {}, server_reader, server_writer, {"/a/Greet": Greeter}, idle_s
+    )
     serving = asyncio.create_task(server.serve())
     client = H2Connection()
     client.initiate_connection()
@@ -74,5 +77,14 @@ def test_an_unknown_method_is_rejected_before_the_request_ends():
                 b"grpc-status": b"12",
                 b"grpc-message": b"unknown method /a/Other",
             }
+
+    asyncio.run(main())
+
+
+def test_a_connection_whose_call_sends_no_message_is_closed():
+    async def main():
+        async with open_call("/a/Greet", idle_s=0.05) as (_, next_event):
+            with pytest.raises((AssertionError, ConnectionError)):
+                await next_event(TrailersReceived)
 
     asyncio.run(main())

@@ -187,6 +187,7 @@ async def test_a_token_is_kept_only_by_a_form_of_our_own(caller) -> None:
         origin = "https://consul.example"  # a proxy has another Host
         line = "POST /ui/log-in.html"
         headers |= {"content_type": kind, "origin": origin}
+        headers["sec_fetch_site"] = "same-origin"
         return await ask(app, line, fields.encode(), **headers)
 
     fields = "token=secret&next=//evil.example/a"

@@ -91,6 +91,7 @@ def acl_options(config: AgentConfig) -> AclOptions:
         enabled=config.acl_enabled,
         cache=acl_cache_settings(config),
         default_allow=config.acl_default_policy == "allow",
+        default_intention=config.default_intention,
         replicates_tokens=config.acl_copies_tokens,
         key_list_policy=config.acl_key_lists,
         initial_management=config.acl_tokens.get("initial_management", ""),

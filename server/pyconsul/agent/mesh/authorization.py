@@ -12,7 +12,7 @@ import asyncio
 from pyconsul.acl.resolver import Resolver
 from pyconsul.calls.query_cache import QueryCache
 from pyconsul.config.model import AgentConfig
-from pyconsul.mesh.intentions import Decision, DefaultPolicy, authorize
+from pyconsul.mesh.intentions import Decision, authorize
 from pyconsul.types.intentions import (
     NAMESPACE,
     Intention,
@@ -47,10 +47,7 @@ class Authorization:
         )
         reply = await self._cache.read("Intention.Match", args)
         matches: list[list[Intention]] = reply.value
-        default = DefaultPolicy(
-            allows=config.acl_default_policy == "allow", has_acls=config.acl_enabled
-        )
-        return authorize(matches[0], uri, default)
+        return authorize(matches[0], uri, config.default_intention)
 
     def stop(self) -> None:
         """Stop watching intentions."""

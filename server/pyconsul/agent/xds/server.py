@@ -137,8 +137,7 @@ class XdsServer:
         settings = Settings(
             datacenter=config.datacenter,
             address=config.advertise_addr,
-            default_allows=not config.acl_enabled
-            or config.acl_default_policy == "allow",
+            default_allows=config.default_intention.allows,
             dns_domain=config.domain,
         )
         sources = self._sources = DataSources(
@@ -224,7 +223,7 @@ class _Thread:
 
     async def _serve(self, make: Callable[[], Proxies]) -> None:
         from pyconsul.agent.xds.streams import Stream
-        from pyconsul.net.rpc.streaming.grpc_server import GrpcConnection
+        from pyconsul.net.rpc.streaming.grpc_server import IDLE_S, GrpcConnection
 
         proxies = self._proxies = make()
         handlers = {_PATH: partial(Stream, proxies)}
@@ -233,7 +232,7 @@ class _Thread:
             reader: asyncio.StreamReader, writer: asyncio.StreamWriter
         ) -> None:
             try:
-                await GrpcConnection({}, reader, writer, handlers).serve()
+                await GrpcConnection({}, reader, writer, handlers, IDLE_S).serve()
             except OSError:
                 pass
             except asyncio.CancelledError:

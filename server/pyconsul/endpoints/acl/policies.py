@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from pyconsul.acl.authorizer import Authorizer
-from pyconsul.acl.rules import parse
+from pyconsul.acl.rules import check_enforceable
 from pyconsul.acl.token_rules import MANAGEMENT_ID
 from pyconsul.endpoints.acl.common import (
     check_enabled,
@@ -128,7 +128,7 @@ def write_policy(
         raise ConsulError(
             f"Invalid Policy: {_name_taken('Policy', given.name, new=not given.id)}"
         )
-    parse(given.rules)
+    check_enforceable(given.rules)
     policy = replace(given, id=given.id or str(uuid.uuid4()))
     hashed = hash_of(policy, "id", "name", "description", "rules", "datacenters")
     policy = replace(policy, hash=hashed)

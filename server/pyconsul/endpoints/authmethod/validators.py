@@ -14,7 +14,11 @@ from pyconsul.endpoints.authmethod import kubernetes
 from pyconsul.endpoints.authmethod.http_client import check_url
 from pyconsul.endpoints.authmethod.jwks import RETRY_S, JwksCache
 from pyconsul.types.acl import ACLAuthMethod
-from pyconsul.types.errors import ConsulError
+from pyconsul.types.errors import ConsulError, TooLargeError
+from pyconsul_client.limits import Limit
+
+BEARER_BYTES_MAX = Limit(48 << 10, "bearer_token_bytes")
+"""Size of the JWT in a login or auto-config request; larger ones get status 413."""
 
 TYPES = frozenset(("jwt", "kubernetes"))
 
@@ -64,6 +68,11 @@ def identify(
     method: ACLAuthMethod, token: str, key_sets: JwksCache
 ) -> IdentityAttributes | Future[IdentityAttributes]:
     """Validate a bearer token and return its identity; raises ``ConsulError``."""
+    if BEARER_BYTES_MAX.is_below(len(token)):
+        raise TooLargeError(
+            f"Request too large: the bearer token has {len(token)} bytes; the limit "
+            f"is {BEARER_BYTES_MAX}"
+        )
     if method.type == "kubernetes":
         config = kubernetes.read_config(method.config)
         return asyncio.ensure_future(kubernetes.identify(config, token))

@@ -27,6 +27,7 @@ from pyconsul.state import commands
 from pyconsul.types.errors import (
     ConsulError,
     PermissionDeniedError,
+    TooLargeError,
     TooManyRequestsError,
 )
 from pyconsul.types.gotime import Time
@@ -40,6 +41,12 @@ _LEAF_COMMAND = 21
 WAITING_MAX = Limit(512, "certificates_waiting")
 """Certificate requests queued by the `CSRMaxPerSecond` rate limit; additional requests
 get status 429.
+"""
+CSR_BYTES_MAX = Limit(64 << 10, "csr_bytes")
+"""Size of a certificate signing request; larger ones get status 413."""
+CSR_NAMES_MAX = Limit(1000, "csr_names")
+"""DNS names and IP addresses in a certificate signing request; with more, the request
+gets status 413.
 """
 
 
@@ -57,6 +64,7 @@ class LeafSigner:
     ) -> IssuedCert:
         """Authorize a CSR and issue its leaf certificate; raises ``ConsulError``."""
         signer = self._ca.signer()
+        _check_size(csr)
         try:
             request = await asyncio.to_thread(_read_request, csr)
             name = self._name_of(request, signer.trust_domain)
@@ -77,6 +85,7 @@ class LeafSigner:
     async def sign_intermediate(self, csr: str) -> str:
         """Sign the intermediate CA certificate of a secondary datacenter."""
         signer = self._ca.signer()
+        _check_size(csr)
         provider = self._ca.provider()
         serial = 0 if provider else await self._ca.next_serial()
         try:
@@ -100,6 +109,12 @@ class LeafSigner:
         if len(request.uris) != 1:
             problem = "the certificate signing request must have one URI, not"
             raise SpiffeError(f"{problem} {len(request.uris)}")
+        names = len(request.dns_names) + len(request.addresses)
+        if CSR_NAMES_MAX.is_below(names):
+            raise TooLargeError(
+                f"Request too large: the CSR has {names} DNS names and IP "
+                f"addresses; the limit is {CSR_NAMES_MAX}"
+            )
         name = parse_spiffe_uri(request.uris[0])
         if isinstance(name, AgentName):
             # An agent does not know the trust domain before its first certificate.
@@ -144,6 +159,14 @@ class LeafSigner:
             await asyncio.sleep(at - now)
         finally:
             self._waiting -= 1
+
+
+def _check_size(csr: str) -> None:
+    if CSR_BYTES_MAX.is_below(len(csr)):
+        raise TooLargeError(
+            f"Request too large: the CSR has {len(csr)} bytes; the limit is "
+            f"{CSR_BYTES_MAX}"
+        )
 
 
 def _is_authorized(authz: Authorizer, name: Name) -> bool:

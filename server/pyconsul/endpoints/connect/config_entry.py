@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from asyncio import Future
 from itertools import compress
 from typing import Protocol
@@ -21,6 +22,7 @@ from pyconsul.endpoints.connect.intention_validation import check_entry
 from pyconsul.endpoints.context import Context
 from pyconsul.endpoints.federation.replication import FilteredByAclError, PrimaryCall
 from pyconsul.lib.futures import then_shielded
+from pyconsul.mesh.normalization import evasion_warning
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.store import StateStore
 from pyconsul.state.tables.config_entries import encode_config_entry
@@ -36,6 +38,8 @@ from pyconsul.types.config_entries import (
 from pyconsul.types.errors import ConsulError, PermissionDeniedError
 from pyconsul.types.mesh import ConfigEntryListAllRequest
 from pyconsul.types.messages import Reply, Row, ServiceSpecificRequest
+
+_log = logging.getLogger("server.intentions")
 
 _READ_BY_SERVICE = frozenset(
     (
@@ -165,9 +169,30 @@ def delete(
 def _propose(
     server: Context, request: ConfigEntryRequest, claims: Claims
 ) -> Future[Reply]:
+    def applied(result: object) -> Reply:
+        if request.entry.kind in (_INTENTIONS, "mesh"):
+            warn_of_evasion(server, request.entry.name, request.entry.kind)
+        return Reply(result is not False)
+
     proposed = server.log.propose(encode_config_entry(request))
     server.pending.track(proposed, claims)
-    return then_shielded(proposed, lambda result: Reply(result is not False))
+    return then_shielded(proposed, applied)
+
+
+def warn_of_evasion(server: Context, name: str, kind: str = _INTENTIONS) -> None:
+    """Log a warning if a change to this entry leaves a path deny rule evadable."""
+    state = server.state
+    mesh = state.config_entry("mesh", "mesh").value
+    rows: list[Row | None] = (
+        state.config_entries(_INTENTIONS).value
+        if kind == "mesh"
+        else [state.config_entry(kind, name).value]
+    )
+    settings = mesh.record.fields if mesh else None
+    for row in filter(None, rows):
+        if warning := evasion_warning(row.record.fields, settings):
+            _log.warning("%s", warning)
+            return
 
 
 def authorize_write(server: Context, authz: Authorizer, kind: str, name: str) -> Claims:

@@ -13,6 +13,7 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from pyconsul.mesh.normalization import check_normalization
 from pyconsul.state.tables.config_entries import WILDCARD
 from pyconsul.types.durations import format_duration
 from pyconsul.types.errors import ConsulError
@@ -405,4 +406,5 @@ _CHECKS: dict[str, Callable[[str, Fields], None]] = {
     "service-resolver": _resolver,
     "ingress-gateway": _ingress,
     "terminating-gateway": _terminating,
+    "mesh": lambda name, fields: check_normalization(fields),
 }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.endpoints.context import Context
 from pyconsul.filter import INTENTION, compile_filter
-from pyconsul.mesh.intentions import DefaultPolicy, decide
+from pyconsul.mesh.intentions import decide
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.declared import INTENTIONS
 from pyconsul.types.errors import (
@@ -143,8 +143,7 @@ def check(server: Context, args: IntentionQueryRequest, authz: Authorizer) -> Re
     if not authz.service_read(wanted.destination_name):
         raise PermissionDeniedError
     read = server.state.intentions((wanted.destination_name, WILDCARD))
-    acl = server.options.acl
-    default = DefaultPolicy(allows=acl.default_allow, has_acls=acl.enabled)
+    default = server.options.acl.intention_policy()
     read.value = decide(read.value, wanted.source_name, default).allowed
     return read
 

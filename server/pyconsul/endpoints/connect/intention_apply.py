@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.record_writes import Claims
 from pyconsul.endpoints.connect.ca_manager import CAManager
-from pyconsul.endpoints.connect.config_entry import authorize_write
+from pyconsul.endpoints.connect.config_entry import authorize_write, warn_of_evasion
 from pyconsul.endpoints.connect.intention import check_namespace
 from pyconsul.endpoints.connect.intention_migration import (
     IntentionMigration,
@@ -255,7 +255,12 @@ def _propose(
     request = IntentionRequest(op=op, mutation=mutation, datacenter=datacenter)
     proposed = server.log.propose(command_of(request))
     server.pending.track(proposed, claims)
-    return then_shielded(proposed, lambda _: Reply(found))
+
+    def applied(_: object) -> Reply:
+        warn_of_evasion(server, mutation.destination.name)
+        return Reply(found)
+
+    return then_shielded(proposed, applied)
 
 
 def _write_legacy(

@@ -27,6 +27,7 @@ import msgspec
 from pyconsul.types.durations import DurationError, parse_duration
 from pyconsul.types.errors import BadRequestError
 from pyconsul_client.formats.gobase64 import decode as decode_base64
+from pyconsul_client.limits import Limit
 
 T = TypeVar("T")
 
@@ -39,6 +40,12 @@ _MAX_INT = (1 << 63) - 1
 _MAX_UINT = (1 << 64) - 1
 _DIGITS_MAX = 400
 """Maximum digits of an integer in a body. A longer integer is read as infinity."""
+DEPTH_MAX = Limit(100, "json_depth")
+"""Nesting depth of a JSON request body; a deeper body gets status 400."""
+ITEMS_MAX = Limit(100_000, "json_items")
+"""Object fields and array items in a JSON request body; with more, the request gets
+status 400.
+"""
 
 
 class DecodeError(ValueError):
@@ -371,6 +378,29 @@ _lenient = json.JSONDecoder(parse_constant=_constant, parse_int=_integer)
 
 def parse_json(body: bytes) -> Any:
     """Parse the first JSON value of a body, or raise ``DecodeError``."""
+    value = _parse(body)
+    if body.count(b"{") + body.count(b"[") > DEPTH_MAX or len(body) > 2 * ITEMS_MAX:
+        _check_size(value)
+    return value
+
+
+def _check_size(value: Any) -> None:
+    """Reject a value that would overflow the stack or take too long to validate."""
+    level: list[Any] = [value]
+    depth = items = 0
+    while containers := [one for one in level if type(one) in (dict, list)]:
+        depth += 1
+        items += sum(map(len, containers))
+        if DEPTH_MAX.is_below(depth):
+            raise DecodeError(f"exceeded max depth of {DEPTH_MAX} levels")
+        if ITEMS_MAX.is_below(items):
+            raise DecodeError(f"the body has more than {ITEMS_MAX} fields and items")
+        level = []
+        for one in containers:
+            level += cast("dict[str, Any]", one).values() if type(one) is dict else one
+
+
+def _parse(body: bytes) -> Any:
     try:
         return msgspec.json.decode(body)
     except ValueError:  # syntax errors, invalid UTF-8 and huge numbers

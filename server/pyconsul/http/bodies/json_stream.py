@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from pyconsul.http.app import GZIP_MIN, accepts_gzip
 from pyconsul.http.bodies.encoding import encode, indented, wants_pretty
+from pyconsul.http.compression import GZIP_MIN, accepts_gzip
 from pyconsul.http.routing import JSON, HandlerResult, Request, Response, StreamSink
 from pyconsul.http.streaming import streamed
 from pyconsul.lib.futures import then_shielded

@@ -31,10 +31,9 @@ from pyconsul.http.reads import (
     read_options,
     rows_view,
     source_of,
-    token_of,
     value_view,
 )
-from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError
 from pyconsul.types.messages import (

@@ -23,7 +23,7 @@ from pyconsul.http.bodies.decoding import (
     list_of,
 )
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import read, read_options, token_of, value_view
+from pyconsul.http.reads import read, read_options, value_view
 from pyconsul.http.routing import (
     Handler,
     HandlerResult,
@@ -31,6 +31,7 @@ from pyconsul.http.routing import (
     Response,
     Routes,
     text_response,
+    token_of,
 )
 from pyconsul.lib.futures import then
 from pyconsul.types.coordinates import (

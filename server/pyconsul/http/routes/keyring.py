@@ -9,8 +9,8 @@ from pyconsul.acl.permissions import (
 )
 from pyconsul.http.bodies.decoding import BOOL, STRING, UINT, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import parse_bool, token_of
-from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.http.reads import parse_bool
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.messages import Reply

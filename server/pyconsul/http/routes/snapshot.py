@@ -13,8 +13,15 @@ from typing import BinaryIO
 from pyconsul.acl.permissions import (
     ACL_WRITE,
 )
-from pyconsul.http.reads import meta_headers, read_options, token_of
-from pyconsul.http.routing import HandlerResult, Request, Response, Routes, StreamSink
+from pyconsul.http.reads import meta_headers, read_options
+from pyconsul.http.routing import (
+    HandlerResult,
+    Request,
+    Response,
+    Routes,
+    StreamSink,
+    token_of,
+)
 from pyconsul.http.streaming import streamed
 from pyconsul.lib.tempfiles import dispose
 from pyconsul.types.errors import ConsulError

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from pyconsul.calls.watch import await_call
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import read, read_options, token_of
-from pyconsul.http.routing import HandlerResult, Request, Response
+from pyconsul.http.reads import read, read_options
+from pyconsul.http.routing import HandlerResult, Request, Response, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.internal import NodeInfo
 from pyconsul.types.messages import DCSpecificRequest, EmptyRequest, Reply

@@ -13,6 +13,7 @@ from typing import Any, Protocol, cast
 
 import httptools
 
+from pyconsul.http.admission import UNCHECKED_BODY_BYTES, admit_body
 from pyconsul.http.app import STATUS_LINES, HttpApp
 from pyconsul.http.errors import error_response
 from pyconsul.http.options import DEFAULT_HEAD_BYTES
@@ -133,6 +134,7 @@ class Connection(asyncio.Protocol):
     """An HTTP/1.x connection from one client."""
 
     __slots__ = (
+        "_admissions",
         "_admitted",
         "_app",
         "_backlog",
@@ -178,6 +180,7 @@ class Connection(asyncio.Protocol):
         self._method = ""  # a method that the parser does not support
         self._remote = ""
         self._admitted = False
+        self._admissions = 0  # large bodies that wait for a token check
         self._target = b""
         self._headers = _NO_HEADERS
         self._request: Request | None = None
@@ -517,10 +520,32 @@ class Connection(asyncio.Protocol):
         if request.body_length > request.route.body_limit:
             self._body.clear()
             close_upload(request)
-        elif request.route.spooled:
+            return
+        if request.body_length > UNCHECKED_BODY_BYTES and not request.is_body_checked:
+            self._check_token(request)
+        if request.route.spooled:
             spool(request, body)
         else:
             self._body.append(body)
+
+    def _check_token(self, request: Request) -> None:
+        """Pause reading a large body until its token is known to be sufficient."""
+        admission = admit_body(request)
+        if admission is None:
+            return
+
+        def decided(done: asyncio.Future[Response | None]) -> None:
+            self._admissions -= 1
+            if done.cancelled() or self._transport.is_closing():
+                return
+            if (denial := done.result()) is not None and self._request is request:
+                self._body.clear()
+                close_upload(request)
+                self._reject(request, denial)
+            self._pump()
+
+        self._admissions += 1
+        admission.add_done_callback(decided)
 
     def on_message_complete(self) -> None:
         """Queue the completed request."""
@@ -617,9 +642,9 @@ class Connection(asyncio.Protocol):
         if self._expects_continue and not backlog and self._pending_response is None:
             self._expects_continue = False
             self._transport.write(_CONTINUE)
-        if len(backlog) > MAX_BACKLOG:
+        if len(backlog) > MAX_BACKLOG or self._admissions:
             if self._reading:
-                MAX_BACKLOG.reached()
+                MAX_BACKLOG.is_below(len(backlog))  # Counts if the limit is the reason.
                 self._reading = False
                 self._transport.pause_reading()
         elif not self._reading and not self._transport.is_closing():

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import cast
 
+from pyconsul.http.admission import UNCHECKED_BODY_BYTES, admit_body
 from pyconsul.http.response_cache import MAX_REQUEST, TIMED_HITS
 from pyconsul.http.routing import Request, Response
 from pyconsul.http.wire.blocking_coalescing import CoalescedBlockingRead
@@ -62,6 +63,7 @@ class Http2Connection(asyncio.Protocol):
         self._will_flush = False
         self._stalled_since = 0.0
         self._body_bytes = 0
+        self._admissions = 0  # large bodies that wait for a token check
         self._exchanges: dict[int, Exchange] = {}
         self.core = core.Connection(
             self, is_client=False, max_header_bytes=self._app.options.max_head_bytes
@@ -155,7 +157,7 @@ class Http2Connection(asyncio.Protocol):
         self._flush_soon()
 
     def _update_reading(self) -> None:
-        wanted = not (self._has_input or self._is_paused)
+        wanted = not (self._has_input or self._is_paused or self._admissions)
         if wanted != self._is_reading and not self._transport.is_closing():
             self._is_reading = wanted
             if wanted:
@@ -234,6 +236,8 @@ class Http2Connection(asyncio.Protocol):
             self._take_body(exchange)
             self.dispatch(exchange, None)
             return
+        if request.body_length > UNCHECKED_BODY_BYTES and not request.is_body_checked:
+            self._check_token(exchange)
         if not request.route.spooled:
             exchange.body += data
             self._body_bytes += len(data)
@@ -267,6 +271,24 @@ class Http2Connection(asyncio.Protocol):
             exchange.stream.resume()
 
     # --- requests
+
+    def _check_token(self, exchange: Exchange) -> None:
+        """Pause reading until the token of a large body is known to be sufficient."""
+        admission = admit_body(exchange.request)
+        if admission is None:
+            return
+
+        def decided(done: asyncio.Future[Response | None]) -> None:
+            self._admissions -= 1
+            denial = None if done.cancelled() else done.result()
+            if denial is not None and exchange.body is not None:
+                self._take_body(exchange)
+                close_upload(exchange.request)
+                self.respond(exchange, denial, None)
+            self._update_reading()
+
+        self._admissions += 1
+        admission.add_done_callback(decided)
 
     def _take_body(self, exchange: Exchange) -> bytes:
         body, exchange.body = exchange.body, None

@@ -282,7 +282,9 @@ def _terminating(
         for group in _groups(inputs, service):
             name = group.name
             if is_http(speaks):
-                filters = [http(host, speaks, name, rbac.requests(inputs, service))]
+                filters = [
+                    rbac.secure_requests(inputs, service, http(host, speaks, name))
+                ]
                 to = {"cluster": name, "auto_host_rewrite": True}
                 inline = routes.inline(name, name, to)
                 found.append(routes.table(name, inline["virtual_hosts"]))

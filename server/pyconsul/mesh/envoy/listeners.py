@@ -53,13 +53,10 @@ def by_server_name(statistics: str) -> list[Plain]:
     return [sni, tcp(statistics, "")]
 
 
-def http(
-    statistics: str, protocol: str, routes: str | Plain, rules: Plain | None = None
-) -> Plain:
+def http(statistics: str, protocol: str, routes: str | Plain) -> Plain:
     """Return an HTTP connection manager filter.
 
     ``routes`` is an inline route configuration or the name of an RDS resource.
-    ``rules`` is an RBAC filter that runs before routing.
     """
     filters: list[Plain] = []
     if protocol == "grpc":
@@ -74,7 +71,6 @@ def http(
                 "http.grpc_http1_bridge.v3.Config",
             ),
         ]
-    filters += [rules] if rules else []
     filters.append(_typed("envoy.filters.http.router", "http.router.v3.Router"))
     source: Plain = {"ads": {}, "resource_api_version": "V3"}
     where: Plain = (

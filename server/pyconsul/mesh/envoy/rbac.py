@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 from pyconsul.mesh.envoy.inputs import Inputs, Plain
 from pyconsul.mesh.intentions import Requests, RuleException, exceptions
+from pyconsul.mesh.normalization import connection_manager_fields
 from pyconsul.types.intentions import (
     WILDCARD,
     IntentionHTTPHeaderPermission,
@@ -15,6 +16,10 @@ from pyconsul.types.intentions import (
 )
 
 _FILTERS = "type.googleapis.com/envoy.extensions.filters."
+_GRPC_FILTERS = (
+    "envoy.filters.http.grpc_stats",
+    "envoy.filters.http.grpc_http1_bridge",
+)
 _SPECIAL = re.compile(r"([\\.+*?()|\[\]{}^$])")
 _PLAIN = "-_.~$&+,:;=@"
 """The characters that are not percent-encoded in SPIFFE IDs."""
@@ -32,14 +37,28 @@ def network(inputs: Inputs, service: str) -> Plain:
     }
 
 
-def requests(inputs: Inputs, service: str) -> Plain:
-    """Return the HTTP RBAC filter that authorizes requests to a service."""
-    return {
+def secure_requests(inputs: Inputs, service: str, manager: Plain) -> Plain:
+    """Return an HTTP connection manager filter that normalizes and authorizes requests.
+
+    The RBAC filter goes after the gRPC filters and before any other HTTP filter.
+    """
+    rules = {
         "name": "envoy.filters.http.rbac",
         "typed_config": {
             "@type": _FILTERS + "http.rbac.v3.RBAC",
             "rules": _rules(inputs, service, http=True),
         },
+    }
+    config: Plain = manager.get("typed_config") or {}
+    filters: list[Plain] = list(config.get("http_filters") or ())
+    at = 0
+    while at < len(filters) and filters[at].get("name") in _GRPC_FILTERS:
+        at += 1
+    filters.insert(at, rules)
+    normalization = connection_manager_fields(inputs.entry("mesh", "mesh"))
+    return {
+        **manager,
+        "typed_config": {**normalization, **config, "http_filters": filters},
     }
 
 

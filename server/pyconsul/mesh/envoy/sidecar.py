@@ -170,7 +170,7 @@ def _inbound_filters(inputs: Inputs, config: Plain, service: str) -> list[Plain]
     if timeout_ms is not None:  # 0 disables Envoy's default timeout of 15 s
         to["timeout"] = seconds(timeout_ms * MILLISECOND)
     table = routes.inline(_PUBLIC, _PUBLIC, to)
-    return [http(_PUBLIC, app_protocol, table, rbac.requests(inputs, service))]
+    return [rbac.secure_requests(inputs, service, http(_PUBLIC, app_protocol, table))]
 
 
 def _secure_listener(
@@ -182,15 +182,7 @@ def _secure_listener(
         filters: list[Plain] = list(chain.get("filters") or ())
         first = filters[0] if filters else {}
         if first.get("name") == HTTP_MANAGER:
-            manager: Plain = first.get("typed_config") or {}
-            http_filters = [
-                rbac.requests(inputs, service),
-                *(manager.get("http_filters") or ()),
-            ]
-            filters[0] = {
-                **first,
-                "typed_config": {**manager, "http_filters": http_filters},
-            }
+            filters[0] = rbac.secure_requests(inputs, service, first)
         else:
             filters.insert(0, rbac.network(inputs, service))
         chains.append({**chain, "filters": filters, "transport_socket": socket})

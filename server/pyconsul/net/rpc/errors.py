@@ -23,6 +23,7 @@ from pyconsul.types.errors import (
     NoServersError,
     NotFoundError,
     PermissionDeniedError,
+    TooLargeError,
     TooManyRequestsError,
     TryLaterError,
 )
@@ -44,6 +45,7 @@ _CONTAINED: tuple[tuple[str, type[ConsulError]], ...] = (
     ("RPC rate limit exceeded", TooManyRequestsError),
     ("rate limit exceeded, try again later", TooManyRequestsError),
     ("rate limit exceeded for operation", TryLaterError),
+    ("Request too large: ", TooLargeError),
     ("No cluster leader", NoLeaderError),
     ("No path to datacenter", NoPathToDatacenterError),
     ("No known Consul servers", NoServersError),

@@ -10,7 +10,7 @@ from pyconsul.state.memdb.schema import Table
 from pyconsul.state.memdb.watch import Read
 from pyconsul.state.tables.config_entries import ConfigEntryTable
 from pyconsul.state.tables.intentions import KIND
-from pyconsul.types.config_entries import ConfigEntry
+from pyconsul.types.config_entries import KINDS, ConfigEntry, unknown_fields
 from pyconsul.types.gomsgpack import from_plain
 from pyconsul.types.gotime import Time
 from pyconsul.types.intentions import (
@@ -20,6 +20,8 @@ from pyconsul.types.intentions import (
     intention_hash,
     precedence_key,
 )
+
+_OTHER_ORIGIN = frozenset(("Peer", "SamenessGroup", "Partition", "Namespace"))
 
 
 class IntentionReads:
@@ -66,8 +68,19 @@ class IntentionReads:
 
 
 def _sources(entry: ConfigEntry) -> Iterator[Intention]:
+    """Yield an entry's intentions, failing closed on the features of a newer Consul.
+
+    Such entries come from restored snapshots. A source in another cluster or partition
+    matches no local service. A source with any other condition that cannot be checked,
+    such as a JWT requirement, is denied.
+    """
     for plain in entry.fields.get("Sources") or ():
+        unknown = set(unknown_fields(KINDS[KIND], {"Sources": [plain]}))
+        if unknown & _OTHER_ORIGIN:
+            continue
         source = from_plain(plain, SourceIntention)
+        if unknown or entry.fields.get("JWT"):
+            source = replace(source, action="deny", permissions=None)
         one = Intention(
             id=source.legacy_id,
             description=source.description,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any, cast
 
@@ -13,6 +12,7 @@ from pyconsul.acl.permissions import (
     ACL_READ,
     ACL_WRITE,
 )
+from pyconsul.http.bodies.decoding import parse_json
 from pyconsul.types.acl import (
     ACLAuthMethod,
     ACLAuthMethodDeleteRequest,
@@ -174,7 +174,7 @@ async def save(visit: PageRequest, form: Form) -> Outcome:
     if _fingerprint(method) != form.get("began"):
         return await _form(visit, method, given, text, SAVE_CONFLICT, ttl)
     try:
-        config: object = json.loads(text)
+        config: object = parse_json(text.encode())
         if not isinstance(config, dict):
             raise ValueError("expected a JSON object")
         given = replace(

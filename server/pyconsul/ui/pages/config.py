@@ -190,7 +190,7 @@ def _rule(kind: str, name: str) -> str:
         return f'service "{name}" {{ policy = "read", intentions = "write" }}'
     if kind.startswith("service-"):
         return f'service "{name}" {{ policy = "write" }}'
-    return 'operator = "write"'
+    return 'mesh = "write"'
 
 
 async def confirm_delete(visit: PageRequest) -> Outcome:

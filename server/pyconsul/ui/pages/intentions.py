@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul.mesh.intentions import DefaultPolicy, decide
+from pyconsul.mesh.intentions import decide
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.intentions import (
     WILDCARD,
@@ -64,8 +64,7 @@ async def view(visit: PageRequest) -> Outcome:
     rules = await _all(visit)
     services = await _services(visit)
     source, target = visit.query.get("source"), visit.query.get("destination")
-    options = visit.options
-    default = DefaultPolicy(options.default_policy != "deny", options.acl_enabled)
+    default = visit.options.default_intention
 
     def make() -> Mapping[str, Any]:
         shown = table(
@@ -223,8 +222,7 @@ async def confirm_delete(visit: PageRequest, wrong: str = "") -> Outcome:
         for rule in rules
         if rule is not one and rule.destination_name in (target, WILDCARD)
     ]
-    options = visit.options
-    default = DefaultPolicy(options.default_policy != "deny", options.acl_enabled)
+    default = visit.options.default_intention
     then = decide(others, source, default)
     context = {
         "one": one,

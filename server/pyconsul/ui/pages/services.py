@@ -132,7 +132,7 @@ async def one_service(visit: PageRequest) -> Outcome:
             "called": [(one, found.get(one)) for one in called.get(name, ())],
             "rules": rules,
             "decide": partial(_decide, rules),
-            "opens": visit.options.default_policy != "deny",
+            "opens": visit.options.default_intention.allows,
             "domain": visit.options.dns_domain,
             "ages": known,
         }

@@ -17,8 +17,15 @@ from pyconsul.acl.authorizer import Authorizer
 from pyconsul.acl.record_writes import RecordWrites
 from pyconsul.acl.resolver import is_anonymous
 from pyconsul.config.definitions import CheckDefinition, ServiceDefinition
-from pyconsul.http.reads import FILTERED_HEADER, token_of
-from pyconsul.http.routing import Handler, HandlerResult, Request, Response, StreamSink
+from pyconsul.http.reads import FILTERED_HEADER
+from pyconsul.http.routing import (
+    Handler,
+    HandlerResult,
+    Request,
+    Response,
+    StreamSink,
+    token_of,
+)
 from pyconsul.lib.futures import succeed, then
 from pyconsul.mesh.intentions import Decision
 from pyconsul.types.errors import PermissionDeniedError

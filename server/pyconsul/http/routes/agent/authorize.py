@@ -10,9 +10,8 @@ from pyconsul.acl.permissions import (
 )
 from pyconsul.http.bodies.decoding import STRING, Shape, decode
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import token_of
 from pyconsul.http.routes.agent.api import AgentApi, require, with_authorizer
-from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
 from pyconsul.mesh.intentions import NotAServiceError, caller
 from pyconsul.types.errors import BadRequestError, ConnectDisabledError
 

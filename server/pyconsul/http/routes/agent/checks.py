@@ -12,7 +12,7 @@ from pyconsul.config.definitions import CHECK_STATES, CheckDefinition
 from pyconsul.http.bodies.decoding import build, decode
 from pyconsul.http.bodies.encoding import check_view
 from pyconsul.http.bodies.json_stream import object_stream
-from pyconsul.http.reads import check_edition, token_of
+from pyconsul.http.reads import check_edition
 from pyconsul.http.routes.agent.api import (
     AgentApi,
     AuthorizedHandler,
@@ -22,7 +22,7 @@ from pyconsul.http.routes.agent.api import (
 )
 from pyconsul.http.routes.agent.filter import filtered
 from pyconsul.http.routes.agent.schemas import CHECK, CHECK_UPDATE
-from pyconsul.http.routing import HandlerResult, Request, Routes
+from pyconsul.http.routing import HandlerResult, Request, Routes, token_of
 from pyconsul.types.errors import BadRequestError, ConsulError
 from pyconsul.types.records import HealthCheck
 

@@ -11,9 +11,9 @@ from pyconsul.acl.permissions import (
 )
 from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import token_of, wait_options
+from pyconsul.http.reads import wait_options
 from pyconsul.http.routes.agent.api import AgentApi, wait_for, with_authorizer
-from pyconsul.http.routing import HandlerResult, Request, Response, Routes
+from pyconsul.http.routing import HandlerResult, Request, Response, Routes, token_of
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND
 from pyconsul.types.errors import BadRequestError

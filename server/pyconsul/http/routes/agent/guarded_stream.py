@@ -9,8 +9,7 @@ from contextlib import suppress
 from pyconsul.acl.authorizer import Authorizer
 from pyconsul.calls.cache import Version
 from pyconsul.calls.token_cell import token_cells
-from pyconsul.http.reads import token_of
-from pyconsul.http.routing import Request, Response, StreamSink
+from pyconsul.http.routing import Request, Response, StreamSink, token_of
 from pyconsul.types.errors import PermissionDeniedError
 
 

@@ -18,7 +18,7 @@ from pyconsul.acl.permissions import (
 )
 from pyconsul.http.bodies.decoding import decode
 from pyconsul.http.bodies.encoding import json_response
-from pyconsul.http.reads import bool_parameter, token_of
+from pyconsul.http.reads import bool_parameter
 from pyconsul.http.routes.agent.api import (
     AgentApi,
     empty_response_after,
@@ -33,6 +33,7 @@ from pyconsul.http.routing import (
     Response,
     Routes,
     text_response,
+    token_of,
 )
 from pyconsul.types.errors import AclDisabledError, BadRequestError
 from pyconsul_client.tool.prometheus import CONTENT_TYPE

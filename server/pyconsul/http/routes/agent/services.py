@@ -23,12 +23,7 @@ from pyconsul.http.bodies.encoding import (
     weights_view,
 )
 from pyconsul.http.bodies.json_stream import object_stream
-from pyconsul.http.reads import (
-    bool_parameter,
-    check_edition,
-    token_of,
-    wait_options,
-)
+from pyconsul.http.reads import bool_parameter, check_edition, wait_options
 from pyconsul.http.routes.agent.api import (
     AgentApi,
     empty_response_after,
@@ -48,6 +43,7 @@ from pyconsul.http.routing import (
     Routes,
     header_line,
     text_response,
+    token_of,
 )
 from pyconsul.lib.futures import then
 from pyconsul.types.durations import SECOND

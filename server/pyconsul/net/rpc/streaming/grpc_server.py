@@ -37,6 +37,10 @@ _log = logging.getLogger(__name__)
 
 STREAMS_MAX = 10_000
 """Maximum streams per connection; a client agent opens one per watched service."""
+IDLE_S = Limit(20, "grpc_idle_seconds")
+"""Seconds that a connection to the xDS port can stay without an active call; it is then
+closed.
+"""
 REQUEST_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 4 << 20
 """Maximum message size on a bidirectional stream, as in other gRPC servers."""
@@ -96,10 +100,19 @@ class Call:
 
 
 class _Stream:
-    __slots__ = ("handler", "path", "request", "task", "trailers", "unsent")
+    __slots__ = (
+        "handler",
+        "is_active",
+        "path",
+        "request",
+        "task",
+        "trailers",
+        "unsent",
+    )
 
     def __init__(self, path: str) -> None:
         self.path = path
+        self.is_active = False
         self.request = bytearray()
         self.unsent = bytearray()
         self.trailers: list[tuple[str, str]] | None = None
@@ -119,7 +132,13 @@ class GrpcConnection:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         talks: Mapping[str, Callable[[Call], BidiHandler]] | None = None,
+        idle_s: float | None = None,
     ) -> None:
+        """With ``idle_s``, a connection without an active call is closed after that
+        time. A call becomes active with its first complete message.
+        """
+        self._idle_s = idle_s
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._methods = methods
         self._bidi_methods = talks or {}
         self._reader = reader
@@ -132,6 +151,7 @@ class GrpcConnection:
         self._http.initiate_connection()
         self._http.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX})
         self._flush()
+        self._close_if_idle(was_active=True)
         try:
             while data := await self._reader.read(_READ_BYTES):
                 for event in self._http.receive_data(data):
@@ -144,6 +164,8 @@ class GrpcConnection:
             _log.warning("rpc: gRPC: %s", error)
             self._flush()
         finally:
+            if self._idle_timer is not None:
+                self._idle_timer.cancel()
             for stream_id, stream in list(self._streams.items()):
                 if stream.handler is not None:
                     self._forget(stream_id)
@@ -151,6 +173,19 @@ class GrpcConnection:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _close_if_idle(self, was_active: bool) -> None:
+        """Close the connection if two checks in a row found no active call."""
+        if self._idle_s is None:
+            return
+        is_active = any(stream.is_active for stream in self._streams.values())
+        if not is_active and not was_active:
+            IDLE_S.reached()
+            self._writer.transport.abort()
+            return
+        self._idle_timer = asyncio.get_running_loop().call_later(
+            self._idle_s / 2, self._close_if_idle, is_active
+        )
 
     def _handle_event(self, event: Event) -> None:
         if isinstance(event, RequestReceived):
@@ -198,6 +233,7 @@ class GrpcConnection:
         """Pass each complete buffered message to the stream's handler."""
         try:
             for message in messages(stream.request):
+                stream.is_active = True
                 handler.receive(message)
         except StatusError as error:
             self.end(stream_id, error.status, str(error))

@@ -1,0 +1,94 @@
+"""Check a request's token before a large body is read or decoded.
+
+A handler authorizes a write by the names in its body, so it has to decode the body
+first. This check only asks whether the token could be allowed for any name, which keeps
+anonymous requests cheap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from asyncio import Future
+
+from pyconsul.acl.authorizer import Authorizer
+from pyconsul.acl.resolver import is_anonymous
+from pyconsul.acl.rules import Level
+from pyconsul.calls.watch import await_call
+from pyconsul.http.errors import error_response
+from pyconsul.http.routing import Request, Response, token_of
+from pyconsul.types.acl import ACLTokenGetRequest
+from pyconsul.types.errors import ConsulError, PermissionDeniedError
+from pyconsul_client.limits import Limit
+
+UNCHECKED_BODY_BYTES = Limit(64 << 10, "http_unchecked_body_bytes")
+"""Size of a request body that is read before its token is checked; a larger body gets
+status 403 unless the token can write through that route.
+"""
+
+Admission = Future[Response | None] | None
+"""``None`` if the body may be read, or else a future of the rejection, if any."""
+
+
+def admit_body(request: Request) -> Admission:
+    """Decide whether to read a body that is larger than ``UNCHECKED_BODY_BYTES``.
+
+    The decision is made once per request; later calls return it again.
+    """
+    if not request.is_body_checked:
+        request.is_body_checked = True
+        request.admission = _admit(request)
+    return request.admission
+
+
+def _admit(request: Request) -> Admission:
+    assert request.route is not None
+    token = request.route.find_token(request) or token_of(request)
+    resolver = request.app.resolver
+    try:
+        if resolver.prepare(token) is None and _could_write(request, token):
+            return None
+    except ConsulError:
+        pass  # The slow path builds the error response.
+    return asyncio.ensure_future(_admit_slowly(request, token))
+
+
+async def _admit_slowly(request: Request, token: str) -> Response | None:
+    try:
+        try:
+            if (lookup := request.app.resolver.prepare(token)) is not None:
+                await lookup
+            if not _could_write(request, token):
+                raise PermissionDeniedError
+        except PermissionDeniedError:
+            if not await _exists_in_target_datacenter(request, token):
+                UNCHECKED_BODY_BYTES.reached()
+                raise
+    except ConsulError as error:
+        return error_response(error)
+    return None
+
+
+def _could_write(request: Request, token: str) -> bool:
+    assert request.route is not None
+    authz: Authorizer = request.app.resolver.resolve(token)
+    permission = request.route.permissions.get(request.method)
+    required = permission.required if permission is not None else ()
+    writes = [one.resource for one in required if one.level is Level.WRITE]
+    if writes:
+        return all(map(authz.can_write_any, writes))
+    return not is_anonymous(token) or authz.can_write_anything()
+
+
+async def _exists_in_target_datacenter(request: Request, token: str) -> bool:
+    """Return whether ``?dc`` names another datacenter that knows the token.
+
+    Local tokens and policies can differ there, so that datacenter has to decide.
+    """
+    datacenter = request.query.get("dc")
+    if is_anonymous(token) or datacenter in ("", request.app.options.datacenter):
+        return False
+    args = ACLTokenGetRequest(
+        datacenter=datacenter, token=token, token_id=token, token_id_type="secret"
+    )
+    reply = await await_call(request.app.caller, "ACL.TokenRead", args)
+    return reply.value.token is not None

@@ -1,0 +1,21 @@
+"""Decide whether a response is compressed with gzip."""
+
+from __future__ import annotations
+
+from pyconsul.http.routing import Request
+
+GZIP_MIN = 1400
+"""Minimum body size in bytes that is compressed for clients that accept gzip."""
+
+
+def accepts_gzip(request: Request) -> bool:
+    """Return whether the client accepts gzip, honouring ``q=0``."""
+    value = request.headers.get(b"accept-encoding")
+    if not value or b"gzip" not in (value := value.lower()):
+        return False
+    for part in value.split(b","):
+        coding, _, quality = part.partition(b";")
+        if coding.strip() == b"gzip":
+            name, _, number = quality.strip().partition(b"=")
+            return not (name == b"q" and number.strip(b"0.") == b"")
+    return False
