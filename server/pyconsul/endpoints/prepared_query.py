@@ -332,13 +332,11 @@ def _sorted(
     return nodes
 
 
-READS = {
-    "PreparedQuery.List": list_queries,
-    "PreparedQuery.Get": get,
-    "PreparedQuery.Explain": explain,
-}
-QUERIES = {
+HANDLERS = {
+    "PreparedQuery.Apply": apply,
     "PreparedQuery.Execute": execute,
     "PreparedQuery.ExecuteRemote": execute_remote,
+    "PreparedQuery.Explain": explain,
+    "PreparedQuery.Get": get,
+    "PreparedQuery.List": list_queries,
 }
-WRITES = {"PreparedQuery.Apply": apply}

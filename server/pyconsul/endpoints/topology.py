@@ -266,7 +266,7 @@ def _destination(proxy: NodeService) -> str:
     return (proxy.proxy or {}).get("DestinationServiceName") or ""
 
 
-READS = {
+HANDLERS = {
     "Internal.IntentionUpstreams": intention_upstreams,
     "Internal.ServiceTopology": topology,
 }

@@ -293,19 +293,17 @@ def delete_role(
     return then_shielded(done, lambda _: Reply(str(stored.get("Name", ""))))
 
 
-READS = {
+HANDLERS = {
     "ACL.PolicyBatchRead": read_policies,
+    "ACL.PolicyDelete": delete_policy,
     "ACL.PolicyList": list_policies,
     "ACL.PolicyRead": read_policy,
     "ACL.PolicyResolve": resolve_policies,
+    "ACL.PolicySet": write_policy,
     "ACL.RoleBatchRead": read_roles,
+    "ACL.RoleDelete": delete_role,
     "ACL.RoleList": list_roles,
     "ACL.RoleRead": read_role,
     "ACL.RoleResolve": resolve_roles,
-}
-WRITES = {
-    "ACL.PolicyDelete": delete_policy,
-    "ACL.PolicySet": write_policy,
-    "ACL.RoleDelete": delete_role,
     "ACL.RoleSet": write_role,
 }

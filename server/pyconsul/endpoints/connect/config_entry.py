@@ -297,15 +297,11 @@ async def _hidden_entries(
     return hidden
 
 
-READS = {
+HANDLERS = {
+    "Catalog.GatewayServices": gateway_services,
+    "ConfigEntry.Apply": apply,
+    "ConfigEntry.Delete": delete,
     "ConfigEntry.Get": get,
     "ConfigEntry.List": list_entries,
     "ConfigEntry.ListAll": list_all,
-    "Catalog.GatewayServices": gateway_services,
 }
-WRITES = {
-    "ConfigEntry.Apply": apply,
-    "ConfigEntry.Delete": delete,
-}
-PRIMARY_ONLY = frozenset(WRITES)
-"""The methods that are always forwarded to the primary datacenter."""

@@ -169,7 +169,7 @@ def _origin(server: Context) -> str:
     return "legacy" if len(server.state.table(INTENTIONS)) else "config"
 
 
-READS = {
+HANDLERS = {
     "Intention.Check": check,
     "Intention.Get": get,
     "Intention.List": list_intentions,

@@ -281,6 +281,5 @@ _WRITES = {
 }
 """The handlers, keyed by operation and by whether the request has an ID."""
 
-WRITES = {"Intention.Apply": apply}
-PRIMARY_ONLY = frozenset(WRITES)
-"""The methods that are always forwarded to the primary datacenter."""
+
+HANDLERS = {"Intention.Apply": apply}
