@@ -8,6 +8,10 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from pyconsul.acl.permissions import (
+    NO_DATA,
+)
+from pyconsul.calls.methods import rpc_acl
 from pyconsul.http.bodies.decoding import DecodeError
 from pyconsul.http.routes.config_entries import decode_entry, entry_json
 from pyconsul.types.config_entries import (
@@ -236,8 +240,22 @@ async def new(visit: PageRequest) -> Outcome:
 
 
 PAGES = (
-    Page("config", view, menu="Config", place=55),
-    Page("config/create", new),
-    Page("config/{}/{}", edit, act=save, live=False),
-    Page("config/{}/{}/delete", confirm_delete, act=delete, live=False),
+    Page("config", view, menu="Config", place=55, acl=rpc_acl("ConfigEntry.List")),
+    Page("config/create", new, acl=NO_DATA),
+    Page(
+        "config/{}/{}",
+        edit,
+        act=save,
+        live=False,
+        acl=rpc_acl("ConfigEntry.Get"),
+        write_acl=rpc_acl("ConfigEntry.Apply"),
+    ),
+    Page(
+        "config/{}/{}/delete",
+        confirm_delete,
+        act=delete,
+        live=False,
+        acl=rpc_acl("ConfigEntry.Get"),
+        write_acl=rpc_acl("ConfigEntry.Delete"),
+    ),
 )

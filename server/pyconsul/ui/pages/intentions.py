@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INTENTION,
+    BY_SERVICE,
+    INTENTION_WRITE,
+)
 from pyconsul.mesh.intentions import decide
 from pyconsul.types.errors import BadRequestError, NotFoundError
 from pyconsul.types.intentions import (
@@ -263,9 +268,30 @@ async def redirect_consul_url(visit: PageRequest) -> Outcome:
 
 
 PAGES = (
-    Page("intentions", view, menu="Intentions", place=50),
-    Page("intentions/create", new, act=save, live=False),
-    Page("intentions/{}", redirect_consul_url),
-    Page("intentions/{}/{}", edit, act=save, live=False),
-    Page("intentions/{}/{}/delete", confirm_delete, act=delete, live=False),
+    Page("intentions", view, menu="Intentions", place=50, acl=BY_INTENTION),
+    Page(
+        "intentions/create",
+        new,
+        act=save,
+        live=False,
+        acl=BY_SERVICE,
+        write_acl=INTENTION_WRITE,
+    ),
+    Page("intentions/{}", redirect_consul_url, acl=BY_INTENTION),
+    Page(
+        "intentions/{}/{}",
+        edit,
+        act=save,
+        live=False,
+        acl=BY_INTENTION,
+        write_acl=INTENTION_WRITE,
+    ),
+    Page(
+        "intentions/{}/{}/delete",
+        confirm_delete,
+        act=delete,
+        live=False,
+        acl=BY_INTENTION,
+        write_acl=INTENTION_WRITE,
+    ),
 )

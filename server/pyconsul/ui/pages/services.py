@@ -6,6 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from pyconsul.acl.permissions import (
+    BY_INSTANCE,
+    NO_DATA,
+)
 from pyconsul.types.coordinates import Coordinate, estimate_rtt
 from pyconsul.types.errors import NotFoundError
 from pyconsul.types.intentions import (
@@ -175,9 +179,9 @@ async def old_instance(visit: PageRequest) -> Outcome:
 
 
 PAGES = (
-    Page("services", view, menu="Services", place=20),
-    Page("services/{}", one_service),
-    Page("services/{}/instances/{}/{}", old_instance),
-    Page("services/{}/instances/{}/{}/*", old_instance),
-    Page("services/{}/*", tab),
+    Page("services", view, menu="Services", place=20, acl=BY_INSTANCE),
+    Page("services/{}", one_service, acl=BY_INSTANCE),
+    Page("services/{}/instances/{}/{}", old_instance, acl=NO_DATA),
+    Page("services/{}/instances/{}/{}/*", old_instance, acl=NO_DATA),
+    Page("services/{}/*", tab, acl=NO_DATA),
 )

@@ -1,0 +1,101 @@
+"""At least one request for each UI page and form; paths are below ``/ui/dc1/``."""
+
+import json
+
+from permission_agent import JWT_CONFIG
+from permission_case import Case
+from permission_cases_rpc import ENTRIES, NO_OTHER_SERVER
+
+_NAMED = {"name": "$name"}
+_METHOD = {**_NAMED, "type": "jwt", "config": json.dumps(JWT_CONFIG)}
+_INTENTION = {"source": "web", "destination": "$name", "action": "deny"}
+_EDITORS = {
+    "acls/auth-methods/$method": _METHOD,
+    "acls/auth-methods/$method/delete": {},
+    "acls/new-auth-method": _METHOD,
+    "acls/policies/$policy": _NAMED,
+    "acls/policies/$policy/delete": {},
+    "acls/policies/create": _NAMED,
+    "acls/roles/$role": _NAMED,
+    "acls/roles/$role/delete": {},
+    "acls/roles/create": _NAMED,
+    "acls/tokens/$accessor": {},
+    "acls/tokens/$accessor/delete": {},
+    "acls/tokens/$accessor/edit": {},
+    "acls/tokens/create": {},
+}
+_LOGIN = {"body": {"token": "$secret"}, "forged": ("secret", "$unknown")}
+
+UI_CASES = [
+    *(Case(f"GET {path}") for path in _EDITORS),
+    *(Case(f"POST {path}", fields) for path, fields in _EDITORS.items()),
+    *(
+        Case(f"GET acls{path}")
+        for path in ("", "/auth-methods", "/policies", "/roles", "/tokens")
+    ),
+    Case("GET cluster"),
+    Case("GET cluster/datacenters", shows="broken"),
+    Case("GET cluster/leader"),
+    Case("POST cluster/leader", {}, error=NO_OTHER_SERVER),
+    Case("GET config", needs="service:read", shows="broken"),
+    Case("GET config", needs="intention:read", shows="billing"),
+    Case("GET config/create"),
+    *(
+        Case(f"GET config/{entry}{action}", needs=needs)
+        for action in ("", "/delete")
+        for entry, needs in (
+            ("service-defaults/broken", "service:read"),
+            ("service-intentions/billing", "intention:read"),
+        )
+    ),
+    *(
+        Case(
+            "POST config/{Kind}/{Name}".format_map(entry),
+            {"text": json.dumps(entry)},
+            needs=needs,
+        )
+        for needs, entry in ENTRIES.items()
+    ),
+    Case("POST config/service-defaults/$entry/delete", {}, needs="service:write"),
+    Case(
+        "POST config/service-intentions/$destination/delete",
+        {},
+        needs="intention:write",
+    ),
+    Case("POST config/proxy-defaults/$proxy_defaults/delete", {}, needs="mesh:write"),
+    Case("GET download/app/database-url"),
+    Case("GET export/app/", shows="database-url"),
+    Case("GET intentions", shows="needs-bills"),
+    Case("GET intentions/$intention", shows="$name"),
+    Case("GET intentions/create", shows="orders"),
+    Case("POST intentions/create", _INTENTION),
+    Case("GET intentions/orders/billing", shows="needs-bills"),
+    Case("POST intentions/web/$destination", _INTENTION),
+    Case("GET intentions/orders/billing/delete", shows="orders"),
+    Case("POST intentions/web/$destination/delete", {}),
+    Case("GET kv/app/", shows="database-url"),
+    Case("GET kv/app/database-url/edit", shows="stored-value"),
+    Case("POST kv/create", {"key": "$name", "value": "new"}),
+    Case("GET /ui/colours.html"),
+    Case("POST /ui/colours.html", **_LOGIN),
+    Case("GET /ui/log-in.html"),
+    Case("POST /ui/log-in.html", **_LOGIN),
+    Case("GET nodes", shows="db-node"),
+    Case("GET nodes/db-node", shows="orders"),
+    Case("GET nodes/db-node/health-checks"),
+    Case("GET overview", shows="broken"),
+    Case("GET search?q=order", needs="service:read", shows="orders-proxy"),
+    Case("GET search?q=db-", needs="node:read", shows="db-node"),
+    Case("GET search?q=database", needs="key:read", shows="database-url"),
+    Case("GET search?q=billing", needs="intention:read", shows="orders to billing"),
+    Case("GET search?q=global", needs="acl:read", shows="global-management"),
+    Case("GET services", shows="billing"),
+    Case("GET services/orders", shows="orders-instance"),
+    Case("GET services/orders/instances/db-node/orders-instance"),
+    Case("GET services/orders/instances/db-node/orders-instance/health-checks"),
+    Case("GET services/orders/routing"),
+    Case("GET services/orders/tags"),
+    Case("GET sessions", shows="$session"),
+    Case("GET sessions/$session", shows="$name"),
+    Case("POST sessions/$session", {}),
+]

@@ -1,0 +1,225 @@
+"""Every RPC method, HTTP route and UI page enforces the permission that it declares.
+
+The tokens come from the declarations. For each declared permission, a token with every
+other permission must be denied, or must not see the result. The same request must then
+succeed with a token that has only the declared permissions.
+
+To add a method, route or page, declare its permission and add a ``Case`` for it.
+"""
+
+from collections import defaultdict
+from contextlib import closing
+
+import pytest
+from permission_agent import ROOT, Variables, seeded_agent
+from permission_cases_http import HTTP_CASES
+from permission_cases_rpc import RPC_CASES
+from permission_cases_ui import UI_CASES
+
+from pyconsul.acl.permissions import parse_accesses
+from pyconsul.calls.methods import METHODS, READ_METHODS
+from pyconsul.http.options import HttpOptions
+from pyconsul.http.routes.all import build_routes
+from pyconsul.net.rpc.codec.methods import METHODS as CODECS
+from pyconsul.testing import run_agent
+from pyconsul.types.config_entries import ConfigEntry, ConfigEntryRequest
+from pyconsul.ui.rendering import Library
+from pyconsul_client import ApiError
+
+
+class Rpc:
+    cases = RPC_CASES
+    checked_separately = ("ACL.BootstrapTokens",)
+
+    def __init__(self, seeded):
+        self.seeded = seeded
+        self.table = {name: method.permission for name, method in METHODS.items()}
+
+    def entry(self, request):
+        return request
+
+    def send(self, method, body, token):
+        if METHODS[method].args is ConfigEntryRequest:
+            fields = body["Entry"]
+            entry = ConfigEntry(kind=fields["Kind"], name=fields["Name"], fields=fields)
+            args = ConfigEntryRequest(op=body["Op"], entry=entry, token=token)
+            body = CODECS[method].args_to_plain(args)
+        return self.seeded.rpc(method, body or {}, token)
+
+
+class Http:
+    cases = HTTP_CASES
+    checked_separately = ("PUT /v1/acl/bootstrap",)
+
+    def __init__(self, seeded):
+        self.seeded = seeded
+        self.table = route_permissions(seeded.routes)
+        self._patterns = {route: pattern for pattern, route in seeded.routes.items()}
+
+    def entry(self, request):
+        method, path = split(request, "/v1/")
+        route, _ = self.seeded.routes.find(path.partition("?")[0])
+        return f"{method} {self._patterns[route]}"
+
+    def send(self, request, body, token):
+        return self.seeded.http(*split(request, "/v1/"), body, token)
+
+
+class Ui:
+    cases = UI_CASES
+    checked_separately = ()
+    library = Library()
+
+    def __init__(self, seeded):
+        self.seeded = seeded
+        pages = self.library.pages
+        self.table = {f"GET {page.path}": page.acl for page in pages}
+        self.table |= {
+            f"POST {page.path}": page.write_acl for page in pages if page.act
+        }
+
+    def entry(self, request):
+        method, path = split(request, "/ui/")
+        page, _ = self.library.find(path.removeprefix("/ui/").partition("?")[0])
+        return f"{method} {page.path}"
+
+    def send(self, request, body, token):
+        method, path = split(request, "/ui/dc1/")
+        if method == "POST":
+            return self.seeded.submit(path, body, token)
+        return self.seeded.http(method, path, None, token)
+
+
+INTERFACES = (Rpc, Http, Ui)
+
+
+def split(request, base):
+    method, path = request.split()
+    return method, path if path.startswith("/") else base + path
+
+
+def route_permissions(routes):
+    return {
+        f"{method} {pattern}": route.permissions.get(method)
+        for pattern, route in routes.items()
+        for method in route.handlers
+    }
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with seeded_agent(tmp_path_factory.mktemp("agent")) as seeded:
+        yield seeded
+
+
+@pytest.mark.parametrize("interface_type", INTERFACES)
+def test_every_entry_declares_a_permission_and_has_a_case(interface_type, shared):
+    interface = interface_type(shared)
+    undeclared = [entry for entry, found in interface.table.items() if found is None]
+    assert undeclared == []
+    checked = defaultdict(set)
+    for case in interface.cases:
+        checked[interface.entry(case.request)].update(parse_accesses(case.needs))
+    assert interface.table.keys() - checked.keys() == {*interface.checked_separately}
+    for entry, accesses in checked.items():
+        assert accesses == set(interface.table[entry].conditional), entry
+
+
+def test_routes_of_other_configurations_declare_a_permission(tmp_path):
+    options = HttpOptions(acl_enabled=False)
+    routes = build_routes(options, ui_path="/ui/", ui_folder=str(tmp_path))
+    assert [key for key, found in route_permissions(routes).items() if not found] == []
+
+
+@pytest.mark.parametrize(
+    ("interface_type", "case"),
+    [
+        pytest.param(interface, case, id=f"{interface.__name__} {case}")
+        for interface in INTERFACES
+        for case in interface.cases
+    ],
+)
+def test_the_declared_permission_is_enforced(interface_type, case, shared, request):
+    if case.disruptive:
+        with seeded_agent(request.getfixturevalue("tmp_path")) as own:
+            check(interface_type(own), case)
+    else:
+        check(interface_type(shared), case)
+
+
+def check(interface, case):
+    seeded = interface.seeded
+    permission = interface.table[interface.entry(case.request)]
+    needs = parse_accesses(case.needs)
+    accesses = dict.fromkeys((*permission.required, *permission.filters, *needs))
+    assert case.shows or not permission.filters, "a filter is checked with `shows`"
+    assert bool(case.forged) == bool(permission.credential)
+
+    with closing(Variables(seeded)) as variables:
+        shows = variables.expand(case.shows)
+
+        def send(token):
+            request, body, token = variables.expand(
+                [case.request, case.body, case.token or token]
+            )
+            return interface.send(request, body, token)
+
+        def assert_denied(token, missing):
+            outcome = send(token)
+            message = f"without {', '.join(map(str, missing))}: {outcome.text[-2000:]}"
+            if shows and not set(missing) & set(permission.required):
+                assert shows not in outcome.text, message
+            else:
+                assert outcome.denied, message
+
+        # A form reads its record first, and reports a hidden record as missing.
+        is_form = isinstance(interface, Ui) and case.request.startswith("POST")
+        if accesses and not is_form:
+            assert_denied("", list(accesses))
+        for access in accesses:
+            missing = [access, *parse_accesses(case.alternative)]
+            assert_denied(seeded.token_without(missing), missing)
+        if case.forged:
+            name, forgery = case.forged
+            with variables.replaced(name, variables.expand(forgery)):
+                outcome = send("")
+            assert not outcome.succeeded or (shows and shows not in outcome.text)
+
+        outcome = send(seeded.token_with(accesses) if accesses else "")
+        assert not outcome.denied, outcome.text[-2000:]
+        if case.error:
+            assert case.error.lower() in outcome.text.lower()
+        else:
+            assert outcome.succeeded, outcome.text[-2000:]
+            assert shows in outcome.text
+
+
+def test_reads_do_not_append_to_the_raft_log(shared):
+    rpc = Rpc(shared)
+    for case in RPC_CASES:
+        if case.request not in READ_METHODS:
+            continue
+        body = Variables(shared).expand(case.body)
+        # The agent also writes in the background, but not during every attempt.
+        for _ in range(20):
+            before = shared.last_log_index()
+            rpc.send(case.request, body, ROOT)
+            if shared.last_log_index() == before:
+                break
+        else:
+            pytest.fail(f"{case.request} is declared as a read but writes")
+
+
+def test_a_read_transaction_cannot_write(shared):
+    ops = [{"KV": {"Verb": "set", "DirEnt": {"Key": "written-by-a-read"}}}]
+    assert not shared.rpc("Txn.Read", {"Ops": ops}, ROOT).succeeded
+    assert "written" not in shared.rpc("KVS.ListKeys", {}, ROOT).text
+
+
+def test_only_the_first_bootstrap_is_allowed(shared):
+    assert shared.rpc("ACL.BootstrapTokens", {}, ROOT).denied
+    assert shared.http("PUT", "/v1/acl/bootstrap", None, ROOT).denied
+    with run_agent(settings={"acl": {"enabled": True}}) as agent:
+        assert agent.request("PUT", "/v1/acl/bootstrap")["SecretID"]
+        with pytest.raises(ApiError, match="bootstrap no longer allowed"):
+            agent.request("PUT", "/v1/acl/bootstrap")
