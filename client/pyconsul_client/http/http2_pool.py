@@ -124,7 +124,7 @@ class Http2Pool:
         return streams - min(FETCHES_MAX, streams // 2) if is_blocking else streams
 
     def _choose(self, is_blocking: bool) -> Http2Connection:
-        """Return the first connection that has room, or a new one."""
+        """Return the first connection that has a free stream, or a new one."""
         room = self._room(is_blocking)
         for connection in self._connections:
             load = connection.load

@@ -7,12 +7,12 @@ can send from within the callback.
 * Flow control of outgoing data is handled here: data that does not fit the peer's
   windows is queued without being copied, and streams take turns.
 * Incoming data counts as consumed when the handler returns, so the handler must limit
-  what it buffers.
+  its buffers.
 * Sending on a closed stream does nothing, because the peer can reset it at any time.
 * Server push is disabled and priorities are ignored.
 
-The ``h2`` package needs about 400 µs for a request and its response, which is more
-than ten times what the agent needs to serve it. The tests use ``h2`` as their oracle.
+The ``h2`` package needs about 400 µs for a request and its response, about ten times
+the cost of a whole cached read on the agent. The tests use ``h2`` as their oracle.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class _Stream:
         self.window = window
         self.has_headers = has_headers
         self.is_receiving = is_receiving
-        self.is_sending = True  # False once the caller has ended its message.
+        self.is_sending = True  # False once the caller has sent its last part.
         self.expected_bytes = -1  # The rest of Content-Length, if there is one.
         self.unacknowledged = 0
         self.queue: deque[memoryview] | None = None
@@ -108,7 +108,7 @@ class _Stream:
 
 
 class _RateLimit:
-    """A token bucket that ends the connection when it is empty."""
+    """A token bucket that closes the connection when it is empty."""
 
     __slots__ = ("_burst", "_rate", "_text", "_tokens", "_updated")
 

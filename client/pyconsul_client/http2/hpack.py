@@ -160,7 +160,7 @@ class Decoder:
                     raise _invalid("header index 0")
                 field = table[index]
             elif not first and block[at] < 0x7F > block[at + 1 + block[at]]:
-                # The usual field of our own encoder: a short plain name and value.
+                # The agent's usual field: a short plain name and value.
                 middle = at + 1 + block[at]
                 stop = middle + 1 + block[middle]
                 field = (block[at + 1 : middle], block[middle + 1 : stop])
