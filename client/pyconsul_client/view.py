@@ -78,9 +78,9 @@ class Views:
     Neither callback is allowed to block.
 
     With ``patient``, views delay their first blocking query until ``begin`` is called,
-    or for at most five seconds. Starting many blocking queries would otherwise slow
-    down the initial results. No change is missed, because each blocking query includes
-    the last index.
+    or until five seconds have passed and no more initial results arrive. The queries
+    would otherwise slow down the initial results. No change is missed, because each
+    blocking query includes the last index.
     """
 
     def __init__(
@@ -191,7 +191,14 @@ class Views:
                 self._run(view)
 
     async def _begin_later(self) -> None:
-        await anyio.sleep(BEGIN_TIMEOUT_S)
+        # Thousands of running views would starve the remaining initial requests, so
+        # the wait continues for as long as initial results keep arriving.
+        step_s = BEGIN_TIMEOUT_S / 5
+        await anyio.sleep(BEGIN_TIMEOUT_S - step_s)
+        loaded = -1
+        while self._patient is not None and len(self._patient) != loaded:
+            loaded = len(self._patient)
+            await anyio.sleep(step_s)
         self.begin()
 
     def keep(self, queries: set[Query]) -> None:

@@ -6,6 +6,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 from client_stub import StubAgent
+from trio.testing import MockClock
 
 from pyconsul_client import view
 from pyconsul_client.client import Client
@@ -149,3 +150,35 @@ def test_an_error_of_a_callback_ends_the_views() -> None:
     with StubAgent() as agent, pytest.raises(ExceptionGroup) as caught:
         anyio.run(main, agent)
     assert caught.group_contains(ValueError, match="from the callback")
+
+
+def test_patient_views_wait_while_initial_results_keep_arriving() -> None:
+    class SlowTransport:
+        """Completes one initial request every half second."""
+
+        def __init__(self) -> None:
+            self.queue: list = []
+            self.pending_at_first_lane: int | None = None
+
+        def soon(self, request) -> bool:
+            self.queue.append(request)
+            return True
+
+        def lane(self) -> None:
+            if self.pending_at_first_lane is None:
+                self.pending_at_first_lane = len(self.queue)
+
+    async def main() -> None:
+        transport = SlowTransport()
+        client = Client("127.0.0.1:1", transport=transport)
+        async with Views(client, lambda _: None, patient=True) as views:
+            for number in range(40):
+                views.get(client.queries.kv_key(f"k{number}"))
+            while transport.queue and transport.pending_at_first_lane is None:
+                transport.queue.pop().answered(Response(404, {}, b""))
+                await anyio.sleep(0.5)
+            await anyio.sleep(3)
+        assert transport.pending_at_first_lane == 0
+
+    clock = MockClock(autojump_threshold=0)
+    anyio.run(main, backend="trio", backend_options={"clock": clock})
