@@ -73,7 +73,9 @@ class ServerSnapshots:
         self._restoring = asyncio.Lock()
 
     async def save(self, request: SnapshotRequest) -> SavedSnapshot:
-        """Create a snapshot archive locally, or request it from the right server."""
+        """Create a snapshot archive, or fetch it from the leader or another
+        datacenter.
+        """
         stale = request.allow_stale and self._driver.has_leader_contact
         address = self._datacenter(request)
         if not address and not stale:
@@ -103,7 +105,9 @@ class ServerSnapshots:
     async def restore(
         self, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Validate and restore an archive, or forward it to the right server."""
+        """Validate and restore an archive, or forward it to the leader or another
+        datacenter.
+        """
         if request.allow_stale:
             raise ConsulError(STALE_RESTORE)
         address = self._datacenter(request) or await self._leader()
@@ -147,7 +151,10 @@ class ServerSnapshots:
             raise PermissionDeniedError
 
     def _datacenter(self, request: SnapshotRequest) -> str:
-        """Return a server of the request's datacenter, or ``""`` if it is local."""
+        """Return the RPC address of a server in the request's datacenter.
+
+        Return ``""`` if the request is for the local datacenter.
+        """
         wanted = request.datacenter
         if not wanted or wanted == self._server.options.datacenter:
             return ""
@@ -157,7 +164,11 @@ class ServerSnapshots:
         return address
 
     async def _leader(self) -> str:
-        """Return the leader's address, ``""`` if it is this server."""
+        """Wait for a leader and return its address, or ``""`` if this server is the
+        leader.
+
+        Raise ``NoLeaderError`` if no leader is known within ``hold_s`` seconds.
+        """
         deadline = time.monotonic() + self._hold_s
         while True:
             if self._driver.is_leader:
@@ -197,7 +208,10 @@ class ClientSnapshots:
     async def restore(
         self, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Upload an archive to the first reachable server; never retry once sent."""
+        """Upload an archive to the first reachable server for a restore.
+
+        If the connection fails after the request was sent, no other server is tried.
+        """
         if request.allow_stale:
             raise ConsulError(STALE_RESTORE)
         last: ConsulError = NoServersError()

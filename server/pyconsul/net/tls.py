@@ -28,7 +28,10 @@ _UNTRUSTED = (2, 18, 19, 20, 21)
 
 
 class IncomingTls(Protocol):
-    """The TLS settings for inbound RPC connections, read again for each connection."""
+    """The TLS settings for inbound RPC connections.
+
+    The RPC server reads them for each new connection, so they can change at run time.
+    """
 
     @property
     def answers(self) -> bool:
@@ -84,7 +87,7 @@ class TlsFiles:
     verify_incoming: bool = False
     """Whether clients must present a certificate."""
     made: IssuedCertificate | None = None
-    """The issued certificate to present if ``cert_file`` is not set."""
+    """A certificate issued by the servers, presented if ``cert_file`` is not set."""
     roots: str = ""
     """PEM CA certificates to trust in addition to ``ca_file`` and ``ca_path``."""
 
@@ -95,7 +98,10 @@ class TlsFiles:
 
     @property
     def answers(self) -> bool:
-        """Whether inbound TLS is available or required."""
+        """Whether the RPC port accepts TLS connections.
+
+        This is true if a certificate is configured or ``verify_incoming`` is set.
+        """
         return bool(self.cert_file or self.made or self.verify_incoming)
 
     @property
@@ -173,7 +179,11 @@ class TlsFiles:
         return context
 
     def _reason(self, error: OSError) -> str:
-        """Describe which file is missing or invalid, which OpenSSL does not report."""
+        """Return a message that says which certificate or key file is missing or
+        invalid.
+
+        OpenSSL's own error does not name the file.
+        """
         for path in (self.cert_file, self.key_file):
             try:
                 if hint := _utf16_hint(path):
@@ -185,16 +195,20 @@ class TlsFiles:
 
 
 def _utf16_hint(path: str) -> str:
-    """Return an error hint if the file is UTF-16, which OpenSSL cannot read, or ""."""
+    """Return a hint for an error message if the file is UTF-16, and otherwise ``""``.
+
+    OpenSSL cannot read UTF-16 files.
+    """
     with open(path, "rb") as file:
         is_wide = file.read(2) in (BOM_UTF16_LE, BOM_UTF16_BE)
     return ": it is UTF-16; save it as UTF-8" if is_wide else ""
 
 
 def check_not_mesh_leaf(connection: ssl.SSLObject | None) -> str:
-    """Return an error if the peer is a client agent or a service, and otherwise "".
+    """Return an error message if the peer's certificate has a mesh SPIFFE ID.
 
-    Such a certificate never identifies a server, whatever DNS names it has.
+    Such a certificate belongs to a client agent or a service. It never identifies a
+    server, whatever DNS names it has. Return ``""`` for any other certificate.
     """
     certificate: Any = (connection and connection.getpeercert()) or {}
     for kind, value in certificate.get("subjectAltName", ()):
@@ -205,7 +219,10 @@ def check_not_mesh_leaf(connection: ssl.SSLObject | None) -> str:
 
 
 def check_names(connection: ssl.SSLObject | None, names: Sequence[str]) -> str:
-    """Return "" if the peer's certificate has one of ``names``, or else an error."""
+    """Check that the peer's certificate is valid for one of the DNS ``names``.
+
+    Return ``""`` if it is, and otherwise an error message.
+    """
     certificate: Any = connection and connection.getpeercert()
     if not certificate:
         return "tls: the peer presented no certificate"
@@ -280,9 +297,10 @@ async def connect(
 
 
 def source_address(source_host: str, host: str) -> tuple[str, int] | None:
-    """Return the local address for a connection, or ``None`` to let the system choose.
+    """Return the local address to bind for a connection to ``host``.
 
-    The system chooses if ``source_host`` cannot reach ``host``.
+    This is ``source_host`` with port 0. Return ``None``, which lets the operating
+    system choose, if ``source_host`` is unspecified or cannot reach ``host``.
     """
     try:
         source, target = ip_address(source_host), ip_address(host)

@@ -56,7 +56,9 @@ class Raft(Node):
     # --- queries ------------------------------------------------------------
 
     def caught_up(self) -> bool:
-        """Return whether this is a leader that has applied all earlier terms."""
+        """Return whether this server is the leader and has applied all earlier terms'
+        entries.
+        """
         lead = self.leadership
         return lead is not None and self.log.applied >= lead.term_start
 
@@ -87,11 +89,16 @@ class Raft(Node):
         return 0 if self.installing else self.log.applied
 
     def wants_snapshot(self, message: SnapshotRequest) -> bool:
-        """Return whether this request's snapshot is the next one to install."""
+        """Return whether the core accepted this snapshot request and will install it
+        next.
+        """
         return self.install is message
 
     def applied_meta(self) -> SnapshotMeta | None:
-        """Return the metadata for a snapshot of the applied state, or ``None``."""
+        """Return the metadata for a snapshot of the FSM's current state.
+
+        Return ``None`` if no entry is applied yet or a snapshot is being installed.
+        """
         index = self.state_index()
         term = self.log.term(index)
         if not index or term is None:
@@ -149,9 +156,10 @@ class Raft(Node):
             self.reads.extend(lead.confirmed_reads())
 
     def change_configuration(self, new: Configuration) -> int:
-        """Propose a membership that differs in one server; return its log index.
+        """Propose a Raft configuration and return the log index of its entry.
 
-        Raises ``NotLeaderError``. Raises ``ConfigurationError`` if another change is in
+        ``new`` can differ from the current configuration in only one server. Raises
+        ``NotLeaderError``. Raises ``ConfigurationError`` if another change is in
         progress, if nothing is committed in this term, or if several servers differ.
         """
         lead = self.leadership
@@ -183,7 +191,10 @@ class Raft(Node):
         self.leadership.want_read(context)
 
     def transfer_leadership(self, target: str = "") -> str:
-        """Start a transfer to ``target`` or the best voter; return its ID."""
+        """Start transferring leadership to a voter and return that voter's server ID.
+
+        An empty ``target`` selects the voter with the most complete log.
+        """
         lead = self.leadership
         if lead is None:
             raise NotLeaderError
@@ -290,7 +301,9 @@ class Raft(Node):
     # --- outputs --------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the work produced since the last call, or ``None``."""
+        """Return the work for the driver since the last call, or ``None`` if there is
+        none.
+        """
         if self._is_idle():
             return None
         ready = Ready()
@@ -332,7 +345,11 @@ class Raft(Node):
             ready.standing = self._soft_state
 
     def _gather(self, ready: Ready) -> None:
-        """Add the state to persist and the entries to send and apply to ``ready``."""
+        """Fill ``ready`` with the pending log work and confirmed reads.
+
+        This covers the hard state, snapshot and entries to persist, and the committed
+        entries to apply. On a leader, it also queues the appends for followers.
+        """
         lead = self.leadership
         if lead is not None:
             if lead.has_unsent_reads():
@@ -397,7 +414,12 @@ class Raft(Node):
             held.pop(0)
 
     def advance(self, ready: Ready) -> None:
-        """Call ``persisted`` and ``applied_to``, for a synchronous driver."""
+        """Record that ``ready`` is persisted and that its committed entries are
+        applied.
+
+        A driver that does both synchronously can call this instead of ``persisted`` and
+        ``applied_to``.
+        """
         self.persisted(ready)
         if ready.committed:
             self.applied_to(ready.committed[-1].index)
@@ -420,7 +442,8 @@ class Raft(Node):
     def restored(self, meta: SnapshotMeta) -> None:
         """Record that the leader's log and state were replaced by a snapshot.
 
-        Followers are also sent the snapshot, because their state may differ from it.
+        The leader then sends the snapshot to its followers, whose state might differ
+        from the restored state.
         """
         self.log.restore(meta.index, meta.term)
         self.snapshot = meta

@@ -96,7 +96,7 @@ def on_vote_request(node: Node, message: VoteRequest) -> None:
 
 
 def respond_to_vote(node: Node, message: VoteRequest, *, granted: bool) -> None:
-    """Queue a vote response, to be sent after pending state is durable."""
+    """Queue a vote response, to be sent once the current term and vote are on disk."""
     node.after_persist.append(
         VoteResponse(
             sender=node.id,

@@ -73,7 +73,11 @@ def on_append(node: Node, message: AppendRequest) -> None:
 
 
 def on_heartbeat(node: Node, message: HeartbeatRequest) -> None:
-    """Respond to a heartbeat, waiting only for the term (not entries) to be durable."""
+    """Respond to a leader's heartbeat.
+
+    The response waits until the current term is on disk, but does not wait for log
+    entries to be written.
+    """
     response = HeartbeatResponse(
         sender=node.id,
         target=message.sender,
@@ -86,7 +90,10 @@ def on_heartbeat(node: Node, message: HeartbeatRequest) -> None:
 
 
 def on_snapshot(node: Node, message: SnapshotRequest) -> None:
-    """Handle a leader's snapshot: install it unless the log has its entries."""
+    """Handle a leader's request to install a snapshot.
+
+    The snapshot is not installed if the log already contains the snapshot's last entry.
+    """
     meta = message.meta
     log = node.log
     if meta.index > log.committed:

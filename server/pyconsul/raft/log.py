@@ -18,15 +18,15 @@ class LogReader(Protocol):
     """Reads log entries from durable storage."""
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first..last`` in order, cut after ``max_bytes``.
+        """Return the entries from index ``first`` to ``last``, inclusive.
 
-        At least one entry is returned whatever its size.
+        The result is limited to ``max_bytes`` but always has at least one entry.
         """
         ...
 
 
 class RaftLog:
-    """The log entries ``first_index..last_index`` and the progress markers on them.
+    """The Raft log from ``first_index`` to ``last_index``, with its progress indexes.
 
     - ``submitted``: the last index given to the store.
     - ``stable``: the last durable index, at most ``submitted``.
@@ -147,7 +147,11 @@ class RaftLog:
         return found
 
     def stable_to(self, index: int, term: int) -> None:
-        """Mark the entries up to ``index`` as durable, unless they were replaced."""
+        """Mark the entries up to ``index`` as durable.
+
+        This does nothing if the entry at ``index`` was replaced and no longer has the
+        term ``term``.
+        """
         if index > self.stable and self.term(index) == term:
             self.stable = index
 
@@ -157,7 +161,12 @@ class RaftLog:
             self.applied = index
 
     def trim(self, keep: int, max_bytes: int) -> None:
-        """Evict applied, durable entries from memory down to the given limits."""
+        """Evict old entries from memory until at most ``keep`` and ``max_bytes``
+        remain.
+
+        Eviction starts when either limit is exceeded twofold. Only entries that are
+        applied and durable are evicted.
+        """
         over = len(self._entries) > 2 * keep or self._bytes > 2 * max_bytes
         if not over:
             return

@@ -81,7 +81,9 @@ class HardState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
-    """The last log index and term that a snapshot includes, and its membership."""
+    """A snapshot's metadata: its last log index and term, and the Raft
+    configuration.
+    """
 
     index: int
     term: int
@@ -102,7 +104,11 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AppendRequest(Message, frozen=True, kw_only=True):
-    """Entries that follow ``(prev_index, prev_term)``, and the commit index."""
+    """Raft's AppendEntries request.
+
+    It carries the entries that follow the entry at ``prev_index`` and ``prev_term``,
+    and the leader's commit index.
+    """
 
     prev_index: int
     prev_term: int
@@ -125,13 +131,17 @@ class AppendResponse(Message, frozen=True, kw_only=True):
 
 
 class HeartbeatRequest(Message, frozen=True, kw_only=True):
-    """A leader's heartbeat; the response echoes ``round``."""
+    """A leader's heartbeat. ``round`` is a sequence number that the response
+    repeats.
+    """
 
     round: int = 0
 
 
 class HeartbeatResponse(Message, frozen=True, kw_only=True):
-    """Confirms that the sender still followed the leader when ``round`` was sent."""
+    """A follower's confirmation that it accepted the leader's heartbeat number
+    ``round``.
+    """
 
     round: int = 0
 
@@ -159,7 +169,10 @@ class SnapshotRequest(Message, frozen=True, kw_only=True):
 
 
 class TimeoutNow(Message, frozen=True, kw_only=True):
-    """Tells a transfer target to start an election now; ``term`` is ignored."""
+    """Asks the target of a leadership transfer to start an election immediately.
+
+    The ``term`` field is ignored.
+    """
 
 
 class TimeoutNowResponse(Message, frozen=True, kw_only=True):
@@ -216,7 +229,10 @@ class Ready(msgspec.Struct, kw_only=True):
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Raft timings (in seconds) and limits; defaults are Consul's at multiplier 5."""
+    """Raft timings (in seconds) and limits.
+
+    The default timings match Consul's with ``raft_multiplier = 5``.
+    """
 
     election_timeout: float = 5.0
     """A follower campaigns after one to two times this long without leader contact."""
@@ -232,7 +248,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_retry: float = 60.0
     """How long to wait for the response to a snapshot before sending another."""
     commit_interval: float = 0.002
-    """How long a new commit index can wait to be sent along with new entries."""
+    """How long the leader waits for new entries before it sends a new commit index
+    alone.
+    """
     first_entries: tuple[int, ...] = (NOOP,)
     """The types of the entries that a new leader appends at the start of its term."""
     max_append_entries: int = 1024
@@ -243,11 +261,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     max_apply_bytes: int = 4 << 20
     cache_entries: int = 1024
     cache_bytes: int = 4 << 20
-    """Size of the applied entries cached for followers; the rest are on disk."""
+    """The maximum bytes of applied entries kept in memory for replication to followers.
+
+    Older entries are read from disk.
+    """
 
 
 class NotLeaderError(Exception):
-    """The operation needs a leader that can accept it, and this server is not one."""
+    """This server is not the leader, or is a leader that cannot accept the operation
+    now.
+    """
 
 
 class ConfigurationError(Exception):

@@ -83,7 +83,9 @@ class Node:
         # The output for the next ``Ready``.
         self.install: SnapshotRequest | None = None
         self.installing = False
-        """Whether the log has switched to a leader's snapshot that the FSM lacks."""
+        """Whether the log was reset to a leader's snapshot that the FSM has not loaded
+        yet.
+        """
         self.messages: list[Message] = []
         self.after_persist: list[Message] = []
         self.reads: list[ReadState] = []
@@ -100,7 +102,10 @@ class Node:
         return self._configurations[-1][0]
 
     def applied_configuration(self) -> tuple[int, Configuration]:
-        """Return the index and membership in effect at the last applied entry."""
+        """Return the Raft configuration as of the last applied entry.
+
+        The result is the log index of the configuration entry and the configuration.
+        """
         found = self._configurations[0]
         for index, configuration in self._configurations:
             if index <= self.log.applied:
@@ -185,7 +190,7 @@ class Node:
             self._configurations.pop()
 
     def replace_log(self, meta: SnapshotMeta) -> None:
-        """Reset the log and membership to those of an installed snapshot."""
+        """Reset the log and the Raft configuration to match an installed snapshot."""
         self.log.restore(meta.index, meta.term)
         self._configurations = [(meta.configuration_index, meta.configuration)]
         self.snapshot = meta

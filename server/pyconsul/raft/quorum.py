@@ -14,7 +14,11 @@ def majority(count: int) -> int:
 
 
 def quorum_value(values: Iterable[float]) -> float:
-    """Return the largest value that a majority has reached, or 0 without voters."""
+    """Return the largest value that a majority of the voters have reached or exceeded.
+
+    ``values`` has one value per voter, such as its match index. Return 0 if it is
+    empty.
+    """
     ordered = sorted(values, reverse=True)
     if not ordered:
         return 0

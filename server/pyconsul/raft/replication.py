@@ -45,7 +45,11 @@ class Leadership:
         self.term_start = log.last_index + 1
         self.followers: dict[str, Progress] = {}
         self._departing: dict[str, tuple[Progress, int]] = {}
-        """The progress and removal index of servers whose removal is not committed."""
+        """The removed servers whose removal is not committed yet, by server ID.
+
+        Each value is the server's replication progress and the log index of its
+        removal.
+        """
         self.voters: frozenset[str] = frozenset()
         self.round = 0
         self.lease_start = now
@@ -61,7 +65,10 @@ class Leadership:
         self._reads: deque[tuple[int, int, int]] = deque()
 
     def adopt(self, configuration: Configuration, now: float) -> None:
-        """Apply a new membership: track added servers and retire removed servers."""
+        """Start replicating to the servers that a new Raft configuration adds.
+
+        Regular replication to the servers that it removes stops.
+        """
         if self.is_only_voter():
             # A sole voter sends no rounds, so give new voters a full lease period.
             self.lease_start = now
@@ -116,7 +123,11 @@ class Leadership:
         return bool(self._unsent_reads)
 
     def confirmed_reads(self) -> list[ReadState]:
-        """Extend the lease to the last round a quorum confirmed; return its reads."""
+        """Return the pending reads that a quorum's heartbeat responses have confirmed.
+
+        This also renews the leader lease from the time when the last confirmed
+        heartbeat round was sent.
+        """
         confirmed = int(
             quorum_value(
                 self.round
@@ -140,14 +151,16 @@ class Leadership:
     # --- appends ---------------------------------------------------------
 
     def committed(self, now: float) -> None:
-        """Schedule telling the followers that the commit index has advanced."""
+        """Schedule sending the new commit index to the followers."""
         if self.commit_due <= now:
             self.commit_due = now + self.settings.commit_interval
 
     def removal_appends(self, now: float) -> list[Message]:
-        """Return a final append for each replicating server whose removal is committed.
+        """Return a final append that tells each removed server that its removal
+        committed.
 
-        A server that learns of its removal can leave immediately and will not campaign.
+        Only servers in the ``REPLICATE`` mode get this append. A server that learns of
+        its removal can leave immediately and will not campaign.
         """
         out: list[Message] = []
         for peer, (progress, index) in sorted(self._departing.items()):
@@ -234,7 +247,11 @@ class Leadership:
     def on_heartbeat_response(
         self, message: HeartbeatResponse, now: float
     ) -> Message | None:
-        """Record a heartbeat response; return a probe if appends may have been lost."""
+        """Record a follower's heartbeat response.
+
+        If earlier appends might have been lost, return an empty append that checks the
+        follower's log position. Otherwise return ``None``.
+        """
         progress = self.followers.get(message.sender)
         if progress is None:
             return None

@@ -18,10 +18,10 @@ class ReplicationMode(Enum):
 
 
 class Progress:
-    """Replication state of one follower.
+    """The leader's replication state for one follower.
 
-    ``match`` is the highest index known to be stored there, ``next`` the first
-    index of the next append; always ``match < next``.
+    ``match`` is the highest index known to be stored on the follower. ``next`` is the
+    first index of the next append, and is always greater than ``match``.
     """
 
     __slots__ = (
@@ -68,7 +68,10 @@ class Progress:
             self.next = last + 1
 
     def accepted(self, index: int) -> bool:
-        """Record an ack up to ``index``; return whether ``match`` advanced."""
+        """Record that the follower has stored the log up to ``index``.
+
+        Return whether ``match`` advanced.
+        """
         moved = index > self.match
         if moved:
             self.match = index
@@ -102,7 +105,11 @@ class Progress:
         return True
 
     def lost(self, *, retry: bool) -> None:
-        """Go back to probing after lost appends; with ``retry``, probe immediately."""
+        """Switch to the ``PROBE`` mode after appends were lost.
+
+        With ``retry``, the next append is sent immediately instead of after a heartbeat
+        response.
+        """
         if self.flow is not ReplicationMode.SNAPSHOT:
             self._enter(ReplicationMode.PROBE)
             self.next = self.match + 1
@@ -115,7 +122,7 @@ class Progress:
         self.snapshot_sent_at = now
 
     def begin_probe(self) -> None:
-        """Go back to probing, as after a failed snapshot."""
+        """Switch to the ``PROBE`` mode, for example after sending a snapshot failed."""
         self._enter(ReplicationMode.PROBE)
         self.next = self.match + 1
 

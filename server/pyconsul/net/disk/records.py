@@ -88,9 +88,10 @@ class SegmentScan:
 
 
 def parse_record(data: bytes | memoryview, at: int) -> tuple[Entry, int, int] | None:
-    """Parse the record at offset ``at``; return its entry, batch and size on disk.
+    """Parse the record at offset ``at`` of a segment's ``data``.
 
-    Return ``None`` if the record is missing, truncated or fails its checksum.
+    Return the log entry, the first index of the record's batch, and the record's size
+    on disk. Return ``None`` if the record is missing, truncated or fails its checksum.
     """
     if at + RECORD_BYTES > len(data):
         return None
@@ -125,7 +126,10 @@ def scan_segment(data: bytes, first_index: int, at: int = HEADER_BYTES) -> Segme
 
 
 def scan_after_damage(data: bytes, at: int) -> SegmentScan | None:
-    """Scan the records after a damaged record at ``at``, or return ``None``."""
+    """Find the first valid record after the damaged one at ``at``, and scan from there.
+
+    Return ``None`` if no valid record follows.
+    """
     position = data.find(_MAGIC, at + 1)
     while position >= 0:
         found = parse_record(data, position)
@@ -199,6 +203,10 @@ def _is_complete(data: bytes, at: int) -> bool:
 
 
 def _has_unwritten_sector(data: bytes, start: int, end: int) -> bool:
-    """Return whether a sector that overlaps the range has only zeros from ``start``."""
+    """Return whether a disk sector that overlaps ``start..end`` looks unwritten.
+
+    A sector looks unwritten if it contains only zeros. Bytes before ``start`` are
+    ignored.
+    """
     sector_end = min(-(-end // _SECTOR) * _SECTOR, len(data))
     return _has_empty_sector(data, start, sector_end)

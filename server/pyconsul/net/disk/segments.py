@@ -68,13 +68,16 @@ class LogSegments:
         self._lock = threading.Lock()
         self._next = 1
         self._log_dir_fd = -1
-        """Stays open, so that running out of descriptors cannot interrupt a change."""
+        """The log directory's file descriptor. It stays open so that syncing the
+        directory cannot fail for lack of file descriptors.
+        """
         self._has_partial_write = False
 
     def open(self, found: RecoveredState) -> None:
-        """Verify all records, truncate a torn tail, and fill in ``found``.
+        """Open and verify the log segments, and store what they contain in ``found``.
 
-        ``found.snapshot`` must be the newest valid snapshot. Raise ``CorruptLogError``
+        An incomplete write at the end of the log is truncated. The caller must first
+        set ``found.snapshot`` to the newest valid snapshot. Raise ``CorruptLogError``
         if the log is damaged.
         """
         self._log_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -174,7 +177,10 @@ class LogSegments:
         return total
 
     def append(self, entries: list[Entry]) -> None:
-        """Write entries durably, replacing any from the first new index on."""
+        """Write log entries to disk and sync them.
+
+        Existing entries at or after the index of ``entries[0]`` are deleted first.
+        """
         if self._has_partial_write:
             self._zero_tail(self._segments[-1])
             self._has_partial_write = False
@@ -242,7 +248,11 @@ class LogSegments:
     def _open_segment(
         self, path: Path, later: list[Path], found: RecoveredState
     ) -> None:
-        """Load a segment's records; if it is damaged, only those after the damage."""
+        """Load a segment file's records and add their indexes and terms to ``found``.
+
+        If the file is damaged, only the records after the damage are loaded. ``later``
+        lists the segment files that follow this file.
+        """
         data = path.read_bytes()
         scan = self._valid_records(path, data, later, found)
         if scan is None:
@@ -277,10 +287,10 @@ class LogSegments:
     def _valid_records(
         self, path: Path, data: bytes, later: list[Path], found: RecoveredState
     ) -> SegmentScan | None:
-        """Return the segment's last contiguous run of records, or ``None``.
+        """Return a scan of the segment's last unbroken sequence of valid records.
 
-        Raise ``CorruptLogError`` if the newest snapshot does not cover the entries that
-        are missing before the run.
+        Return ``None`` if the segment has no usable records. Raise ``CorruptLogError``
+        if the newest snapshot does not cover the entries that are lost to damage.
         """
         expected = self._segments[-1].last + 1 if self._segments else None
         first = self._first_index(path, data)
@@ -316,7 +326,12 @@ class LogSegments:
         resumes_at: int | list[Path],
         found: RecoveredState,
     ) -> None:
-        """Discard the log before ``resumes_at``; raise if no snapshot has it."""
+        """Discard the log before a damaged part, if the snapshot covers the lost
+        entries.
+
+        ``resumes_at`` is the first valid index after the damage, or the list of later
+        segment files. Raise ``CorruptLogError`` if no snapshot covers the lost entries.
+        """
         if not isinstance(resumes_at, int):
             resumes_at = _first_of(resumes_at[0]) if resumes_at else 0
         snapshot = found.snapshot
@@ -396,7 +411,7 @@ class LogSegments:
         return _Segment(path, fd, 0, size)
 
     def prepare_spare(self) -> None:
-        """Preallocate the next segment in a thread once the last is half full."""
+        """Preallocate the next segment in a thread if the current one is half full."""
         segment = self._segments[-1]
         if (
             self._spare is None

@@ -1,10 +1,14 @@
-"""Snapshot storage: the newest two ``TERM-INDEX-MILLIS/{meta.json,state.bin}``.
+"""Storage of Raft snapshots. The two newest snapshots are kept on disk.
 
-A snapshot is written under a ``.tmp`` name, synced and renamed, so a directory without
-that suffix is complete. ``meta.json`` holds the same fields as a snapshot archive's,
-the SHA-256 of ``state.bin``, and its own checksum. If the newest snapshot is damaged,
-the previous snapshot is used; the log is retained from that point
-(``first_needed_index``).
+Each snapshot is a directory named ``TERM-INDEX-MILLIS`` that contains ``meta.json`` and
+``state.bin``. It is written under a ``.tmp`` name, synced and renamed, so a directory
+without that suffix is complete.
+
+``meta.json`` has the same fields as the ``meta.json`` in a snapshot archive. It also
+holds the SHA-256 of ``state.bin`` and a checksum of its own content.
+
+If the newest snapshot is damaged, the previous snapshot is used. The log entries after
+the previous snapshot are retained for this purpose (see ``first_needed_index``).
 """
 
 from __future__ import annotations
@@ -54,7 +58,10 @@ class SnapshotWriter(Protocol):
 
 
 class Snapshots(Protocol):
-    """A snapshot store. All methods can block, except ``newest`` once it is open."""
+    """The interface of a store for Raft snapshots.
+
+    All methods can block, except that ``newest`` does not block once the store is open.
+    """
 
     def newest(self) -> SnapshotMeta | None:
         """Return the newest snapshot with a valid checksum, or ``None``."""
@@ -69,7 +76,10 @@ class Snapshots(Protocol):
         ...
 
     def size(self, meta: SnapshotMeta) -> int:
-        """Return the size of ``state.bin``; raise ``KeyError`` if it is unknown."""
+        """Return the size in bytes of a snapshot's ``state.bin``.
+
+        Raise ``KeyError`` for an unknown snapshot.
+        """
         ...
 
 
@@ -140,15 +150,18 @@ class SnapshotFiles:
         return (self._paths[meta.term, meta.index] / "state.bin").stat().st_size
 
     def first_needed_index(self) -> int:
-        """Return the first log index needed to recover from the older snapshot.
+        """Return the first log index after the older of the two retained snapshots.
 
+        Recovery needs the log from this index on if the newest snapshot is damaged.
         Return 0 (the whole log) if there are fewer than two snapshots.
         """
         kept = self._newest_first()[:_RETAINED]
         return int(kept[-1].name.split("-")[1]) + 1 if len(kept) == _RETAINED else 0
 
     def committed(self, meta: SnapshotMeta, path: Path) -> None:
-        """Register a new snapshot and delete all but the newest two."""
+        """Register a newly written snapshot and delete all but the two newest
+        snapshots.
+        """
         self._paths[meta.term, meta.index] = path
         try:
             outdated = self._newest_first()[_RETAINED:]

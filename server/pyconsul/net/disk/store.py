@@ -26,7 +26,10 @@ RETRY_S = 0.5
 
 
 class RecoveredState(msgspec.Struct, kw_only=True):
-    """The state loaded by ``open()``; if empty, ``last_index = first_index - 1``."""
+    """The Raft state that ``LogStore.open`` loads at startup.
+
+    If the log is empty, ``last_index`` is ``first_index - 1``.
+    """
 
     hard_state: HardState = HardState()
     first_index: int = 1
@@ -46,7 +49,10 @@ class LogStore(Protocol):
     """Whether writes go to disk. If not, ``submit`` completes before it returns."""
 
     def open(self) -> RecoveredState:
-        """Verify and load the state; raise ``CorruptLogError`` or ``OSError``."""
+        """Verify the stored log, hard state and snapshot, and return what was found.
+
+        Raises ``CorruptLogError`` or ``OSError``.
+        """
         ...
 
     def submit(
@@ -74,7 +80,10 @@ class LogStore(Protocol):
         ...
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first..last``, up to ``max_bytes`` but at least one."""
+        """Return the entries from index ``first`` to ``last``, inclusive.
+
+        The result is limited to ``max_bytes`` but always has at least one entry.
+        """
         ...
 
     def compact(self, first_kept: int) -> None:
@@ -132,7 +141,10 @@ class MemoryStore:
         done(None)
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries ``first..last``, up to ``max_bytes`` but at least one."""
+        """Return the entries from index ``first`` to ``last``, inclusive.
+
+        The result is limited to ``max_bytes`` but always has at least one entry.
+        """
         found: list[Entry] = []
         size = 0
         for entry in self._entries[first - self._first : last - self._first + 1]:

@@ -60,7 +60,9 @@ class _Job(msgspec.Struct):
 
 
 class DiskStore:
-    """The durable store; ``directory`` is the agent's ``raft`` directory."""
+    """A ``LogStore`` that uses files; ``directory`` is the agent's ``raft``
+    directory.
+    """
 
     durable = True
 
@@ -76,7 +78,11 @@ class DiskStore:
         self._full_callback: DoneCallback | None = None
 
     def open(self) -> RecoveredState:
-        """Verify all records, truncate a torn tail, and start the writer thread."""
+        """Verify and load the stored Raft state, start the writer thread, return the
+        state.
+
+        An incomplete write at the end of the log is truncated.
+        """
         found = RecoveredState(hard_state=self._load_state())
         found.snapshot = self.snapshots.newest()
         self._files.open(found)
@@ -91,11 +97,18 @@ class DiskStore:
     def submit(
         self, hard_state: HardState | None, entries: Sequence[Entry], done: DoneCallback
     ) -> None:
-        """Queue a write; the writer thread calls ``done`` with the outcome."""
+        """Queue the hard state and entries for writing.
+
+        The writer thread then calls ``done`` with the error, or with ``None`` on
+        success.
+        """
         self._jobs.put(_Job(hard_state, entries, done))
 
     def on_full(self, callback: DoneCallback) -> None:
-        """Register a callback for when writes stall and when they resume."""
+        """Register a callback for when disk space or file descriptors run out.
+
+        The callback receives the error, and later ``None`` once a write succeeds again.
+        """
         self._full_callback = callback
 
     def reset(self, index: int, done: DoneCallback) -> None:
@@ -182,7 +195,12 @@ class DiskStore:
         return True
 
     def _wait_for_space(self, work: list[_Job], left: list[_Job]) -> bool:
-        """Collect new jobs for ``RETRY_S``; return ``False`` on close."""
+        """Wait ``RETRY_S`` seconds before a retry; return ``False`` if the store is
+        closed.
+
+        Write jobs that arrive during the wait are appended to both ``work`` and
+        ``left``. Compactions run immediately, because they free disk space.
+        """
         end = time.monotonic() + RETRY_S
         while (pause := end - time.monotonic()) > 0:
             try:
@@ -229,7 +247,10 @@ class DiskStore:
             self._files.append(pending)
 
     def _delete_before(self, first_kept: int) -> None:
-        """Delete the segments that neither Raft nor the older snapshot needs."""
+        """Delete the log segments before index ``first_kept``.
+
+        Segments that are needed to recover from the older retained snapshot are kept.
+        """
         self._files.delete_before(min(first_kept, self._snapshots.first_needed_index()))
 
     def _load_state(self) -> HardState:

@@ -72,7 +72,8 @@ def parse_target(text: str, default_port: int) -> JoinTarget:
 async def resolve(text: str, default_port: int) -> list[JoinTarget]:
     """Resolve a join address to at most 64 targets.
 
-    Raise ``AddressError`` with the message that follows ``Failed to resolve X: ``.
+    Raise ``AddressError`` on failure. Its message gives only the reason; the caller
+    adds the prefix ``Failed to resolve ADDRESS: ``.
     """
     target = parse_target(text, default_port)
     if _is_ip(target.host):

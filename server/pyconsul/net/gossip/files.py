@@ -101,7 +101,10 @@ def save_keyring(path: Path, keys: Sequence[bytes]) -> None:
 
 
 def load_snapshot(path: Path) -> bytes:
-    """Return a Serf snapshot file's content, or ``b""``; can raise ``StartError``."""
+    """Return a Serf snapshot file's content, or ``b""`` if the file is missing.
+
+    Raise ``StartError`` if the file cannot be read.
+    """
     try:
         with path.open("rb") as file:
             return file.read(_MAX_SNAPSHOT)

@@ -95,7 +95,11 @@ class GossipPool:
     # -- lifecycle --------------------------------------------------------
 
     async def start(self) -> None:
-        """Bind the port, load the files and start rejoining; raises ``StartError``."""
+        """Bind the gossip port, load the keyring and Serf snapshot, and start
+        gossiping.
+
+        The pool tries to rejoin the members in the snapshot. Raises ``StartError``.
+        """
         options = self.options
         self._loop = asyncio.get_running_loop()
         self._keyring = Keyring(
@@ -202,7 +206,10 @@ class GossipPool:
         return joined
 
     async def join_one(self, target: JoinTarget, *, ignore_old: bool = False) -> str:
-        """Join one host with a push/pull exchange; return the error or ""."""
+        """Join one host with a push/pull exchange.
+
+        Return the error message, or ``""`` on success.
+        """
         if self._stopped:
             raise ConsulError("gossip pool is shut down")
         done: asyncio.Future[str] = self._loop.create_future()
@@ -239,12 +246,17 @@ class GossipPool:
         self._process_outputs()
 
     def user_event(self, name: str, payload: bytes, coalesce: bool = False) -> None:
-        """Broadcast a user event, also to this node; can raise ``TooLargeError``."""
+        """Broadcast a user event to all members, including this node.
+
+        Raises ``TooLargeError`` if the event exceeds the size limit.
+        """
         self._serf.user_event(name, payload, coalesce, monotonic())
         self._process_outputs()
 
     def force_leave(self, name: str, prune: bool = False) -> None:
-        """Mark a failed member as left; with ``prune``, remove it from the list."""
+        """Mark a failed member as left; with ``prune``, remove it from the member
+        list.
+        """
         self._serf.force_leave(name, prune, monotonic())
         self._process_outputs()
 
@@ -264,7 +276,11 @@ class GossipPool:
         return result
 
     def respond(self, query: QueryEvent, payload: bytes) -> None:
-        """Respond to a query; raise ``ConsulError`` if it expired or has a response."""
+        """Send this node's response to a Serf query.
+
+        Raise ``ConsulError`` if the query has expired or this node has already
+        responded.
+        """
         self._serf.respond(query, payload, monotonic())
         self._process_outputs()
 
@@ -336,7 +352,7 @@ class GossipPool:
     # -- outputs and timers -----------------------------------------------
 
     def _process_outputs(self) -> None:
-        """Execute the core's outputs until none remain, then set the timer."""
+        """Execute all pending outputs of the Serf core, then schedule its next tick."""
         if self._processing or self._stopped:
             return
         self._processing = True
@@ -448,13 +464,15 @@ class GossipPool:
     # -- streams ----------------------------------------------------------
 
     def _receive_stream(self, data: bytes) -> bytes | None:
-        """Pass a complete inbound stream message to the core; return its reply."""
+        """Pass an inbound TCP message to the Serf core; return the reply to send, if
+        any.
+        """
         reply = self._serf.receive_stream(data, monotonic())
         self._process_outputs()
         return reply
 
     def _stream_done(self, stream_id: int, reply: bytes | None, failure: str) -> None:
-        """Report the outcome of an outbound stream exchange to the core."""
+        """Report the reply or failure of an outbound TCP exchange to the Serf core."""
         self._stream_failure = failure
         self._serf.stream_done(stream_id, reply, monotonic())
         self._process_outputs()

@@ -2,8 +2,8 @@
 
 A connection, with or without TLS, starts with the byte 6 and a ``Hello``, to which the
 server replies with a ``HelloResponse``. Then either the dialer sends packets, or the
-two sides run one stream exchange. The hello, the verdict and each packet have a
-four-byte length prefix. Only pyconsul implements this protocol, because Consul's
+two sides run one stream exchange. The ``Hello``, the ``HelloResponse`` and each packet
+have a four-byte length prefix. Only pyconsul implements this protocol, because Consul's
 network areas are proprietary.
 """
 
@@ -48,7 +48,9 @@ NO_AREAS = "the server has no network areas"
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """The handshake that identifies an area by its two datacenters."""
+    """The first message on a connection; it names the network area's two
+    datacenters.
+    """
 
     from_: str = msgspec.field(name="From")
     to: str = msgspec.field(name="To")
@@ -67,7 +69,11 @@ def framed(data: bytes) -> bytes:
 
 
 async def read_frame(reader: asyncio.StreamReader) -> bytes:
-    """Read a length-prefixed frame; raise ``EOFError``, or ``OSError`` if too large."""
+    """Read a length-prefixed frame and return its content.
+
+    Raise ``EOFError`` if the connection closes first, or ``OSError`` if the frame is
+    too large.
+    """
     size = int.from_bytes(await reader.readexactly(4), "big")
     if FRAME_BYTES_MAX.is_below(size):
         raise ConnectionAbortedError(f"packet of {size} bytes is too large")
@@ -151,7 +157,12 @@ class RpcPortTransport:
     async def connect(
         self, host: str, port: int, *, packets: bool = False
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Dial a server and do the handshake; raises ``StreamError``."""
+        """Connect to a server, exchange the ``Hello``, and return the reader and
+        writer.
+
+        With ``packets``, the connection carries gossip packets instead of one stream
+        exchange. Raises ``StreamError`` if the server rejects the ``Hello``.
+        """
         async with asyncio.timeout(DIAL_S):
             reader, writer = await connect_streams(host, port, self._tls)
             try:

@@ -25,7 +25,11 @@ class SerfSnapshotWriter:
         self._writing: asyncio.Task[None] | None = None
 
     async def open(self) -> SnapshotState:
-        """Load the snapshot and open it for appending; can raise ``StartError``."""
+        """Open the Serf snapshot file for appending and return the state that it
+        records.
+
+        Raises ``StartError`` if the file cannot be opened.
+        """
         self._log.load(await asyncio.to_thread(load_snapshot, self._path))
         try:
             self._file = await asyncio.to_thread(SnapshotFile, self._path)
@@ -69,7 +73,12 @@ class SerfSnapshotWriter:
             self._wait()
 
     def _take(self) -> tuple[bytes, bool]:
-        """Return the bytes to write and whether they replace the file's content."""
+        """Empty the line buffer and return ``(data, replaces)`` for the next file
+        write.
+
+        If ``replaces`` is true, ``data`` is a compacted snapshot that replaces the
+        file. Otherwise ``data`` is appended.
+        """
         pending = bytes(self._pending)
         self._pending.clear()
         if pending and self._log.should_compact():

@@ -27,7 +27,10 @@ Serve = Callable[
 
 
 class GossipTransport(Protocol):
-    """Carries a pool's packets and streams. Call ``bind``, ``open``, then ``close``."""
+    """The interface that sends and receives a gossip pool's packets and streams.
+
+    Call ``bind``, ``open`` and ``close`` in that order.
+    """
 
     def bind(self) -> int:
         """Bind and return the port that other members use; can raise ``StartError``."""

@@ -44,7 +44,12 @@ class StreamExchanges:
         self.stopped = False
 
     async def exchange(self, stream: OpenStream) -> None:
-        """Send a message, read the reply if one is expected, and call ``done``."""
+        """Run one outbound TCP exchange: send a message and read the reply, if
+        expected.
+
+        The outcome is reported to the ``done`` callback that was given to the
+        constructor.
+        """
         reply: bytes | None = None
         failure = ""
         host, port = stream.address
@@ -74,7 +79,9 @@ class StreamExchanges:
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Serve one incoming exchange."""
+        """Serve an inbound gossip TCP connection: read one message and send any
+        reply.
+        """
         task = asyncio.current_task()
         peer = writer.get_extra_info("peername") or ("",)
         if (

@@ -1,6 +1,6 @@
 """The outbound and inbound connections of the Raft transport.
 
-A ``OutboundConnection`` dials on demand and queues the requests that await a response.
+An ``OutboundConnection`` dials on demand and queues the requests that await a response.
 An ``InboundConnection`` queues the responses to send. Both preserve order, because
 responses carry no request ID.
 """
@@ -28,16 +28,20 @@ APPEND_TIMEOUT_S = 10.0
 BACKOFF_MIN_S = 0.05
 BACKOFF_MAX_S = 1.0
 MAX_PENDING_REQUESTS = 512
-"""Maximum number of outstanding requests per connection; the core stays below it."""
+"""The maximum number of requests that can await a response on one connection.
+
+The Raft core's own limit on in-flight appends is lower.
+"""
 MAX_BUFFERED = Limit(16 << 20, "raft_unsent_bytes")
 """Bytes buffered for sending to one server; more entries are sent once the buffer
 drains.
 """
 
 DROPPED_PRE_VOTES_MAX = 2
-"""Consecutive pre-votes that a peer can drop before it counts as not supporting them.
+"""The number of consecutive dropped pre-votes that marks a peer as lacking pre-vote.
 
-This applies only to a peer that has never responded to a pre-vote.
+A pre-vote is dropped if the peer closes the connection without responding. This applies
+only to a peer that has never responded to a pre-vote.
 """
 
 Read = Callable[[], Awaitable[bytes]]
@@ -87,7 +91,7 @@ class ConnectionOwner(Protocol):
         ...
 
     def deliver(self, message: Message, address: str) -> None:
-        """Pass a response to the receiver."""
+        """Pass a peer's Raft response to the ``Receiver`` (the Raft driver)."""
         ...
 
     def stalled(self, address: str) -> None:
@@ -118,7 +122,11 @@ class OutboundConnection:
         """The number of consecutive pre-votes that the peer has dropped."""
 
     def send(self, message: Message) -> None:
-        """Queue a request; drop it during backoff or if the queue is full."""
+        """Queue a Raft request for sending.
+
+        The request is dropped if the queue is full or the connection is waiting to
+        reconnect.
+        """
         now = self.used_at = self._loop.time()
         self._peer = message.target
         connection = self._connection
@@ -176,7 +184,11 @@ class OutboundConnection:
         self.owner.deliver(response, self.address)
 
     def on_closed(self, connection: _Connection, *, answered: bool) -> None:
-        """Handle the closing of a connection."""
+        """Discard the pending requests after the socket has closed.
+
+        ``answered`` says whether any response arrived on the socket. If none did, the
+        next dial waits for a backoff delay.
+        """
         if connection is self._connection:
             dropped = self._unsupported_pre_vote()
             self.reset(retry=answered)
@@ -203,7 +215,10 @@ class OutboundConnection:
         return context
 
     def reset(self, *, retry: bool) -> None:
-        """Drop the connection and its pending requests; back off unless ``retry``."""
+        """Close the socket and discard the pending requests.
+
+        The next dial waits for a backoff delay unless ``retry`` is true.
+        """
         if self._connection is not None:
             connection, self._connection = self._connection, None
             connection.abort()
@@ -215,7 +230,7 @@ class OutboundConnection:
         self._report_lost(retry=retry)
 
     def close(self) -> None:
-        """Close the connection without notifying the receiver."""
+        """Close the connection without reporting lost appends to the Raft driver."""
         self._stop_timer()
         if self._dial is not None:
             self._dial.cancel()
@@ -274,7 +289,7 @@ class OutboundConnection:
 
 
 class _Connection(asyncio.Protocol):
-    """The asyncio protocol for the current connection of a ``OutboundConnection``."""
+    """The asyncio protocol for the current socket of an ``OutboundConnection``."""
 
     def __init__(self, link: OutboundConnection) -> None:
         self._link = link
@@ -342,7 +357,9 @@ class InboundConnection:
         self._has_capacity = asyncio.Event()
 
     def add(self, tag: int, kind: int) -> ResponseSlot:
-        """Reserve and return the slot for the next request's response."""
+        """Reserve and return a place in the response queue for a newly received
+        request.
+        """
         slot = ResponseSlot(self, tag, kind)
         self.slots.append(slot)
         return slot
@@ -354,7 +371,9 @@ class InboundConnection:
             self._owner.schedule_flush(self)
 
     def flush(self) -> None:
-        """Write the available responses, stopping at the first unfilled slot."""
+        """Write the queued responses in order, up to the first that is not ready
+        yet.
+        """
         self._marked = False
         parts: list[bytes] = []
         while self.slots and (data := self.slots[0].data) is not None:
@@ -377,6 +396,8 @@ class InboundConnection:
         await self._writer.drain()
 
     def close(self) -> None:
-        """Close the connection and wake its reader."""
+        """Close the connection and wake a task that is blocked in
+        ``wait_for_capacity``.
+        """
         self._has_capacity.set()
         self._writer.close()

@@ -77,7 +77,10 @@ class RaftDriver(RaftPump):
         super().__init__(store, fsm, node_id, transport, limits, clock)
         self.address = address
         self._unapplied_end: tuple[int, int] | None = None
-        """The term and index at which the log ended at startup, until it is applied."""
+        """The term and index of the last log entry at startup.
+
+        It becomes ``None`` once the FSM has applied the log up to that point.
+        """
         self._startup = StartupState(
             node_id=node_id,
             address=address,
@@ -184,7 +187,12 @@ class RaftDriver(RaftPump):
     def change_membership(
         self, change: Callable[[Configuration], Configuration]
     ) -> asyncio.Future[object]:
-        """Propose a single-server membership change, such as ``c.without(id)``."""
+        """Propose a membership change that affects one server.
+
+        ``change`` maps the current configuration to the new configuration, for example
+        ``lambda c: c.without(server_id)``. The future resolves once the change is
+        applied.
+        """
         return self._propose_now(
             lambda core: core.change_configuration(change(core.configuration))
         )
@@ -210,7 +218,11 @@ class RaftDriver(RaftPump):
         return self.change_membership(change)
 
     def promote(self, server_id: str) -> asyncio.Future[object]:
-        """Make a member a voter; fails with ``ConsulError`` if it is not a member."""
+        """Promote a non-voter to a voter.
+
+        The future fails with ``ConsulError`` if the server is not in the Raft
+        configuration.
+        """
         return self.change_membership(
             lambda c: c.with_server(
                 Peer(id=server_id, address=_member(c, server_id).address)
@@ -218,7 +230,11 @@ class RaftDriver(RaftPump):
         )
 
     def demote(self, server_id: str) -> asyncio.Future[object]:
-        """Demote a server; fails with ``ConsulError`` if it is not a member."""
+        """Demote a voter to a non-voter.
+
+        The future fails with ``ConsulError`` if the server is not in the Raft
+        configuration.
+        """
         return self.change_membership(
             lambda c: c.with_server(
                 Peer(
@@ -285,7 +301,11 @@ class RaftDriver(RaftPump):
         return 0 if self.core is None else self.core.state_index()
 
     def transfer_leadership(self, target: str = "") -> str:
-        """Transfer leadership to a voter and return its ID; raises ``ConsulError``."""
+        """Start transferring leadership to a voter and return that voter's server ID.
+
+        An empty ``target`` selects the voter with the most complete log. Raises
+        ``ConsulError``.
+        """
         core = self.core
         if core is None:
             raise NoLeaderError
@@ -320,7 +340,10 @@ class RaftDriver(RaftPump):
         return self.core.configuration if self.core else Configuration()
 
     def has_lease(self) -> bool:
-        """Return whether this server holds the leader lease for default reads."""
+        """Return whether this server is the leader and its leader lease is still valid.
+
+        Reads in the default consistency mode require the lease.
+        """
         core = self.core
         return self.is_leader and core is not None and core.has_lease(self._clock())
 
@@ -363,7 +386,10 @@ class RaftDriver(RaftPump):
 
     @property
     def on_restored(self) -> list[Callable[[], None]]:
-        """Callbacks run after a leader's snapshot or a restore replaces the state."""
+        """Callbacks that run after a snapshot has replaced the FSM state.
+
+        The snapshot comes either from the leader or from an operator's restore.
+        """
         return self._snapshots.on_restored
 
     def view(self) -> tuple[SnapshotMeta, FsmSnapshot]:

@@ -45,10 +45,12 @@ class Batch:
         self.extensions: list[bytes] = []
         self.futures = futures
         self._ends: list[int] = []
-        """The position in ``commands`` of each command's last chunk."""
+        """For each original command, the position of its last chunk in ``commands``."""
 
     def split_large(self, first: int) -> None:
-        """Split large commands into chunks; ``first`` is the first log index."""
+        """Split large commands into chunks; ``first`` is the batch's first log
+        index.
+        """
         whole: list[bytes] = self.commands
         parts: list[bytes] = []
         for command in whole:
@@ -92,14 +94,17 @@ class PendingFutures:
         self.proposed: dict[int, asyncio.Future[object]] = {}
         """The futures of proposed entries that are not yet applied, by log index."""
         self.on_commit: Callable[[float], None] | None = None
-        """Called with the milliseconds that each batch took until it was applied."""
+        """A callback that receives each batch's time from proposal to apply, in ms."""
         self._flushed: deque[tuple[int, float]] = deque(maxlen=TIMED_BATCHES_MAX)
         self._reads: dict[int, asyncio.Future[None]] = {}
         self._confirmed: list[tuple[int, asyncio.Future[None]]] = []
         self._read_context = 0
 
     def take_batch(self, first: int) -> Batch:
-        """Remove and return the queued commands; ``first`` is the next log index."""
+        """Remove the queued commands and return them as a ``Batch``.
+
+        ``first`` is the log index that the batch's first entry will get.
+        """
         batch = Batch(self.batch, self.batch_futures)
         self.batch, self.batch_futures = [], []
         largest = max(map(len, batch.commands), default=0)
@@ -114,7 +119,11 @@ class PendingFutures:
             self._flushed.append((first, time.perf_counter()))
 
     def applied(self, last: int) -> None:
-        """Report the commit time of the batches that start at or before ``last``."""
+        """Report to ``on_commit`` how long the newly applied batches took to commit.
+
+        ``last`` is the last applied log index. A batch is reported once its first entry
+        is applied.
+        """
         flushed = self._flushed
         while flushed and flushed[0][0] <= last:
             _, began = flushed.popleft()
@@ -126,7 +135,10 @@ class PendingFutures:
     def add_read(
         self, future: asyncio.Future[None], request: Callable[[int], None]
     ) -> None:
-        """Register a read that waits for a quorum; ``request`` starts it."""
+        """Register the future of a read that waits for a quorum to confirm leadership.
+
+        ``request`` is called with the read's ID and must start the confirmation.
+        """
         self._read_context += 1
         request(self._read_context)
         self._reads[self._read_context] = future
@@ -154,7 +166,11 @@ class PendingFutures:
     def fail_after(
         self, index: int, error: ConsulError, unsent_error: ConsulError
     ) -> None:
-        """Fail the proposals after ``index``, and all queued commands and reads."""
+        """Fail the proposals after log index ``index`` with ``error``.
+
+        All reads, and all commands that are not yet in the log, fail with
+        ``unsent_error``.
+        """
         kept = {at: one for at, one in self.proposed.items() if at <= index}
         for at in kept:
             del self.proposed[at]
@@ -162,7 +178,11 @@ class PendingFutures:
         self.proposed.update(kept)
 
     def fail_all(self, error: ConsulError, unsent_error: ConsulError) -> None:
-        """Fail proposals with ``error``, and unsent work with ``unsent_error``."""
+        """Fail all proposals that are in the log with ``error``.
+
+        All reads, and all commands that are not yet in the log, fail with
+        ``unsent_error``.
+        """
         unsent: _Futures = [
             *self.batch_futures,
             *self._reads.values(),

@@ -49,9 +49,12 @@ from pyconsul.types.errors import (
 _log = logging.getLogger(__name__)
 
 MAX_SYNCS_QUEUED = 2
-"""Maximum number of batches in the store: one being synced and one queued."""
+"""The maximum number of write batches submitted to the log store at a time.
+
+One batch is being synced while another is queued.
+"""
 MAX_CALLERS = 64
-"""Maximum number of remembered addresses of servers that sent a message."""
+"""The maximum number of sender addresses that are cached from incoming messages."""
 
 
 class Transport(SnapshotSender, Protocol):
@@ -86,11 +89,16 @@ class RaftPump:
     ) -> None:
         self.on_leader_change: list[Callable[[bool], None]] = []
         self.on_leader_known: list[Callable[[str], None]] = []
-        """Called with the new leader's address, or "", whenever the leader changes."""
+        """Callbacks that receive the leader's address whenever the leader changes.
+
+        The address is ``""`` if no leader is known.
+        """
         self.on_failure: list[Callable[[], None]] = []
         """Called when Raft stops because of an error that it cannot recover from."""
         self.is_leader = False
-        """Whether this server is the leader and has applied all earlier terms."""
+        """Whether this server is the leader and has applied all entries of earlier
+        terms.
+        """
         self.store = store
         self.fsm = fsm
         self.node_id = node_id
@@ -132,7 +140,11 @@ class RaftPump:
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
     ) -> None:
-        """Call ``start`` with a completion callback and wait for the store."""
+        """Run a log store operation and wait until it completes; raises ``OSError``.
+
+        ``start`` begins the operation and receives the callback that reports its
+        result.
+        """
         done: asyncio.Future[OSError | None] = self._loop.create_future()
         start(partial(self._call_on_loop, succeed, done))
         if (error := await done) is not None:
@@ -163,13 +175,13 @@ class RaftPump:
         return future
 
     def schedule(self) -> None:
-        """Schedule ``_pump`` for the next event loop iteration."""
+        """Schedule the processing of pending Raft work for the next loop iteration."""
         if not self._pump_scheduled:
             self._pump_scheduled = True
             self._loop.call_soon(self._pump)
 
     def pause_applying(self) -> None:
-        """Keep replicating the log, but give the state machine no entry or snapshot."""
+        """Stop applying entries and snapshots to the FSM; log replication continues."""
         self._is_paused = True
 
     def resume_applying(self) -> None:
@@ -357,7 +369,11 @@ class RaftPump:
         _resolve_all(results)
 
     def _stop_before(self, entry: Entry, error: UnknownCommandError) -> None:
-        """Stop Raft before an unknown entry, since skipping it would fork state."""
+        """Stop Raft at a log entry whose command type this version does not support.
+
+        Skipping the entry would make this server's state diverge from the other
+        servers.
+        """
         text = (
             f"raft: this version of pyconsul does not know log entry {entry.index}: "
             f"{error}; start a newer version with this data directory"
@@ -402,11 +418,17 @@ class RaftPump:
                 _log.exception("raft: a leader callback failed")
 
     def fail_pending(self, error: ConsulError) -> None:
-        """Fail proposals with ``error``, and queued commands as not proposed."""
+        """Fail all proposals that are in the log with ``error``.
+
+        Reads, and commands that are not yet in the log, fail with ``NoLeaderError`` or
+        with the error that stopped Raft.
+        """
         self.waiting.fail_all(error, self._failed or NoLeaderError())
 
     def state_replaced(self) -> None:
-        """Discard the entries that were waiting to be applied to the replaced state."""
+        """Discard the unapplied committed entries after a snapshot replaced the FSM
+        state.
+        """
         self._applying, self._apply_at = [], 0
 
     def fail(self, error: ConsulError) -> None:
@@ -515,7 +537,11 @@ class RaftPump:
         await self._snapshots.receive(message, address, size, read)
 
     def appends_lost(self, server_id: str, *, retry: bool) -> None:
-        """Probe a follower again after its append connection was lost."""
+        """Make the leader resend entries to a follower whose append connection broke.
+
+        The leader probes the follower's log position immediately with ``retry``, and
+        otherwise after the next heartbeat response.
+        """
         if self.core is not None:
             self.core.appends_lost(server_id, retry=retry)
             self.schedule()
@@ -542,7 +568,10 @@ class RaftPump:
 
 
 def _resolve_all(results: list[tuple[asyncio.Future[object], object]]) -> None:
-    """Resolve the futures of applied entries; callbacks can propose immediately."""
+    """Resolve the futures of applied entries with the FSM's results.
+
+    A future's callbacks can propose new commands before this function returns.
+    """
     for future, result in results:
         if isinstance(result, ConsulError):
             fail(future, result)

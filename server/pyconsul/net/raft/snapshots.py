@@ -68,7 +68,10 @@ class ChunkedFsm(Protocol):
     def apply_chunk(
         self, index: int, term: int, data: bytes, extensions: bytes, /
     ) -> object:
-        """Apply one chunk; the last chunk returns the result of the whole command."""
+        """Apply one chunk of a large command.
+
+        For the last chunk, return the result of the whole command.
+        """
         ...
 
 
@@ -81,10 +84,10 @@ class PreparingFsm(Protocol):
     """
 
     def prepare(self, chunks: Iterable[bytes], /) -> Callable[[], Callable[[], None]]:
-        """Parse a snapshot and return a function that swaps it in as the state.
+        """Parse a snapshot and return a function that installs it as the FSM state.
 
-        That function returns another function that frees the old state, which should
-        also run in a worker thread.
+        The install function returns a cleanup function that frees the old state. Call
+        both ``prepare`` and the cleanup function in a worker thread.
         """
         ...
 
@@ -121,7 +124,11 @@ class Host(Protocol):
     async def durably(
         self, start: Callable[[Callable[[OSError | None], None]], None]
     ) -> None:
-        """Run a store operation until it is durable; raises ``OSError``."""
+        """Run a log store operation and wait until it completes; raises ``OSError``.
+
+        ``start`` begins the operation and receives the callback that reports its
+        result.
+        """
         ...
 
     def barrier(self) -> asyncio.Future[object]:
@@ -133,7 +140,9 @@ class Host(Protocol):
         ...
 
     def state_replaced(self) -> None:
-        """Discard the entries that were waiting to be applied to the replaced state."""
+        """Discard the unapplied committed entries after a snapshot replaced the FSM
+        state.
+        """
         ...
 
     def fail(self, error: ConsulError) -> None:
@@ -248,7 +257,11 @@ class RaftSnapshots:
             self._taking = None
 
     def _first_kept(self, core: Raft, index: int) -> int:
-        """Return the first log index to keep for slow followers, within the limits."""
+        """Return the first log index to keep after a snapshot at ``index``.
+
+        Entries before the snapshot are kept for slow followers, up to the
+        ``trailing_logs`` and ``trailing_bytes`` limits.
+        """
         limits = self.limits
         low = max(index - limits.trailing_logs + 1, core.log.first_index)
         high = index + 1
@@ -355,8 +368,11 @@ class RaftSnapshots:
         return True
 
     def replace_state(self, take: _SwapState) -> None:
-        """Swap in the state from ``prepare_restore`` and free the old state in a
-        thread."""
+        """Install a loaded snapshot as the FSM state, and free the old state in a
+        thread.
+
+        ``take`` is the function that ``prepare_restore`` returned.
+        """
         free = take()
         self._host.state_replaced()
         if free is not None:
@@ -366,7 +382,9 @@ class RaftSnapshots:
             freeing.add_done_callback(self._freeing.discard)
 
     async def prepare_restore(self, meta: SnapshotMeta) -> _SwapState:
-        """Load a stored snapshot; return a function that swaps it in as the state."""
+        """Load a stored snapshot; return a function that installs it as the FSM
+        state.
+        """
         chunks = await _with_retry(partial(self._store.snapshots.read, meta))
         if isinstance(self._fsm, PreparingFsm):
             # Garbage collection passes over the new objects would block the loop.
@@ -450,7 +468,10 @@ async def _with_retry(step: Callable[[], T]) -> T:
 
 
 async def write_slices(write: Callable[[bytes], object], view: FsmSnapshot) -> None:
-    """Serialize a state view in short time slices, calling ``write`` in a thread."""
+    """Serialize an FSM snapshot and pass the bytes to ``write``, called in a thread.
+
+    Serialization yields to the event loop every few milliseconds.
+    """
     pieces: list[bytes] = []
     size = 0
     deadline = time.perf_counter() + SLICE_SECONDS

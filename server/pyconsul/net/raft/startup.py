@@ -58,9 +58,11 @@ class StartupState(msgspec.Struct, kw_only=True):
 async def open_store(
     store: LogStore, startup: StartupState, durably: Durably
 ) -> RecoveredState:
-    """Open the store, then bootstrap an empty log or apply ``peers.json`` if needed.
+    """Open the log store and return the Raft state recovered from it.
 
-    Raises ``CorruptLogError`` or ``StartError``.
+    If ``peers.json`` exists, its membership is appended to the log. Otherwise an empty
+    log is bootstrapped if ``startup.bootstrap`` is set. Raises ``CorruptLogError`` or
+    ``StartError``.
     """
     peers_file = startup.peers_file
     try:
@@ -154,10 +156,10 @@ def _members(found: RecoveredState) -> Configuration:
 
 
 def _reject_changed_id(members: Configuration, me: Peer) -> None:
-    """Raise ``StartError`` if the cluster's only server now has a different ID.
+    """Raise ``StartError`` if the only server of a cluster has changed its node ID.
 
-    It would wait for a leader indefinitely. In a larger cluster, the other servers add
-    it again under its new ID.
+    Such a server would wait for a leader indefinitely. In a larger cluster, the other
+    servers add it again under its new ID.
     """
     match members.servers:
         case (one,) if one.id != me.id and one.address == me.address:

@@ -92,7 +92,11 @@ class RaftTransport:
         return self._receiver
 
     def send(self, address: str, message: Message) -> None:
-        """Send a request to ``address``, or a response on its request's connection."""
+        """Send a Raft message to a peer.
+
+        A request goes to ``address``. A response goes on the connection that its
+        request came from.
+        """
         if self._closed:
             return
         if isinstance(message, _RESPONSES):
@@ -153,7 +157,10 @@ class RaftTransport:
     async def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Serve an inbound connection, whose type byte was read, until it closes."""
+        """Serve an inbound Raft connection until it closes.
+
+        The caller has already read the first byte, which selects the protocol.
+        """
         inbound = InboundConnection(self, writer)
         self._inbound.add(inbound)
         try:
@@ -200,7 +207,7 @@ class RaftTransport:
             connection.flush()
 
     def deliver(self, message: Message, address: str) -> None:
-        """Pass a response to the receiver."""
+        """Pass a peer's Raft response to the ``Receiver`` (the Raft driver)."""
         try:
             self.receiver.receive(message, address)
         except ConsulError:
@@ -255,7 +262,10 @@ class RaftTransport:
             requests.feed(data)
 
     def _with_sender(self, incoming: wire.Incoming) -> wire.Incoming:
-        """Identify the sender by its address; Raft before 1.3.7 sends no server ID."""
+        """Return the request with its sender's ID filled in from the sender's address.
+
+        HashiCorp Raft before 1.3.7 sends no server ID.
+        """
         sender = self.receiver.id_of(incoming.address) or incoming.address
         message = msgspec.structs.replace(incoming.message, sender=sender)
         return wire.Incoming(message, incoming.address, incoming.size)

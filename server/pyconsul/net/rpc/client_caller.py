@@ -76,7 +76,9 @@ class ClientCaller:
         self._stopped = False
         self.servers = ServerList(random)
         self.on_server: list[Callable[[], None]] = []
-        """Callbacks run when a server is added, so that waiters can retry."""
+        """Callbacks that run when a server is added, so that failed operations can
+        retry.
+        """
         self.routed = ForwardedCalls(
             _ServerTarget(self), random, hold_s, self.times, datacenter
         )
@@ -191,7 +193,11 @@ class _ServerTarget:
         self._caller = caller
 
     def send(self, call: ForwardedCall) -> Future[Reply] | None:
-        """Send a call to the first server; a retried call waits if none is known."""
+        """Send a call to the preferred server and return the future of its reply.
+
+        If no server is known, a first attempt raises ``NoServersError``. A retry
+        returns ``None`` instead, which makes the call wait for a server.
+        """
         address = call.address = self._caller.servers.first
         if not address:
             if not call.tries:
@@ -200,7 +206,10 @@ class _ServerTarget:
         return self._caller.send(address, call.method, call.args)
 
     def lost(self, call: ForwardedCall) -> bool:
-        """Mark the server as failed; return whether an untried server remains."""
+        """Move the server of a failed call to the end of the server list.
+
+        Return whether a server remains that the call has not tried.
+        """
         servers = self._caller.servers
         servers.fail(call.address)
         return call.tries < len(servers)

@@ -154,7 +154,10 @@ class SingleLink(asyncio.Protocol):
         self._paused = False
 
     def data_received(self, data: bytes) -> None:
-        """Dispatch received bytes; pause reading if too many wait behind a call."""
+        """Pass received bytes to the dispatcher.
+
+        Reading pauses if more than ``max_held`` bytes arrive while a call is running.
+        """
         self._held += len(data)
         try:
             self._dispatcher.receive(data)
@@ -205,7 +208,10 @@ class SingleLink(asyncio.Protocol):
 
 
 class CountedStreams(asyncio.StreamReaderProtocol):
-    """An asyncio stream protocol that unregisters its connection on close."""
+    """An asyncio stream protocol that updates the RPC server's connection count.
+
+    It unregisters its connection from the server when the connection closes.
+    """
 
     def __init__(
         self,
@@ -224,7 +230,7 @@ class CountedStreams(asyncio.StreamReaderProtocol):
 
 
 class SnapshotStart(asyncio.Protocol):
-    """Reads the request of a snapshot connection, then starts the hook."""
+    """Reads the request on a snapshot connection, then starts the snapshot handler."""
 
     def __init__(
         self, server: RpcServer, transport: asyncio.Transport, hook: SnapshotHook
@@ -238,7 +244,9 @@ class SnapshotStart(asyncio.Protocol):
         )
 
     def data_received(self, data: bytes) -> None:
-        """Buffer bytes until the request is complete, then start the hook."""
+        """Buffer bytes until the request is complete, then start the snapshot
+        handler.
+        """
         self._data += data
         unpacker = new_unpacker(2 * READER_LIMIT + _MAX_SNAPSHOT_REQUEST)
         try:

@@ -44,7 +44,9 @@ class Channel(Protocol):
         ...
 
     def consumed(self, stream: int, size: int) -> None:
-        """Let the peer send ``size`` more bytes."""
+        """Report that ``size`` received bytes were processed, so the peer can send
+        more.
+        """
         ...
 
     def finish(self, stream: int) -> None:
@@ -53,7 +55,11 @@ class Channel(Protocol):
 
 
 class Service:
-    """The state shared by a server's dispatchers: the caller, methods and limits."""
+    """The state that all ``RpcDispatcher`` objects of a server share.
+
+    It holds the ``Caller`` that executes calls, the method codecs and the message size
+    limit.
+    """
 
     def __init__(self, caller: Caller, methods: Methods, max_message: int) -> None:
         self.caller = caller
@@ -74,7 +80,7 @@ class Service:
 
 
 class RpcDispatcher:
-    """Serves the calls of one stream."""
+    """Reads RPC requests from one stream, executes them and writes the responses."""
 
     __slots__ = (
         "_blocked",
@@ -117,7 +123,10 @@ class RpcDispatcher:
             self._feed(data)
 
     def resume(self) -> None:
-        """Continue after a blocked reply was sent; can raise ``FramingError``."""
+        """Resume serving requests after flow control has delayed a reply.
+
+        Raises ``FramingError`` if a buffered request is malformed.
+        """
         if self._blocked and not self._ended:
             self._blocked = False
             self._serve_buffered()

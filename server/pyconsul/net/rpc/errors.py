@@ -67,7 +67,10 @@ _BAD_REQUEST = (
 
 
 class RpcConnectionError(ConsulError):
-    """An RPC failed with a connection error. If ``sent``, it might have run."""
+    """An RPC failed because of a connection error.
+
+    If ``sent`` is true, the request was sent and the server might have executed it.
+    """
 
     def __init__(self, text: str, *, sent: bool) -> None:
         super().__init__(text)
@@ -75,7 +78,11 @@ class RpcConnectionError(ConsulError):
 
 
 def error_from_text(text: str) -> ConsulError:
-    """Return the exception for an RPC error message, without forwarding prefixes."""
+    """Convert an RPC error message to an exception of the matching class.
+
+    The prefixes that forwarding servers added are removed from the message and counted
+    in the exception's ``relays`` attribute.
+    """
     relays = 0
     while text.startswith(RELAY_PREFIX):
         text = text[len(RELAY_PREFIX) :]

@@ -37,6 +37,9 @@ class LeaderForwarder:
         self._hold_s = hold_s
 
     def forward(self, method: str, args: Any, address: str) -> Future[Reply]:
-        """Send an RPC to ``address`` once, with a timeout that allows for blocking."""
+        """Send an RPC to the leader at ``address``, without retries.
+
+        The timeout includes the wait time of a blocking query.
+        """
         timeout_s = self._times.timeout_s(args, self._hold_s)
         return self._pool.call(address, method, args, timeout_s=timeout_s)

@@ -23,7 +23,7 @@ class RpcMethod(Protocol):
 
     @property
     def many(self) -> str:
-        """The name of the reply field that can hold very many items, or ""."""
+        """The name of the reply field that holds a possibly large list, or ``""``."""
         ...
 
     def args_to_plain(self, args: Any, /) -> Any:
@@ -43,7 +43,10 @@ class RpcMethod(Protocol):
         ...
 
     def absent_reply(self, error: str, /) -> Reply | None:
-        """Return the empty reply for a "not found" error, otherwise ``None``."""
+        """Convert a "Query not found" error message to an empty reply.
+
+        Return ``None`` for any other error, or if this method has no empty reply.
+        """
         ...
 
 
@@ -62,8 +65,9 @@ def known_methods() -> Methods:
 
 
 def new_unpacker(limit: int) -> Any:
-    """Return a streaming decoder for Go's msgpack, limited to ``limit`` bytes a
-    value.
+    """Return a streaming decoder for Go's msgpack format.
+
+    The decoder accepts values of at most ``limit`` bytes.
     """
     return msgpack.Unpacker(
         raw=False,
@@ -104,11 +108,14 @@ class PairReader:
 
     @property
     def buffered(self) -> int:
-        """The number of buffered bytes that are not yet returned as a pair."""
+        """The number of buffered bytes that are not part of a returned message yet."""
         return self._fed - self._seen
 
     def feed(self, data: bytes) -> tuple[dict[str, Any], Any] | None:
-        """Add bytes and return the first complete pair; can raise ``FramingError``."""
+        """Buffer received bytes and return the first complete ``(header, body)`` pair.
+
+        Return ``None`` if no message is complete. Raises ``FramingError``.
+        """
         self._fed += len(data)
         if self._fed - self._seen > self._limit:
             raise FramingError(f"message exceeds {self._limit} bytes")
@@ -121,7 +128,9 @@ class PairReader:
         return self.next()
 
     def next(self) -> tuple[dict[str, Any], Any] | None:
-        """Return the next complete buffered pair, or ``None``."""
+        """Return the next buffered ``(header, body)`` pair, or ``None`` if
+        incomplete.
+        """
         if self._fed == self._seen:
             return None
         unpack = self._unpacker.unpack

@@ -1,4 +1,8 @@
-"""RPCs from an agent with no certificate yet: one per connection, with type byte 7."""
+"""RPC calls from an agent that has no TLS certificate yet.
+
+Each call uses its own connection, whose first byte is 7 (TLS without a client
+certificate).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,11 @@ _READ = 1 << 16
 async def call_without_certificate(
     address: str, tls: OutgoingTls, method: str, args: Any
 ) -> Reply:
-    """Call a method in ``server.NEWCOMERS`` over TLS; raises ``ConsulError``."""
+    """Call an RPC method over TLS without presenting a client certificate.
+
+    Servers accept only the methods in ``INSECURE_METHODS`` this way. Raises
+    ``ConsulError``.
+    """
     # Imported here because the table is large and most agents never need this call.
     from pyconsul.net.rpc.codec.methods import METHODS
 

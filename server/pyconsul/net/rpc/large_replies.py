@@ -35,7 +35,10 @@ def is_large(method: RpcMethod, items: object) -> bool:
 def encode_large(
     header: Mapping[str, Any], method: RpcMethod, reply: Reply, args: Any
 ) -> SlicedWork[list[bytes]]:
-    """Encode a reply in time slices; the chunks join to ``encode_pair``'s output."""
+    """Encode a large reply in steps that yield to the event loop; return byte chunks.
+
+    The concatenated chunks equal the output of ``encode_pair`` for the same reply.
+    """
     items: list[Any] = reply.value
     empty = method.reply_to_plain(_with(reply, items[:0]), args)
     packer = msgpack.Packer()
@@ -77,7 +80,9 @@ def decode_large(method: RpcMethod, plain: Any, args: Any) -> SlicedWork[Reply]:
 
 
 class _Items(list[Any]):
-    """A large list that frees its items in time slices when it is deleted."""
+    """A large list that frees its items gradually, so as not to block the event
+    loop.
+    """
 
     def __del__(self) -> None:
         run_sliced(_free(self[:]))

@@ -67,11 +67,11 @@ class RpcPoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     max_waiting: int = 65536
     """Maximum number of calls queued for a connection or for a free stream."""
     tick_s: float = 0.25
-    """The resolution of timeouts."""
+    """Seconds between timeout checks, and thus the precision of all timeouts."""
     silence_s: float = math.inf
-    """A server that is silent for this long after a call is sent a ping."""
+    """Seconds without any data from a server, after a call, until the pool pings it."""
     doubt_s: float = math.inf
-    """A server that ignores a ping for this long is reported to ``RpcPool.on_silent``.
+    """Seconds without a ping response until ``RpcPool.on_silent`` reports the server.
 
     The wait is longer on a connection with a high RTT.
     """
@@ -130,8 +130,8 @@ class _Stream:
 class RpcPool:
     """A pool of multiplexed connections to servers, for use on a single event loop.
 
-    A request without a datacenter is sent with ``datacenter`` filled in, because Consul
-    1.7.3 does not treat an empty value as its own datacenter (observed).
+    If a request names no datacenter, the pool fills in its ``datacenter`` argument.
+    Consul 1.7.3 was observed not to treat an empty datacenter as the local datacenter.
     """
 
     def __init__(
@@ -146,7 +146,11 @@ class RpcPool:
         self._datacenter = datacenter
         self._tls = tls
         self.on_silent: Callable[[str], None] | None = None
-        """Called with the address of an unresponsive server, whose calls continue."""
+        """A callback that receives the address of a server that does not respond to
+        pings.
+
+        The calls in flight to that server are not cancelled.
+        """
         self._methods = known_methods() if methods is None else methods
         self._by_address: dict[str, _ClientLink] = {}
         self._links: set[_ClientLink] = set()  # Includes draining connections.
@@ -277,7 +281,11 @@ class _ClientLink(YamuxLink):
         self._running = 0
         self._dialed_at = loop.time()
         self._begun_at = 0.0
-        """When the last call started, or 0 once its liveness check is done."""
+        """The time at which the last call was sent.
+
+        It is reset to 0 once the server has been silent for ``silence_s``, so that each
+        call causes at most one ping.
+        """
         self._unresponsive = False
 
     # Calls.
@@ -304,7 +312,9 @@ class _ClientLink(YamuxLink):
             self.schedule_flush()
 
     def _begin(self, call: _Call) -> bool:
-        """Send a call on an idle or new stream; return ``False`` if there is none."""
+        """Send a call on an idle or new stream; return ``False`` if none is
+        available.
+        """
         session = self.session
         if self._idle:
             ident = self._idle.pop()
@@ -332,7 +342,9 @@ class _ClientLink(YamuxLink):
             waiting.popleft()
 
     def _close_idle(self) -> None:
-        """Close the surplus streams that stayed idle during the whole last tick."""
+        """Close the streams in excess of ``idle_streams`` that were idle for a whole
+        tick.
+        """
         # Closing them as each call ends would make a steady load reopen them.
         excess = self._idle_low - self._limits.idle_streams
         if excess > 0:
@@ -381,7 +393,9 @@ class _ClientLink(YamuxLink):
         self.drop("EOF")
 
     def tick(self, now: float) -> None:
-        """Time out calls, keep the connection alive, close it when idle."""
+        """Fail timed-out calls, send keepalives, and close the connection if it is
+        idle.
+        """
         for stream in list(self._streams.values()):
             call = stream.call
             if call is not None and now >= call.deadline:

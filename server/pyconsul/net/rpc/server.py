@@ -68,7 +68,7 @@ _REFUSED = {
 
 
 class Acceptor(Protocol):
-    """A handler for connections with the Raft or gossip tag."""
+    """A handler for the Raft or network area gossip connections on the RPC port."""
 
     def accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -113,7 +113,11 @@ class RpcServer:
         raft_names: Sequence[str] = (),
         methods: Methods | None = None,
     ) -> None:
-        """Raft peers using TLS need a certificate for a name in ``raft_names``."""
+        """Create the RPC server without opening its port.
+
+        A Raft peer that connects over TLS must present a certificate for one of the
+        names in ``raft_names``.
+        """
         self._caller = caller
         self.limits = limits or RpcServerLimits()
         methods = known_methods() if methods is None else methods
@@ -209,7 +213,10 @@ class RpcServer:
         return self._loop
 
     def admit(self, transport: asyncio.BaseTransport) -> bool:
-        """Register a connection; return ``False`` if its IP address is at the limit."""
+        """Register a new connection and return whether it is allowed.
+
+        It is not allowed if its IP address has reached ``max_conns_per_client``.
+        """
         ip = peer_address(transport.get_extra_info("peername"))
         limit = self.limits.max_conns_per_client
         if limit > 0 and self._by_ip[ip] >= limit:
@@ -286,10 +293,10 @@ class RpcServer:
     async def _start_tls(
         self, plain: asyncio.Transport, tls: IncomingTls, *, new: bool
     ) -> None:
-        """Upgrade a connection to TLS, after which the client sends another tag.
+        """Upgrade a connection to TLS; the client then sends another protocol byte.
 
-        If ``new`` is set, the client has no certificate: it sends no second tag and can
-        call only the ``INSECURE_METHODS`` methods.
+        If ``new`` is set, the client has no certificate. It sends no second protocol
+        byte and can call only the methods in ``INSECURE_METHODS``.
         """
         inside = _TlsWithoutCertificate(self) if new else _TlsTag(self)
         timeout_s = self.limits.handshake_timeout_s
@@ -324,7 +331,10 @@ class RpcServer:
     def open_streams(
         self, transport: asyncio.Transport, rest: bytes
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Wrap a connection in asyncio streams; ``rest`` was already read."""
+        """Wrap a connection in an asyncio reader and writer.
+
+        ``rest`` holds bytes that were already received; the reader returns them first.
+        """
         reader = asyncio.StreamReader(limit=READER_LIMIT, loop=self.loop)
         protocol = CountedStreams(self, transport, reader)
         transport.set_protocol(protocol)
@@ -358,7 +368,7 @@ class RpcServer:
         task.add_done_callback(lambda _: serving.close())
 
     def forget_link(self, link: ServerLink) -> None:
-        """Unregister a closed yamux connection so that it gets no more ticks."""
+        """Unregister a closed yamux connection from the periodic timeout checks."""
         self._links.discard(link)
 
     def _tick(self) -> None:
@@ -378,7 +388,10 @@ def _switch(
 
 
 class _AwaitingTag(asyncio.BaseProtocol):
-    """A new connection that must send its tag byte before the handshake timeout."""
+    """The base protocol for a new connection that has not sent its protocol byte yet.
+
+    The connection is closed if that byte does not arrive within the handshake timeout.
+    """
 
     def __init__(self, server: RpcServer) -> None:
         self._server = server
@@ -396,7 +409,10 @@ class _AwaitingTag(asyncio.BaseProtocol):
         )
 
     def tagged(self, tag: int, rest: bytes = b"") -> None:
-        """Serve the connection according to its tag, unless it was rejected."""
+        """Start serving the protocol that the byte ``tag`` selects.
+
+        This does nothing if the connection limit has already rejected the connection.
+        """
         if self._timer is None or self._transport is None:
             return
         self._timer.cancel()
@@ -411,7 +427,9 @@ class _AwaitingTag(asyncio.BaseProtocol):
 
 
 class _FirstByte(_AwaitingTag, asyncio.BufferedProtocol):
-    """Reads only the tag byte, because a TLS handshake may follow it."""
+    """Reads exactly the first byte of a connection, as a TLS handshake may follow
+    it.
+    """
 
     def __init__(self, server: RpcServer) -> None:
         super().__init__(server)
@@ -425,7 +443,10 @@ class _FirstByte(_AwaitingTag, asyncio.BufferedProtocol):
 
 
 class _TlsTag(_AwaitingTag, asyncio.Protocol):
-    """Reads the tag sent over TLS; data can arrive before ``connection_made``."""
+    """Reads the protocol byte that a client sends after the TLS handshake.
+
+    Data can arrive before ``connection_made`` is called, and is buffered until then.
+    """
 
     _early = b""
 
@@ -441,7 +462,10 @@ class _TlsTag(_AwaitingTag, asyncio.Protocol):
 
 
 class _TlsWithoutCertificate(_TlsTag):
-    """A TLS connection without a client certificate; calls follow with no tag."""
+    """A TLS connection without a client certificate.
+
+    RPC requests follow the handshake directly, with no second protocol byte.
+    """
 
     def data_received(self, data: bytes) -> None:
         self._early += data

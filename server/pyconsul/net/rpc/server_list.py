@@ -12,7 +12,10 @@ from random import Random
 REBALANCE_MIN_S = 120.0
 REBALANCE_STAGGER_S = 60.0
 REBALANCE_PER_NODE_S = 0.015625
-"""Limits all agents together to 64 rebalances per second per server."""
+"""Seconds of rebalance interval per node, divided by the number of servers.
+
+This limits the whole cluster to 64 rebalances per second per server.
+"""
 
 OFFLINE_RETRY_S = 10.0
 """Seconds until the next ping attempt when no server has responded."""
@@ -26,7 +29,9 @@ class ServerList:
         self._order: list[str] = []
         self._names: dict[str, str] = {}
         self.offline = False
-        """Whether all servers failed the last pings. Adding a server clears it."""
+        """Whether no server responded in the last rebalance. Adding a server clears
+        this.
+        """
 
     @property
     def first(self) -> str:
@@ -65,7 +70,10 @@ class ServerList:
         return address
 
     def fail(self, address: str) -> None:
-        """Move a server to the end after a failed call, if it is the first."""
+        """Move a server to the end of the list after a failed call.
+
+        This does nothing unless the server is currently first in the list.
+        """
         if len(self._order) > 1 and self._order[0] == address:
             self._order.append(self._order.pop(0))
 
@@ -80,14 +88,18 @@ class ServerList:
             self._order.append(address)
 
     def shuffle(self) -> list[str]:
-        """Start a rebalance: return the addresses in ping order."""
+        """Return the addresses in random order, in which a rebalance then pings
+        them.
+        """
         order = list(self._order)
         self._random.shuffle(order)
         return order
 
     def finish_rebalance(self, order: list[str], healthy: str) -> None:
-        """Finish a rebalance; ``healthy`` is the server that responded, or "" if none.
+        """Adopt the server order of a rebalance, with the server ``healthy`` first.
 
+        ``order`` is the result of ``shuffle``. ``healthy`` is the address that
+        responded to a ping, or ``""`` if none did, which marks the list as offline.
         Servers added or removed during the pings stay added or removed.
         """
         if not healthy:
@@ -101,7 +113,9 @@ class ServerList:
             self._order.insert(0, healthy)
 
     def rebalance_after_s(self, nodes: int) -> float:
-        """Return seconds until the next rebalance in a cluster of ``nodes``."""
+        """Return the seconds until the next rebalance; ``nodes`` is the cluster
+        size.
+        """
         if self.offline:
             return OFFLINE_RETRY_S * (0.5 + self._random.random())
         minimum_s = REBALANCE_MIN_S + self._random.random() * REBALANCE_STAGGER_S

@@ -91,8 +91,9 @@ class _StreamSnapshot:
 class SnapshotClient:
     """Sends snapshot save and restore requests to servers.
 
-    A failed dial raises ``RpcConnectionError`` with ``sent`` false. As in ``RpcPool``,
-    a request without a datacenter is sent with ``datacenter`` filled in.
+    If connecting fails, ``RpcConnectionError`` is raised with ``sent`` set to false. If
+    a request names no datacenter, the client fills in its ``datacenter`` argument, as
+    ``RpcPool`` does.
     """
 
     def __init__(self, *, datacenter: str = "", tls: OutgoingTls | None = None) -> None:
@@ -113,7 +114,11 @@ class SnapshotClient:
     async def restore(
         self, address: str, request: SnapshotRequest, archive: BinaryIO
     ) -> SnapshotReply:
-        """Upload an archive, from its current position; can raise ``ConsulError``."""
+        """Upload a snapshot archive to a server, which restores it, and return the
+        reply.
+
+        ``archive`` is read from its current position. Raises ``ConsulError``.
+        """
         names = self._tls and self._tls.names(*split_host_port(address))
         if names is not None:  # TLS has no half-close, so send the size.
             start = archive.tell()
@@ -162,7 +167,9 @@ class SnapshotClient:
     async def _read_reply(
         address: str, reader: asyncio.StreamReader
     ) -> tuple[SnapshotReply, bytes]:
-        """Read the reply map; return it and the bytes that followed it."""
+        """Read the server's reply header; return it and any archive bytes read after
+        it.
+        """
         data = b""
         while True:
             try:

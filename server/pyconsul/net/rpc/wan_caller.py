@@ -39,9 +39,15 @@ PING_S = 5.0
 PING_BACKOFF_MIN_S, PING_BACKOFF_MAX_S = 0.5, 8.0
 """Bounds of the exponential backoff between pings of an unresponsive server."""
 PORT_LINGER_S = 0.02
-"""Seconds for which a killed process may keep its port open."""
+"""Seconds to wait before repeating a first ping that failed immediately.
+
+A killed server process can keep its port open for this long.
+"""
 FIRST_PING_WAIT_S = 0.1
-"""Seconds that requests wait for the first ping to show how a server failed."""
+"""Seconds that requests wait for the first ping of a server that has just failed.
+
+The ping shows whether the server is reachable again or why it is not.
+"""
 
 WAN_LIMITS = RpcPoolLimits(
     dial_timeout_s=0.9,
@@ -53,8 +59,9 @@ WAN_LIMITS = RpcPoolLimits(
         keepalive_s=5.0, keepalive_timeout_s=0.6, keepalive_round_trips=4.5
     ),
 )
-"""Pool limits for WAN links: a server that is silent for most of a second is skipped
-and its connection is closed.
+"""The timeouts of the RPC connection pool for other datacenters.
+
+A server that is silent for most of a second is skipped and its connection is closed.
 
 TCP retransmits a lost packet after one RTT plus 0.2 s, and again after twice that time.
 A call that cannot be retried should survive two losses, so a connection with an RTT of
@@ -91,7 +98,11 @@ class WanCaller:
         return self._routed.start(method, args)
 
     def address_in(self, datacenter: str) -> str:
-        """Return the most responsive server's address in a datacenter, or ""."""
+        """Return the RPC address of the preferred server in a datacenter.
+
+        Responsive servers are preferred. Return ``""`` if the datacenter has no known
+        server.
+        """
         servers = self._servers.get(datacenter)
         if servers is None:
             return ""
@@ -117,7 +128,10 @@ class WanCaller:
             silent.again.set()
 
     def deprioritize_server(self, datacenter: str, name: str) -> None:
-        """Try a server last because gossip says that it failed; it may still work."""
+        """Move a server that gossip reports as failed to the end of the server list.
+
+        The server is not removed, because it might still respond to RPCs.
+        """
         if servers := self._servers.get(datacenter):
             servers.put_last(name)
 
@@ -147,7 +161,11 @@ class WanCaller:
         return self._routed.start(method, args, repeats=True)
 
     def send(self, call: ForwardedCall) -> Future[Reply]:
-        """Send a call to the best server; raise the last error if all are down."""
+        """Send a call to the preferred server of the call's datacenter.
+
+        If the connections to all its servers have failed, raise the preferred server's
+        last connection error.
+        """
         if call.args.datacenter not in self._servers:
             raise NoPathToDatacenterError
         address = self.address_in(call.args.datacenter)
@@ -177,14 +195,18 @@ class WanCaller:
         return address not in self._unresponsive
 
     def _rank(self, address: str) -> int:
-        """Rank a server: 0 if responsive, 1 if silent, 2 if its connection failed."""
+        """Return the sort key for choosing a server; lower is better.
+
+        It is 0 if the server is responsive, 1 if it is connected but does not respond,
+        and 2 if its connection failed.
+        """
         silent = self._unresponsive.get(address)
         return 0 if silent is None else 1 if silent.error is None else 2
 
     def suspect(self, address: str) -> None:
-        """Mark a server as silent while keeping its connection open.
+        """Mark a server as unresponsive while keeping its connection open.
 
-        Its calls move to other responsive servers, if there are any.
+        Its calls are retried on responsive servers, if there are any.
         """
         if address in self._unresponsive:
             return
@@ -200,7 +222,9 @@ class WanCaller:
     def _on_call_done(
         self, datacenter: str, address: str, response: Future[Reply]
     ) -> None:
-        """Avoid a server that is unreachable or has no leader."""
+        """Deprioritize a server if a call shows that it is unreachable or has no
+        leader.
+        """
         if response.cancelled():
             return
         if _has_no_leader(response) and (servers := self._servers.get(datacenter)):
@@ -264,7 +288,9 @@ class _UnresponsiveServer:
         latest."""
         loop.call_later(FIRST_PING_WAIT_S, succeed, self.first_ping, None)
         self.again = asyncio.Event()
-        """Set to trigger an immediate ping when gossip reports the server alive."""
+        """An event that triggers an immediate ping when gossip reports the server
+        alive.
+        """
         self.task: Task[None] = loop.create_task(reviving)
 
     def lose(self, address: str, error: ConsulError) -> None:

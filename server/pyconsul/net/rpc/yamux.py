@@ -15,8 +15,10 @@ from pyconsul.yamux import Event, Session, SessionFailed, YamuxSettings
 
 STALL_S = 10.0
 BULK = 64 << 10
-"""Yield to other connections after a read of this size; uvloop reads up to 32 times in
-one iteration.
+"""A read of at least this many bytes pauses reading until the next loop iteration.
+
+This lets other connections run, because uvloop reads one socket up to 32 times in one
+iteration.
 """
 
 
@@ -78,7 +80,10 @@ class YamuxLink(asyncio.Protocol, ABC):
         self.after_events()
 
     def tick(self, now: float) -> None:
-        """Send keepalives and check timeouts; the owner calls this periodically."""
+        """Send keepalives and check timeouts.
+
+        The RPC server or connection pool calls this periodically.
+        """
         if self.closed:
             return
         self.handle(self.session.tick(now))
@@ -134,7 +139,9 @@ class YamuxLink(asyncio.Protocol, ABC):
         """Handle an event from the yamux session."""
 
     def after_events(self) -> None:
-        """Run follow-up work after a batch of events; subclasses can override this."""
+        """Do nothing; subclasses override this to run after each batch of yamux
+        events.
+        """
 
     @abstractmethod
     def on_closed(self, reason: str) -> None:

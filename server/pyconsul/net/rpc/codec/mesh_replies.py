@@ -196,7 +196,10 @@ _TIMES = frozenset(
 
 
 def _with_times(plain: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a copy of ``plain`` with ``change`` applied to certificate times."""
+    """Return a copy of a msgpack value with its certificate timestamps converted.
+
+    ``change`` is applied to each timestamp field, such as ``NotBefore``, at any depth.
+    """
     if isinstance(plain, dict):
         return {
             name: change(value) if name in _TIMES else _with_times(value, change)

@@ -24,8 +24,10 @@ from pyconsul.types.messages import Reply
 class RpcMethod:
     """The codecs for one RPC method's arguments and reply.
 
-    ``kind`` is the argument type. ``reply_to_plain`` raises ``NotFoundError`` if the
-    protocol reports a missing value as an error; ``absent_reply`` reverses that.
+    ``kind`` is the argument type. Some methods report a missing value as an error on
+    the wire. For those methods, ``reply_to_plain`` raises ``NotFoundError`` on the
+    server, and ``absent_reply`` converts the error back to an empty reply on the
+    client.
     """
 
     name: str
@@ -38,7 +40,10 @@ class RpcMethod:
     many: str = ""
 
     def absent_reply(self, error: str) -> Reply | None:
-        """Return the empty reply for a "not found" error, otherwise ``None``."""
+        """Convert a "Query not found" error message to an empty reply.
+
+        Return ``None`` for any other error, or if this method has no empty reply.
+        """
         if self.absent is None or QUERY_NOT_FOUND not in error:
             return None
         return Reply(self.absent(), 1)

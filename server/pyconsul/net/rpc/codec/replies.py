@@ -88,7 +88,10 @@ from pyconsul.types.records import HealthCheck, Node, Session
 
 
 _CONDITIONAL_OPS = frozenset(("cas", "lock", "unlock", "delete-cas"))
-"""KV operations whose result is meaningful; others return false on the wire."""
+"""The KV operations whose reply says whether they succeeded.
+
+All other KV operations return false on the wire, even on success.
+"""
 
 
 def _applied_to_plain(reply: Reply, args: Any) -> bool:
@@ -404,7 +407,10 @@ def _read_server(plain: Any) -> ServerState:
 
 
 def _bare_list(kind: type[Any]) -> ReplyFormat:
-    """Return the format of a list of ``kind`` records without ``QueryMeta``."""
+    """Return the wire format of a reply that is a list of records of type ``kind``.
+
+    The reply has no ``QueryMeta`` fields.
+    """
     return bare(lambda value: plain_list(value, to_plain), records("reply", kind))
 
 

@@ -31,15 +31,19 @@ QUERY_NOT_FOUND = "Query not found"
 """The error message that the protocol uses for a missing prepared query."""
 _MS = 1_000_000
 _FILTERED = "ResultsFilteredByACLs"
-"""A ``QueryMeta`` field since Consul 1.11. It is sent only when it is true."""
+"""The name of the ``QueryMeta`` field that says whether ACLs filtered the results.
+
+It exists since Consul 1.11 and is sent only when it is true.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyFormat:
     """The encoder and decoder for one RPC method's reply.
 
-    ``absent`` creates the value that the error ``QUERY_NOT_FOUND`` represents. If the
-    reply is a list, ``many`` is the name of the field that holds its items.
+    ``absent`` creates the empty value that a client returns when the server responds
+    with the error ``QUERY_NOT_FOUND``. If the reply is a list, ``many`` is the name of
+    the field that holds its items.
     """
 
     write: ToPlain
@@ -67,7 +71,10 @@ def meta(reply: Reply) -> Plain:
 
 
 def with_meta(reply: Reply, **members: Any) -> Plain:
-    """Return a reply's ``QueryMeta`` fields merged with ``members``, sorted by name."""
+    """Return a reply's wire map: its ``QueryMeta`` fields plus the keyword arguments.
+
+    The keys are sorted.
+    """
     return dict(sorted({**meta(reply), **members}.items()))
 
 
@@ -91,7 +98,11 @@ def reply_from_meta(value: Any, plain: Plain, args: Any) -> Reply:
 def indexed(
     member: str, write: Callable[[Any], Any], read: Callable[[Any], Any]
 ) -> ReplyFormat:
-    """Return the format of a reply with one field and the flattened ``QueryMeta``."""
+    """Return the wire format of a reply that has one data field, named ``member``.
+
+    The ``QueryMeta`` fields are in the same map. ``write`` encodes the field's value
+    and ``read`` decodes it.
+    """
     early, late = member < "Index", member > "NotModified"
     middle = not early and not late
 
@@ -122,7 +133,11 @@ def indexed(
 
 
 def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the format of a reply whose ``member`` lists rows of ``kind``."""
+    """Return the wire format of a reply whose field ``member`` is a list of records.
+
+    Each record has the type ``kind`` and is wrapped in a ``Row``, which caches its
+    encoding.
+    """
     return indexed(
         member,
         lambda value: plain_rows(value, to_plain),
@@ -131,14 +146,20 @@ def record_rows(member: str, kind: type[Any]) -> ReplyFormat:
 
 
 def record_list(member: str, kind: type[Any]) -> ReplyFormat:
-    """Return the format of a reply whose ``member`` lists records of type ``kind``."""
+    """Return the wire format of a reply whose field ``member`` is a list of records.
+
+    Each record has the type ``kind``.
+    """
     return indexed(
         member, lambda value: plain_list(value, to_plain), records(member, kind)
     )
 
 
 def meta_record(kind: type[Any]) -> ReplyFormat:
-    """Return the format of a record whose fields are flattened with ``QueryMeta``."""
+    """Return the wire format of a reply that is one record of type ``kind``.
+
+    The record's fields and the ``QueryMeta`` fields are in the same map.
+    """
 
     def from_wire(plain: Any, args: Any) -> Reply:
         body = as_map(plain, "reply")

@@ -243,7 +243,7 @@ _BY_METHOD = {
     "Status.Ping": _NO_ARGUMENTS,
     "Status.RaftStats": _NO_ARGUMENTS,
 }
-"""Methods whose arguments have another wire format than their type usually has."""
+"""Argument codecs by method name, which override the codec of the argument type."""
 
 
 def argument_codec(method: Method) -> Arguments:

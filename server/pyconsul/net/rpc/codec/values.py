@@ -53,7 +53,9 @@ def _name(value: Any) -> str:
 
 
 def as_map(value: Any, what: str) -> Plain:
-    """Validate that ``value`` is a map; nil becomes an empty map."""
+    """Return ``value`` if it is a map, or ``{}`` for nil; else raise
+    ``MsgpackError``.
+    """
     if value is None:
         return {}
     if value.__class__ is not dict:
@@ -62,7 +64,9 @@ def as_map(value: Any, what: str) -> Plain:
 
 
 def as_list(value: Any, what: str) -> list[Any]:
-    """Validate that ``value`` is a list; nil becomes an empty list."""
+    """Return ``value`` if it is a list, or ``[]`` for nil; else raise
+    ``MsgpackError``.
+    """
     if value is None:
         return []
     if value.__class__ is not list:
@@ -71,7 +75,10 @@ def as_list(value: Any, what: str) -> list[Any]:
 
 
 def as_text(value: Any, what: str) -> str:
-    """Validate that ``value`` is a string; nil becomes ""."""
+    """Return ``value`` if it is a string, or ``""`` for nil.
+
+    Raise ``MsgpackError`` for any other type.
+    """
     if value is None:
         return ""
     if value.__class__ is not str:
@@ -80,7 +87,10 @@ def as_text(value: Any, what: str) -> str:
 
 
 def as_bool(value: Any, what: str) -> bool:
-    """Validate that ``value`` is a boolean; nil becomes ``False``."""
+    """Return ``value`` if it is a boolean, or ``False`` for nil.
+
+    Raise ``MsgpackError`` for any other type.
+    """
     if value is None:
         return False
     if value.__class__ is not bool:
@@ -89,7 +99,10 @@ def as_bool(value: Any, what: str) -> bool:
 
 
 def as_uint(value: Any, what: str) -> int:
-    """Validate that ``value`` is a non-negative integer; nil becomes 0."""
+    """Return ``value`` if it is a non-negative integer, or 0 for nil.
+
+    Raise ``MsgpackError`` for any other value.
+    """
     if value is None:
         return 0
     if value.__class__ is not int or value < 0:
@@ -98,7 +111,10 @@ def as_uint(value: Any, what: str) -> int:
 
 
 def texts(value: Any, what: str) -> list[str]:
-    """Validate that ``value`` is a list of strings; nil becomes an empty list."""
+    """Return ``value`` as a list of strings, or ``[]`` for nil.
+
+    Raise ``MsgpackError`` for any other type.
+    """
     return [as_text(item, what) for item in as_list(value, what)]
 
 
@@ -122,17 +138,21 @@ def records(what: str, kind: type[S]) -> Callable[[Any], list[S]]:
 
 
 def rows(what: str, read: Read) -> Callable[[Any], list[Row]]:
-    """Return a decoder for a list that wraps each decoded item in a ``Row``."""
+    """Return a decoder that converts a msgpack list to a list of ``Row`` objects.
+
+    Each item is decoded with ``read``. ``what`` names the field in error messages.
+    """
     return lambda value: [
         Row(read(item)) for item in as_list(value, what) if item is not None
     ]
 
 
 class RowCache:
-    """A cache of decoded service instances, which mostly recur unchanged in replies.
+    """A cache that avoids decoding unchanged service instances in successive replies.
 
-    Rows are keyed by node and service. A cached row, including its JSON, is reused if
-    the new map equals the map it was decoded from. At most ``limit`` rows are kept.
+    Each instance is cached as a ``Row``, keyed by node and service. The row, including
+    its cached JSON, is reused if the received msgpack map equals the map that the row
+    was decoded from. At most ``limit`` rows are kept.
     """
 
     __slots__ = ("_limit", "_read", "_rows", "_where")
@@ -146,7 +166,10 @@ class RowCache:
         self._rows: dict[object, tuple[Plain, Row]] = {}
 
     def row(self, plain: Any) -> Row:
-        """Decode a map to a row, using the cache; can raise ``MsgpackError``."""
+        """Decode one service instance, reusing its cached ``Row`` if it is unchanged.
+
+        Raises ``MsgpackError`` for invalid input.
+        """
         held = as_map(plain, "Nodes")
         try:
             where = self._where(held)
@@ -162,7 +185,9 @@ class RowCache:
         return row
 
     def rows(self, value: Any) -> list[Row]:
-        """Decode a list of maps to rows, using the cache."""
+        """Decode a list of service instances, reusing the rows of unchanged
+        instances.
+        """
         row = self.row
         return [row(one) for one in as_list(value, "Nodes") if one is not None]
 
@@ -173,7 +198,10 @@ def plain_list(values: list[Any], write: Callable[[Any], Any]) -> list[Any] | No
 
 
 def plain_rows(values: list[Row], write: Callable[[Any], Any]) -> list[Any] | None:
-    """Encode rows, reusing each row's cached map; an empty list becomes nil."""
+    """Encode each row's record with ``write``, reusing the row's cached encoding.
+
+    An empty list becomes nil, as in Go.
+    """
     return [row.plain(write) for row in values] or None
 
 
@@ -181,7 +209,10 @@ def plain_rows(values: list[Row], write: Callable[[Any], Any]) -> list[Any] | No
 
 
 def instance_to_plain(instance: ServiceInstance) -> Plain:
-    """Encode an instance as a flat ``ServiceNode`` with the service's indexes."""
+    """Encode a service instance as Consul's flat ``ServiceNode`` struct.
+
+    ``CreateIndex`` and ``ModifyIndex`` are taken from the service, not from the node.
+    """
     node, service = instance.node, instance.service
     held = to_plain(service)
     return {
@@ -239,7 +270,10 @@ _NODE_NAMES = {
 
 
 def instance_from_plain(plain: Any) -> ServiceInstance:
-    """Decode a ``ServiceNode``, which does not include the node's indexes."""
+    """Decode Consul's flat ``ServiceNode`` struct to a service instance.
+
+    The struct does not include the node's ``CreateIndex`` and ``ModifyIndex``.
+    """
     get = as_map(plain, "ServiceNodes").get
     return ServiceInstance(
         node=from_plain({n: get(w) for n, w in _NODE_NAMES.items()}, Node),

@@ -134,8 +134,10 @@ class GrpcConnection:
         talks: Mapping[str, Callable[[Call], BidiHandler]] | None = None,
         idle_s: float | None = None,
     ) -> None:
-        """With ``idle_s``, a connection without an active call is closed after that
-        time. A call becomes active with its first complete message.
+        """Create the gRPC server for one connection.
+
+        If ``idle_s`` is set, the connection is closed after that many seconds without
+        an active call. A call becomes active with its first complete message.
         """
         self._idle_s = idle_s
         self._idle_timer: asyncio.TimerHandle | None = None

@@ -35,7 +35,10 @@ Rows = dict[tuple[str, str], Row]
 
 
 async def subscribe(caller: Caller, request: bytes) -> AsyncGenerator[bytes, None]:
-    """Yield encoded events until the client disconnects; can raise ``StatusError``."""
+    """Serve a ``Subscribe`` call by yielding encoded service health events.
+
+    The events continue until the client disconnects. Raises ``StatusError``.
+    """
     try:
         subscription = read_subscription(request)
     except DecodeError as error:
@@ -86,9 +89,10 @@ def _key(instance: Any) -> tuple[str, str]:
 
 
 def _differences(old: Rows, new: Rows, index: int) -> list[bytes]:
-    """Return the events that turn ``old`` into ``new``, in O(instances) time.
+    """Return the register and deregister events between two sets of service instances.
 
-    An unchanged row is usually the same object, which avoids comparing its fields.
+    The time is linear in the number of instances. An unchanged instance is usually the
+    same object in ``old`` and ``new``, so its fields need not be compared.
     """
     events = [
         deregister_event(index, row.record)
