@@ -54,6 +54,16 @@ class ApiError(ClientError):
         return f"Unexpected response code: {self.status} ({self.text})"
 
 
+def ends_single_read(error: ClientError) -> bool:
+    """Return whether a command that reads once must fail instead of retrying.
+
+    A daemon waits for an unknown datacenter to join, but a script would hang on a typo.
+    """
+    if isinstance(error, ApiError) and "No path to datacenter" in error.text:
+        return True
+    return not error.retryable
+
+
 class OptionsError(ClientError):
     """An option, flag or environment variable has an invalid value."""
 

@@ -125,6 +125,7 @@ class HealthCheck(Record, frozen=True, kw_only=True):
     service_name: str = ""
     service_tags: list[str] | None = None
     type: str = ""
+    exposed_port: int = 0
     definition: dict[str, Any] | None = None
     create_index: int = 0
     modify_index: int = 0

@@ -38,7 +38,8 @@ DEFAULT_ATTEMPTS = 12
 BACKOFF_MAX_S = 24 * 3600.0
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
+    from typing import Any
 
     from .schema import Arrange, Schema, Values
 
@@ -247,6 +248,7 @@ class Common(Block, group="General Options"):
     )
 
 
+_TOKEN_KEYS = ("consul.token", "consul.token_file")
 _LOG_LEVEL = ("CT_LOG", "CONSUL_TEMPLATE_LOG", "CONSUL_TEMPLATE_LOG_LEVEL")
 
 
@@ -289,6 +291,17 @@ def environment_values(environ: Mapping[str, str]) -> Values:
     return values
 
 
+class LoadedValues(dict[str, "Any"]):
+    """Merged values, with the warnings that loading them produced."""
+
+    warnings: tuple[str, ...] = ()
+
+
+def warnings_of(values: Values) -> tuple[str, ...]:
+    """Return the warnings about values that come from ``load``."""
+    return values.warnings if isinstance(values, LoadedValues) else ()
+
+
 def load(
     files: list[str],
     environ: Mapping[str, str],
@@ -300,6 +313,8 @@ def load(
 
     Raises SettingsError if the configuration is invalid.
     """
+    warnings: list[str] = []
+    files = schema.expand(files, keys, arrange, warnings.append)
     found = schema.read(files, keys, arrange)
     if local := environ.get(LOCAL_CONFIG):
         own = schema.take(local, keys, LOCAL_CONFIG, arrange)
@@ -308,7 +323,47 @@ def load(
         variables = environment_values(environ)
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    return layered(found, variables, flags, keys)
+    warnings += _overridden(found, environ, flags)
+    values = LoadedValues(layered(found, variables, flags, keys))
+    values.warnings = tuple(warnings)
+    return values
+
+
+def _overridden(file: Values, environ: Mapping[str, str], flags: Values) -> list[str]:
+    """Warn about variables that override a file; in HashiCorp's tools the file wins.
+
+    The values are not shown, because they can be secret.
+    """
+    found: list[str] = []
+    for name in sorted(environ):
+        if not name.startswith("CONSUL_") or name in _LOG_LEVEL:
+            continue
+        given = environment_values({name: environ[name]}).get("consul", {})
+        for path, value in _leaves(given, "consul"):
+            rivals = _TOKEN_KEYS if path in _TOKEN_KEYS else (path,)
+            if any(schema.get(flags, key) is not None for key in rivals):
+                continue
+            for key in rivals:
+                own = schema.get(file, key, "")
+                if own != "" and _comparable(own) != _comparable(value):
+                    found.append(
+                        f"{name} overrides {key} in the configuration file; "
+                        "unset the variable to use the file's value"
+                    )
+    return found
+
+
+def _leaves(values: Values, where: str) -> Iterator[tuple[str, Any]]:
+    for key, value in values.items():
+        inner: Any = value
+        if isinstance(value, dict):
+            yield from _leaves(inner, f"{where}.{key}")
+        else:
+            yield f"{where}.{key}", value
+
+
+def _comparable(value: object) -> str:
+    return str(value).removeprefix("http://")
 
 
 def layered(file: Values, environ: Values, flags: Values, keys: Schema) -> Values:
@@ -381,7 +436,7 @@ def child_rules(values: Values) -> ChildRules:
 def make_logger(values: Values, name: str) -> ToolLogger:
     """Create the tool's logger; raise SettingsError for an unknown syslog facility.
 
-    This also logs a warning for each duration that was given without a unit.
+    This also logs the warnings about the configuration.
     """
     journal = ToolLogger(values.get("log_level", LEVELS["warn"]))
     if syslog := values.get("syslog"):
@@ -391,6 +446,8 @@ def make_logger(values: Values, name: str) -> ToolLogger:
                 journal.to_syslog(settings.name or name, settings.facility)
             except ValueError as error:
                 raise SettingsError(f"syslog.facility: {error}") from error
+    for warning in warnings_of(values):
+        journal.warn(warning)
     for key, seconds in schema.bare_numbers(values):
         journal.warn(f'{key}: {seconds:g} is read as seconds; write "{seconds:g}s"')
     return journal

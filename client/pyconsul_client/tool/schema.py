@@ -24,6 +24,7 @@ import os
 
 from ..errors import SettingsError
 from ..system.text_file import read_text
+from . import config_files
 from .values import BareSeconds, Choice, as_list
 from .values import boolean as boolean
 from .values import catchable_signal as catchable_signal
@@ -40,7 +41,7 @@ from .values import words as words
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from typing import Any, ClassVar, Self, TypeVar
 
     T = TypeVar("T")
@@ -57,8 +58,6 @@ if TYPE_CHECKING:
     """Normalizes a file's raw values before validation, given its text and name."""
 
 MAX_FILES = 1000
-SUFFIXES = (".hcl", ".json", ".toml", ".yaml", ".yml")
-"""The extensions of the files read from a directory; explicit files can have any."""
 
 
 class Entry:
@@ -226,7 +225,7 @@ def read(
     SettingsError with the file, line and key of any problem.
     """
     merged: Values = {}
-    for count, path in enumerate(_files(paths)):
+    for count, path in enumerate(expand(paths, schema, arrange)):
         if count >= MAX_FILES:
             raise SettingsError(f"more than {MAX_FILES} configuration files")
         merged = merge(merged, take(read_text(path), schema, path, arrange), schema)
@@ -240,7 +239,28 @@ def take(
 
     ``name`` selects the format by its extension, and identifies the source in errors.
     """
-    return check(arrange(parse(text, name), text, name), schema, name, text=text)
+    values = _lower_keys(parse(text, name), schema)
+    return check(arrange(values, text, name), schema, name, text=text)
+
+
+def _lower_keys(value: Any, schema: Schema, *, has_labels: bool = False) -> Any:
+    """Respell keys such as ``Log_Level``, which HashiCorp's tools match in any case."""
+    raw: Any = value
+    if isinstance(value, list):
+        return [_lower_keys(one, schema, has_labels=has_labels) for one in raw]
+    if not isinstance(value, dict):
+        return value
+    if has_labels:
+        return {label: _lower_keys(one, schema) for label, one in raw.items()}
+    found: Values = {}
+    for given, item in raw.items():
+        key = str(given).lower() if str(given).lower() in schema else given
+        at = schema.get(key)
+        if isinstance(at, Blocks):
+            item = _lower_keys(item, at.schema, has_labels=isinstance(at, Named))
+            item = [*as_list(found[key]), *as_list(item)] if key in found else item
+        found[key] = item
+    return found
 
 
 def check(
@@ -396,17 +416,31 @@ def bare_numbers(values: Values, where: str = "") -> Iterator[tuple[str, float]]
                 yield from bare_numbers(item, listed)  # pyright: ignore[reportUnknownArgumentType]
 
 
-def _files(paths: list[str]) -> Iterator[str]:
+def expand(
+    paths: Iterable[str],
+    schema: Schema,
+    arrange: Arrange = keep_raw_values,
+    warn: Callable[[str], object] = lambda _: None,
+    *,
+    walk: Callable[[str], Iterable[str]] = config_files.walk,
+    is_required: Callable[[str], bool] = config_files.is_regular,
+) -> list[str]:
+    """Replace each directory by its configuration files; ``warn`` gets the others."""
+
+    def is_valid(path: str) -> bool:
+        try:
+            take(read_text(path), schema, path, arrange)
+        except SettingsError:
+            return False
+        return True
+
+    files: list[str] = []
     for path in paths:
-        if not os.path.isdir(path):
-            yield path
-            continue
-        for directory, below, names in os.walk(path):
-            below.sort()
-            for name in sorted(names):
-                full = os.path.join(directory, name)
-                if name.lower().endswith(SUFFIXES) and not os.path.islink(full):
-                    yield full
+        if os.path.isdir(path):
+            files += config_files.select(walk(path), is_required, is_valid, warn)
+        else:
+            files.append(path)
+    return files
 
 
 def parse(words: str, name: str) -> Values:

@@ -32,6 +32,8 @@ def parse_signal(text: str) -> int:
         return 0
     name = text.upper()
     name = name if name.startswith("SIG") else f"SIG{name}"
+    if name == "SIGNULL":  # consul-template's name for no signal.
+        return 0
     number = getattr(signal, name, None)
     if not isinstance(number, signal.Signals) or name.startswith("SIG_"):
         raise ValueError(f'invalid signal "{text}"')

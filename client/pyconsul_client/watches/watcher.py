@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import anyio
 import msgspec
 
+from ..errors import ends_single_read
 from ..limits import Limit
 from ..queries import Kind, Query
 from ..view import Rules, Views
@@ -317,7 +318,7 @@ class Watcher:
             self._reports.wrong(f"Error saving the IDs of handled events: {error}")
 
     def _report(self, query: Query, error: ClientError, delay: float) -> None:
-        if self._options.once and not error.retryable:
+        if self._options.once and ends_single_read(error):
             self._fatal_error = error
             self._changed.set()
             return

@@ -54,7 +54,7 @@ def test_a_child_is_restarted_or_signalled(
         agent.put("/v1/kv/a", b"2")
         one.said("start 2")
         assert "USR1" in one.text()
-        assert one.end(signal.SIGINT) == 0
+        assert one.end(signal.SIGINT) == 12
         assert one.text().count("USR1") == 2
     ways = [
         (("-exec=sh child.sh", "-exec-reload-signal=HUP"), {}),
@@ -131,7 +131,7 @@ def test_a_child_that_does_not_end_is_killed(
         one.said("start 1")
         agent.put("/v1/kv/a", b"2")
         one.said("start 2")
-        assert one.end(signal.SIGINT) == 0
+        assert one.end(signal.SIGINT) == 12
 
 
 def test_splay_and_a_time_limit(
@@ -151,7 +151,7 @@ def test_splay_and_a_time_limit(
         one.wrote("out", "3")
         # The restart is hours away, but the end does not wait.
         assert one.text().count("start") == 1
-        assert one.end(signal.SIGINT) == 0
+        assert one.end(signal.SIGINT) == 12
     block = {"command": ["sh", "child.sh"], "timeout": "200ms"}
     one = start(write(tmp_path, ONE, exec=block))
     assert one.process.wait(30) == 14

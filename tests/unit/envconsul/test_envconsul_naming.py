@@ -238,7 +238,7 @@ def test_settings_that_make_no_sense(argv: list[str], words: str) -> None:
 def test_commands_as_words_and_as_text() -> None:
     assert config("-prefix=a", "one two", "x").program.argv == ["one two", "x"]
     single = config("-prefix=a", "one two")
-    assert single.program.argv == ["one two"]
+    assert single.program.argv == ["/bin/sh", "-c", "one two"]
     text = config("-prefix=a", "-exec", "one two").program
     assert text.shell
     assert text.argv[1:] == ["-c", "one two"]

@@ -26,7 +26,9 @@ def views() -> FakeViews:
 
 def error_of(text: str, views: FakeViews) -> str:
     with pytest.raises(TemplateError) as caught:
-        open_single(TemplateSource(contents=text, name="t"), Source(views)).render()
+        open_single(
+            TemplateSource(contents=text, name="t", syntax="jinja2"), Source(views)
+        ).render()
     return str(caught.value)
 
 
@@ -139,7 +141,9 @@ def test_check_finds_nothing_in_templates_that_work() -> None:
 )
 def test_a_go_template_taken_for_jinja2_is_recognized(text: str) -> None:
     with pytest.raises(TemplateError, match=r"^t:1: .*a Go template\? name it"):
-        open_single(TemplateSource(contents=text, name="t"), Source(NoData()))
+        open_single(
+            TemplateSource(contents=text, name="t", syntax="jinja2"), Source(NoData())
+        )
     with pytest.raises(TemplateError) as caught:
         open_single(TemplateSource(contents="{{ 1 + }}", name="t"), Source(NoData()))
     assert "Go" not in str(caught.value)

@@ -5,6 +5,8 @@ Source: envconsul's observed flags and keys. The manual describes the extensions
 
 from __future__ import annotations
 
+import os
+
 from pyconsul_client.commandline import BOOL, FILE, KEY, PAIR, SERVICE, Flag, Kind
 from pyconsul_client.errors import ClientError, FlagError
 from pyconsul_client.tool import common, exits, schema
@@ -211,7 +213,7 @@ SCHEMA = Settings.keys
 class Config:
     """The validated settings of a run, built from the merged values.
 
-    With ``direct``, the command is an argv and is never passed to a shell.
+    With ``direct``, the command comes from the operands, which are an exact argv.
     """
 
     def __init__(
@@ -440,8 +442,17 @@ def _program(given: common.Child | None, *, direct: bool) -> Program:
     if given is None or not given.enabled or not given.command:
         return Program([])
     if direct and isinstance(given.command, list):
-        return Program(given.command)
+        word, *arguments = given.command
+        # Only a single word that names no program is a command line for the shell.
+        if arguments or len(word.split()) < 2 or _is_program(word):
+            return Program(given.command)
+        return Program.of(word)
     return Program.of(given.command)
+
+
+def _is_program(word: str) -> bool:
+    folders = [""] if "/" in word else os.get_exec_path()
+    return any(os.path.isfile(os.path.join(folder, word)) for folder in folders)
 
 
 def _sources(given: Settings, environ: Mapping[str, str]) -> list[Source]:

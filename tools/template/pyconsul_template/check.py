@@ -7,13 +7,15 @@ with its file, its line and, where available, a hint.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 
 from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.commandline import ToolArguments
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.data.vault_lookups import SECRET_CALL
 from pyconsul_template.errors import ConfigError, TemplateError
-from pyconsul_template.languages import open_template
+from pyconsul_template.jinja.template import Template
+from pyconsul_template.languages import is_detected, open_single, open_template
 from pyconsul_template.settings.flags import settings_of
 from pyconsul_template.settings.plans import Settings, TemplatePlan
 
@@ -29,6 +31,8 @@ def check(call: ToolArguments) -> int:
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return EXIT_CONFIG
+    for note in (*settings.warnings, *_detected_languages(settings)):
+        print(printable(note), file=sys.stderr)
     problems = [line for plan in settings.templates for line in problems_of(plan)]
     readers = [plan for plan in settings.templates if _reads_secrets(plan)]
     if readers:
@@ -46,6 +50,18 @@ def check(call: ToolArguments) -> int:
         f"{count} template{'' if count == 1 else 's'} and the configuration are valid"
     )
     return EXIT_OK
+
+
+def _detected_languages(settings: Settings) -> Iterator[str]:
+    for plan in settings.templates:
+        if not is_detected(plan.source):
+            continue
+        try:
+            template = open_single(plan.source, Source(NoData()))
+        except TemplateError:
+            continue
+        language = "Jinja2" if isinstance(template, Template) else "Go"
+        yield f"{plan.name}: detected as a {language} template"
 
 
 def _reads_secrets(plan: TemplatePlan) -> bool:

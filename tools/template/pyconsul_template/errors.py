@@ -69,3 +69,14 @@ class CommandError(Exception):
 
 class RunError(Exception):
     """A fatal error that aborts the run with exit status 14."""
+
+
+class UnavailableFunction:
+    """Stands for a template function that always fails; ``check`` reports its uses."""
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+
+    def __call__(self, *_args: object, **_kwargs: object) -> object:
+        """Raise ``GoExecError`` with the reason."""
+        raise GoExecError(self.reason)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 
 from pyconsul_client.system.text_file import decoded
@@ -20,14 +21,25 @@ JINJA_MARKS = re.compile(r"{%[-+]?\s*\w+\b[^{}]*%}|{{[-+]?\s*\w+\(")
 """Matches Jinja2 statements and calls."""
 GO_SUFFIXES = frozenset((".ctmpl", ".tmpl", ".tpl"))
 """File suffixes that select the Go syntax unless ``syntax`` is set."""
+JINJA_SUFFIXES = frozenset((".j2", ".jinja", ".jinja2"))
+_BARE_NAME = re.compile(r"-?\s*[A-Za-z_]\w*\s*(?![\w\s(.\[])")
+"""Matches an action that starts with a name alone, which is a call in Go."""
 
 
 def is_go(source: TemplateSource) -> bool:
-    """Return whether a template is in Go's language."""
+    """Return whether ``syntax`` or the file suffix selects Go's language."""
     chosen = SYNTAXES[source.syntax]
-    if chosen is not None:
-        return chosen
-    return source.path is not None and source.path.suffix.lower() in GO_SUFFIXES
+    return _suffix(source) in GO_SUFFIXES if chosen is None else chosen
+
+
+def is_detected(source: TemplateSource) -> bool:
+    """Return whether the text selects the language, because nothing else does."""
+    is_known = _suffix(source) in GO_SUFFIXES | JINJA_SUFFIXES
+    return SYNTAXES[source.syntax] is None and not is_known
+
+
+def _suffix(source: TemplateSource) -> str:
+    return source.path.suffix.lower() if source.path else ""
 
 
 def open_template(source: TemplateSource, data: Source) -> TemplateLike:
@@ -42,23 +54,55 @@ def open_template(source: TemplateSource, data: Source) -> TemplateLike:
 def open_single(source: TemplateSource, data: Source) -> SingleTemplate:
     """Compile a single-output template; raise ``TemplateError`` with a syntax hint."""
     if is_go(source):
-        from pyconsul_template.ctmpl.template import GoTemplate
-
         try:
-            return GoTemplate(source, data)
+            return _open_go(source, data)
         except TemplateError as error:
             if not JINJA_MARKS.search(_text(source)):
                 raise
             hint = '(a Jinja2 template? name it *.j2, or set syntax = "jinja2")'
             raise _hinted(error, hint) from error
+    if is_detected(source):
+        return _open_detected(source, data)
     try:
         return Template(source, data)
     except TemplateError as error:
-        actions = _text(source).split(source.left_delimiter)[1:]
-        if not any(map(GO_MARKS.match, actions)):
+        if not _has_action(source, _text(source), GO_MARKS):
             raise
         hint = '(a Go template? name it *.ctmpl, or set syntax = "gotemplate")'
         raise _hinted(error, hint) from error
+
+
+def _open_detected(source: TemplateSource, data: Source) -> SingleTemplate:
+    """Compile the text as Go if it is valid Go and cannot render as Jinja2."""
+    text = _text(source)
+    try:
+        jinja = Template(source, data)
+    except TemplateError as error:
+        looks_like_go = _has_action(source, text, GO_MARKS)
+        # Go would copy the statements of a broken Jinja2 template to the output.
+        if not looks_like_go and ("{%" in text or error.line is None):
+            raise
+        try:
+            return _open_go(source, data)
+        except TemplateError as go_error:
+            if looks_like_go and not JINJA_MARKS.search(text):
+                raise _hinted(go_error, "(read as a Go template)") from go_error
+            raise error from None
+    # Jinja2 compiles ``{{ timestamp }}``, but always fails to render it.
+    if "{%" not in text and _has_action(source, text, _BARE_NAME) and jinja.lint():
+        with contextlib.suppress(TemplateError):
+            return _open_go(source, data)
+    return jinja
+
+
+def _open_go(source: TemplateSource, data: Source) -> SingleTemplate:
+    from pyconsul_template.ctmpl.template import GoTemplate
+
+    return GoTemplate(source, data)
+
+
+def _has_action(source: TemplateSource, text: str, start: re.Pattern[str]) -> bool:
+    return any(map(start.match, text.split(source.left_delimiter)[1:]))
 
 
 def _hinted(error: TemplateError, hint: str) -> TemplateError:

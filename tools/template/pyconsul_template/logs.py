@@ -59,6 +59,7 @@ def set_up(settings: Settings) -> None:
                     period_s=file.log_rotate_duration,
                     max_files=file.log_rotate_max_files,
                     naming=_LOCAL_TIME,
+                    name="consul-template.log",
                 )
             )
         except OSError as error:

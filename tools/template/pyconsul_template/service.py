@@ -19,7 +19,7 @@ from pyconsul_client.client import Client
 from pyconsul_client.errors import ClientError
 from pyconsul_client.queries import Query
 from pyconsul_client.system.file_watcher import WatchedFiles
-from pyconsul_client.tool.exits import ToolError
+from pyconsul_client.tool.exits import STOPPED, ToolError
 from pyconsul_client.tool.notify import for_this_process
 from pyconsul_client.tool.signals import forwarded
 from pyconsul_client.tool.status_http import StatusResponse, serving
@@ -84,6 +84,7 @@ class Service:
         self._is_leader: bool | None = None
         self._terminated: int | None = None
         """The exit status to use if the forwarded SIGTERM kills the children."""
+        self._is_interrupted = False
         self._config_files = WatchedFiles(config_files)
         self._started_at = 0.0
         self._systemd = for_this_process()
@@ -178,7 +179,7 @@ class Service:
             if number != signal.SIGTERM:
                 handled.add(signal.SIGTERM)
                 loop.add_signal_handler(signal.SIGTERM, self._terminate, status)
-            loop.add_signal_handler(number, self._end, status)
+            loop.add_signal_handler(number, self._end, status, number)
         if settings.reload_signal:
             handled.add(settings.reload_signal)
             loop.add_signal_handler(settings.reload_signal, self._reload_requested.set)
@@ -187,8 +188,9 @@ class Service:
                 with contextlib.suppress(OSError, ValueError, RuntimeError):
                     loop.add_signal_handler(number, self._forward_signal, number)
 
-    def _end(self, status: int) -> None:
+    def _end(self, status: int, number: int = 0) -> None:
         if not self._stop.done():
+            self._is_interrupted = number == signal.SIGINT
             self._stop.set_result(status)
 
     def _terminate(self, status: int) -> None:
@@ -247,7 +249,11 @@ class Service:
             if self._stop.done():
                 log.info("stopped")
                 self._systemd.stopping()
-                return await self._stop_children(self._stop.result())
+                status = await self._stop_children(self._stop.result())
+                # A script must not mistake an interrupted child for a successful one.
+                if self._is_interrupted and any(c.has_failed for c in children):
+                    return STOPPED
+                return status
             if work.done():
                 status = work.result()
                 if status or not any(child.is_started for child in children):

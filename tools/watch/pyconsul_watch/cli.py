@@ -18,6 +18,7 @@ from pyconsul_client.errors import (
     ClientError,
     OptionsError,
     SettingsError,
+    ends_single_read,
 )
 from pyconsul_client.formats.govalues import parse_bool
 from pyconsul_client.oneshot import request
@@ -219,7 +220,7 @@ def _fetch_once(
         except ValueError as error:
             raise ClientError(f"unexpected response: {error}") from error
         except ClientError as error:
-            if not error.retryable:
+            if ends_single_read(error):
                 raise
             failures += 1
             # Consul's schedule for watches that error.

@@ -61,6 +61,8 @@ class Child(Supervised):
         self._running: Running | None = None
         self.exit_signal = 0
         """The signal that last terminated the child, or 0 if it exited normally."""
+        self.has_failed = False
+        """Whether the child last exited with an error status or by a signal."""
         self._task: asyncio.Task[None] | None = None
         self._waiters: set[asyncio.Task[None]] = set()
         self._reloads = asyncio.Event()
@@ -231,7 +233,7 @@ class Child(Supervised):
         status = self._meaning(status)
         self._running = None
         self._ended, self.pid = child.pid, 0
-        self.exit_signal = max(-status, 0)
+        self.exit_signal, self.has_failed = max(-status, 0), status != 0
         log.info("the child exited with status %d", status)
         now = asyncio.get_running_loop().time()
         self._events.put_nowait(lambda: self.core.exited(status, now))

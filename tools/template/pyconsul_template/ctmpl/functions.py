@@ -11,16 +11,15 @@ from typing import Any, cast
 
 from pyconsul_client.limits import Limit
 from pyconsul_client.process import Tail, run_blocking
-from pyconsul_template.ctmpl import builtins, encode, helpers, sockaddr, sprig_all
+from pyconsul_template.ctmpl import builtins, encode, helpers, sockaddr, spew, sprig_all
 from pyconsul_template.ctmpl.calls import Function
 from pyconsul_template.ctmpl.lookups import GoLookups, unsupported
 from pyconsul_template.ctmpl.methods import Scratch
 from pyconsul_template.ctmpl.printf import printf
 from pyconsul_template.ctmpl.values import print_values, printed, println_values
-from pyconsul_template.ctmpl.verbs import go_syntax
 from pyconsul_template.ctmpl.writes import Write, apply_write, parse_write
 from pyconsul_template.data.result import Written
-from pyconsul_template.errors import GoExecError
+from pyconsul_template.errors import GoExecError, UnavailableFunction
 from pyconsul_template.functions import helpers as shared
 
 PLUGIN_GROUP = "pyconsul_template.plugins"
@@ -151,10 +150,6 @@ def _env(name: str, default: str = "") -> str:
     return os.environ.get(name, default)
 
 
-def _dump(*values: Any) -> str:
-    return "\n".join(map(go_syntax, values)) + "\n"
-
-
 def _must_env(name: str) -> str:
     value = os.environ.get(name)
     if not value:
@@ -254,14 +249,11 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
     "plugin": (plugin, "sa*"),
     "sockaddr": (sockaddr.evaluate, "s*"),
     # Debugging
-    "spew_dump": (_dump, "a*"),
-    "spew_sdump": (_dump, "a*"),
-    "spew_print": (print_values, "a*"),
-    "spew_sprint": (print_values, "a*"),
-    "spew_println": (println_values, "a*"),
-    "spew_sprintln": (println_values, "a*"),
-    "spew_printf": (printf, "sa*"),
-    "spew_sprintf": (printf, "sa*"),
+    **{f"spew_s{name}": entry for name, entry in spew.FORMATTERS.items()},
+    **{
+        f"spew_{name}": (spew.to_stdout(function), kinds)
+        for name, (function, kinds) in spew.FORMATTERS.items()
+    },
     **{f"sprig_{name}": entry for name, entry in sprig_all.TABLE.items()},
     **{
         name: (unsupported(name, needs), "a*")
@@ -292,7 +284,8 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "services": (lookups.go_services, "s?"),
         "node": (lookups.go_node, "ss??"),
         "nodes": (lookups.nodes, "s?"),
-        "datacenters": (lookups.go_datacenters, "b*"),
+        "datacenters": (lookups.go_datacenters, "b?"),
+        "datacenterReachable": (lookups.datacenter_reachable, "s"),
         "caRoots": (lookups.ca_roots, ""),
         "caLeaf": (lookups.ca_leaf, "s"),
         "peerings": (lookups.peerings, "s*"),
@@ -324,13 +317,6 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
     found: dict[str, Function] = {}
     for name, (apply, kinds) in table.items():
         if any(fnmatch.fnmatchcase(name, p) for p in environment.denied):
-            apply = _denied_function(name)
+            apply = UnavailableFunction(f"{name} is denied by function_denylist")
         found[name] = Function(name, cast("Callable[..., Any]", apply), kinds)
     return found
-
-
-def _denied_function(name: str) -> Callable[..., Any]:
-    def deny(*_args: Any) -> Any:
-        raise GoExecError(f"{name} is denied by function_denylist")
-
-    return deny

@@ -1,4 +1,4 @@
-"""Find references to nonexistent record fields in a Go template, without data.
+"""Find unavailable functions and nonexistent fields in a Go template, without data.
 
 Like ``jinja/lint.py``, this also covers branches that run only with data. The types of
 the dot and of variables are tracked through ``range``, ``with`` and ``index``.
@@ -6,7 +6,7 @@ the dot and of variables are tracked through ``range``, ``with`` and ``index``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from pyconsul_template.ctmpl.lexer import line_of
 from pyconsul_template.ctmpl.nodes import (
@@ -25,16 +25,20 @@ from pyconsul_template.ctmpl.nodes import (
 from pyconsul_template.data.lookup_types import RETURN_TYPES, RecordType
 
 
-def find_field_errors(tree: Tree) -> list[tuple[int, str]]:
-    """Return the line and error message for each reference to a nonexistent field."""
-    reader = _Reader()
+def find_errors(tree: Tree, unavailable: Mapping[str, str]) -> list[tuple[int, str]]:
+    """Return the line and message of each error.
+
+    ``unavailable`` maps the functions that always fail to their messages.
+    """
+    reader = _Reader(unavailable)
     for body in (tree.body, *tree.definitions.values()):
         reader.body(body, None)
     return [(line_of(tree.text, at), text) for at, text in sorted(set(reader.found))]
 
 
 class _Reader:
-    def __init__(self) -> None:
+    def __init__(self, unavailable: Mapping[str, str]) -> None:
+        self._unavailable = unavailable
         self.found: list[tuple[int, str]] = []
         self._variables: dict[int, RecordType | None] = {}
 
@@ -84,7 +88,7 @@ class _Reader:
             return items.element if items is not None and items.is_list else None
         if first.name == "sortBy":
             return piped or arguments[-1]
-        return RETURN_TYPES.get(first.name)
+        return self._value(first, dot)
 
     def _value(self, node: Node, dot: RecordType | None) -> RecordType | None:
         match node:
@@ -93,6 +97,8 @@ class _Reader:
             case Variable():
                 return self._variables.get(node.slot)
             case Function():
+                if reason := self._unavailable.get(node.name):
+                    self.found.append((node.at, reason))
                 return RETURN_TYPES.get(node.name)
             case Pipe():
                 return self._pipe(node, dot)

@@ -8,7 +8,7 @@ from pyconsul_template.ctmpl.values import NodeNotFound, Strings
 from pyconsul_template.data.extra_lookups import AllLookups
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.vault_records import go_secret
-from pyconsul_template.errors import GoExecError
+from pyconsul_template.errors import UnavailableFunction
 
 
 class GoLookups(AllLookups):
@@ -48,9 +48,9 @@ class GoLookups(AllLookups):
         found = self.node(name, dc=dc.removeprefix("@"))
         return NodeNotFound() if found is None else found
 
-    def go_datacenters(self, *_ignore: bool) -> Any:
+    def go_datacenters(self, ignore_unreachable: bool = False) -> Any:
         """Return the datacenters' names."""
-        found = self.datacenters()
+        found = self.datacenters(ignore_unreachable)
         return found if found is PENDING else Strings(found)
 
     def go_services(self, where: str = "") -> Any:
@@ -60,8 +60,4 @@ class GoLookups(AllLookups):
 
 def unsupported(name: str, needs: str) -> Any:
     """Return a stub function that reports the unsupported product that it needs."""
-
-    def refuse(*_args: Any) -> Any:
-        raise GoExecError(f"{name} needs {needs}, which is not supported")
-
-    return refuse
+    return UnavailableFunction(f"{name} needs {needs}, which is not supported")

@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_template.ctmpl import helpers
 from pyconsul_template.ctmpl.sprig import TABLE as COMMON
-from pyconsul_template.errors import GoExecError
+from pyconsul_template.errors import UnavailableFunction
 
 _TEXTS = {
     "hello": ("hello", ""),
@@ -124,13 +124,10 @@ def _lazy(module: str, name: str) -> Callable[..., Any]:
 
 
 def _unsupported(name: str) -> Callable[..., Any]:
-    def fail(*_args: Any) -> Any:
-        raise GoExecError(
-            f"sprig_{name} generates keys or random values, or uses the network, "
-            "which is not supported"
-        )
-
-    return fail
+    return UnavailableFunction(
+        f"sprig_{name} generates keys or random values, or uses the network, "
+        "which is not supported"
+    )
 
 
 def _table() -> dict[str, Entry]:

@@ -25,7 +25,7 @@ from pyconsul_template.data.result import (
     Written,
 )
 from pyconsul_template.data.source import Entry, Source
-from pyconsul_template.errors import GoExecError, TemplateError
+from pyconsul_template.errors import GoExecError, TemplateError, UnavailableFunction
 from pyconsul_template.settings.plans import TemplateSource
 
 CALLS_MAX = 100
@@ -83,9 +83,14 @@ class GoTemplate:
 
     def lint(self) -> list[TemplateError]:
         """Return the template errors that can be found without data."""
-        from pyconsul_template.ctmpl.lint import find_field_errors
+        from pyconsul_template.ctmpl.lint import find_errors
 
-        found = find_field_errors(self._parsed(self._text()))
+        unavailable = {
+            name: function.apply.reason
+            for name, function in self._functions.items()
+            if isinstance(function.apply, UnavailableFunction)
+        }
+        found = find_errors(self._parsed(self._text()), unavailable)
         return [TemplateError(self._label, line, text) for line, text in found]
 
     def _compiled(self, functions: Mapping[str, Function]) -> Program:

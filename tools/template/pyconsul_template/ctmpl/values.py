@@ -96,7 +96,32 @@ class NodeNotFound(msgspec.Struct, frozen=True):
     services: tuple[NodeService, ...] = msgspec.field(name="Services", default=())
 
 
+class CheckDefinition(msgspec.Struct, frozen=True, rename="pascal"):
+    """A check's ``Definition``; Go shows the fields that the agent omits, too."""
+
+    interval: Any = "0s"
+    timeout: Any = "0s"
+    deregister_critical_service_after: Any = "0s"
+    http: Any = msgspec.field(name="HTTP", default="")
+    header: Any = None
+    method: Any = ""
+    body: Any = ""
+    tls_server_name: Any = msgspec.field(name="TLSServerName", default="")
+    tls_skip_verify: Any = msgspec.field(name="TLSSkipVerify", default=False)
+    tcp: Any = msgspec.field(name="TCP", default="")
+    tcp_use_tls: Any = msgspec.field(name="TCPUseTLS", default=False)
+    udp: Any = msgspec.field(name="UDP", default="")
+    grpc: Any = msgspec.field(name="GRPC", default="")
+    os_service: Any = msgspec.field(name="OSService", default="")
+    grpc_use_tls: Any = msgspec.field(name="GRPCUseTLS", default=False)
+
+
+def _definition(check: HealthCheck) -> Any:
+    return msgspec.convert(check.definition or {}, CheckDefinition)
+
+
 _TYPES: dict[type, str] = {
+    CheckDefinition: "api.HealthCheckDefinition",
     str: "string",
     int: "int",
     Long: "int64",
@@ -216,6 +241,8 @@ class FieldGetters(dict[type, Getter]):
                 return lambda value: StringMap(getattr(value, field))
             if kind is Pair and field in _UNSIGNED_FIELDS:
                 return lambda value: Unsigned(getattr(value, field))
+            if kind is HealthCheck and field == "definition":
+                return _definition
             if field == "service_tags":
                 return lambda value: Strings(getattr(value, field) or ())
             return attrgetter(field)
@@ -434,7 +461,9 @@ def struct_values(value: msgspec.Struct) -> Iterable[tuple[str, Any]]:
     kind = type(value)
     wire = dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
     for field in FIELD_ORDER.get(kind, kind.__struct_fields__):
-        item = getattr(value, field)
+        item: Any = getattr(value, field)
+        if field == "definition" and isinstance(value, HealthCheck):
+            item = _definition(value)
         is_unsigned = kind is Pair and item.__class__ is int
         yield wire[field], Unsigned(item) if is_unsigned else item
 

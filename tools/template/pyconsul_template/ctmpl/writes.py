@@ -28,7 +28,8 @@ class Write(Struct, frozen=True):
     path: Path
     user: int
     group: int
-    mode: int
+    mode: int | None
+    """``None`` keeps the permissions of an existing file."""
     is_appended: bool
     content: bytes
 
@@ -48,7 +49,7 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
         raise GoExecError(
             f"writeToFile: {name} is outside sandbox_path or destination_root {root}"
         )
-    if not re.fullmatch(r"0?[0-7]{3,4}", perms):
+    if perms and not re.fullmatch(r"0?[0-7]{3,4}", perms):
         raise GoExecError(f"writeToFile: invalid permissions {perms!r}")
     words = {word.strip() for word in flags.split(",") if word.strip()}
     if unknown := sorted(words - {"append", "newline"}):
@@ -59,7 +60,7 @@ def parse_write(args: Sequence[str], root: Path | None) -> Write:
         path=path,
         user=_user(user),
         group=_group(group),
-        mode=int(perms, 8),
+        mode=int(perms, 8) if perms else None,
         is_appended="append" in words,
         content=go_bytes(content),
     )
@@ -93,8 +94,10 @@ def apply_write(write: Write) -> Written | None:
     was_there = path.exists()
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
     flags |= os.O_APPEND if write.is_appended else 0
-    with open(os.open(path, flags, write.mode), "r+b") as file:
-        os.fchmod(file.fileno(), write.mode)
+    mode = 0o644 if write.mode is None else write.mode
+    with open(os.open(path, flags, mode), "r+b") as file:
+        if write.mode is not None:
+            os.fchmod(file.fileno(), mode)
         if write.user != -1 or write.group != -1:
             os.fchown(file.fileno(), write.user, write.group)
         old = b"" if write.is_appended else file.read()

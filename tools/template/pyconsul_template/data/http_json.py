@@ -6,28 +6,21 @@ response changes, and the last response stays in use during an outage.
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from pyconsul_client.backoff import Backoff
-from pyconsul_client.errors import ApiError, ClientError, OptionsError, ProtocolError
+from pyconsul_client.errors import ApiError, OptionsError, ProtocolError
 from pyconsul_client.limits import Limit
 from pyconsul_client.options import resolve
 from pyconsul_client.queries import Query
 from pyconsul_client.transport import HttpTransport
-from pyconsul_template.data.source import SCHEMES, QueryResult, redact_url
-
-if TYPE_CHECKING:
-    from pyconsul_template.data.providers import Listener
-    from pyconsul_template.settings.plans import Settings
+from pyconsul_template.data.polling import PollingProvider
+from pyconsul_template.data.source import SCHEMES, redact_url
 
 FETCH_S = 10.0
 """Request timeout in seconds."""
-RETRY_S = 1.0
-"""Initial retry delay in seconds; it doubles up to the polling interval."""
 RESPONSE_BYTES_MAX = Limit(16 * 1024 * 1024, "template_answer_bytes")
 """Bytes in the response of a URL that a template reads; a larger response counts as a
 failure.
@@ -35,73 +28,20 @@ failure.
 INTERVAL = "interval"
 
 
-class UrlResult:
-    """The latest response from a URL."""
-
-    def __init__(self) -> None:
-        """Start without a response."""
-        self.ready = False
-        self.data: Any = None
-        self.error: Exception | None = None
-        self.index = 0
-        """The number of times that the response changed, including the first
-        response.
-        """
-        self.body = b""
-
-
-class UrlProvider:
+class UrlProvider(PollingProvider):
     """The ``Provider`` of URL queries."""
 
-    def __init__(self, settings: Settings, listener: Listener) -> None:
-        del settings
-        self._listener = listener
-        self._found: dict[Query, UrlResult] = {}
-        self._tasks: dict[Query, asyncio.Task[None]] = {}
+    def _interval(self, query: Query) -> float:
+        return float(dict(query.params)[INTERVAL])
 
-    def get(self, query: Query) -> QueryResult:
-        """Return the view of a query, starting it on first use."""
-        found = self._found.get(query)
-        if found is None:
-            found = self._found[query] = UrlResult()
-            self._tasks[query] = asyncio.create_task(self._poll(query, found))
-        return found
+    async def _fetch(self, query: Query) -> bytes:
+        return await _fetch(query.path)
 
-    def keep(self, queries: set[Query]) -> None:
-        """Stop the views of all queries except ``queries``."""
-        for query in self._found.keys() - queries:
-            del self._found[query]
-            self._tasks.pop(query).cancel()
-
-    def reload(self, settings: Settings) -> None:
-        """Fetch every URL again."""
-        del settings
-        self.keep(set())
-
-    async def aclose(self) -> None:
-        """Stop all views."""
-        tasks = list(self._tasks.values())
-        self.keep(set())
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-    async def _poll(self, query: Query, found: UrlResult) -> None:
-        interval = float(dict(query.params)[INTERVAL])
-        backoff = Backoff(RETRY_S, interval)
-        while True:
-            try:
-                body = await _fetch(query.path)
-                if body != found.body or not found.ready:
-                    found.data = _decoded(query.path, body)
-                    found.body, found.ready = body, True
-                    found.index += 1
-                    self._listener.changed(query)
-                found.error = None
-                backoff.reset()
-                await asyncio.sleep(interval)
-            except ClientError as error:
-                found.error = error
-                self._listener.failed(query, error)
-                await asyncio.sleep(backoff.next_delay())
+    def _decode(self, query: Query, body: bytes) -> Any:
+        try:
+            return msgspec.json.decode(body)
+        except msgspec.MsgspecError as error:
+            raise ProtocolError(f"{redact_url(query.path)}: {error}") from error
 
 
 async def _fetch(url: str) -> bytes:
@@ -126,13 +66,6 @@ async def _fetch(url: str) -> bytes:
     if len(response.body) > RESPONSE_BYTES_MAX:
         raise ProtocolError(f"{redact_url(url)}: over {RESPONSE_BYTES_MAX} bytes")
     return response.body
-
-
-def _decoded(url: str, body: bytes) -> Any:
-    try:
-        return msgspec.json.decode(body)
-    except msgspec.MsgspecError as error:
-        raise ProtocolError(f"{redact_url(url)}: {error}") from error
 
 
 def check_url(url: str) -> str:

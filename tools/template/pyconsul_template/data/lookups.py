@@ -172,6 +172,7 @@ class Lookups:
             "node": self.node,
             "nodes": self.nodes,
             "datacenters": self.datacenters,
+            "datacenter_reachable": self.datacenter_reachable,
             "env": self.env,
             "must_env": self.must_env,
             "env_or_default": self.env,
@@ -456,9 +457,24 @@ class Lookups:
         return result
 
     def datacenters(self, ignore_unreachable: bool = False) -> Any:
-        """Return the known datacenters, the nearest first."""
-        del ignore_unreachable  # The response lists only known datacenters.
-        return self._read(self._source.entry(self._queries.datacenters()), names)
+        """Return the known datacenters, the nearest first.
+
+        ``ignore_unreachable`` omits those that do not respond.
+        """
+        known = self._read(self._source.entry(self._queries.datacenters()), names)
+        if known is PENDING or not ignore_unreachable:
+            return known
+        params = tuple(("dc", name) for name in sorted(known))
+        probes = Query("reachable:reachable datacenters", params, blocking=False)
+        reachable = self._read(self._source.entry(probes), names)
+        if reachable is PENDING:
+            return reachable
+        return [name for name in known if name in reachable]
+
+    def datacenter_reachable(self, name: str) -> Any:
+        """Return whether a datacenter is known and responds."""
+        found = self.datacenters(ignore_unreachable=True)
+        return PENDING if PENDING is found or PENDING is name else name in found
 
     # Lookups outside Consul
 

@@ -18,6 +18,7 @@ from pyconsul_template.settings.plans import Settings
 PROVIDERS = {
     "http": "pyconsul_template.data.http_json:UrlProvider",
     "https": "pyconsul_template.data.http_json:UrlProvider",
+    "reachable": "pyconsul_template.data.reachability:ReachabilityProvider",
     "vault": "pyconsul_template.data.vault_provider:VaultProvider",
 }
 """The class for each scheme. It is imported at its first query, and is called with

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pyconsul_template.data.pending import propagate_pending
+from pyconsul_template.errors import UnavailableFunction
 from pyconsul_template.functions.grouping import HelperError
 from pyconsul_template.functions.helpers import as_filter
 
@@ -65,6 +66,19 @@ def named_in(text: str) -> tuple[Table, Table]:
     return functions, filters
 
 
+def unsupported_reason(name: str) -> str:
+    """Return why a function is not supported, or ``""`` for any other name."""
+    if name in _NEEDS:
+        return f"{name} needs {_NEEDS[name]}, which is not supported"
+    if name.startswith("sprig_"):
+        from pyconsul_template.ctmpl.sprig_all import TABLE
+
+        function, _ = TABLE.get(name.removeprefix("sprig_"), (None, ""))
+        if isinstance(function, UnavailableFunction):
+            return function.reason
+    return ""
+
+
 def _lazy(name: str) -> Callable[..., Any]:
     """Return a function whose module is imported when it is called."""
 
@@ -77,6 +91,6 @@ def _lazy(name: str) -> Callable[..., Any]:
 
 def _unsupported(name: str) -> Callable[..., Any]:
     def fail(*_args: Any, **_kwargs: Any) -> Any:
-        raise HelperError(f"{name} needs {_NEEDS[name]}, which is not supported")
+        raise HelperError(unsupported_reason(name))
 
     return fail

@@ -28,7 +28,7 @@ from jinja2 import (
 )
 from jinja2.loaders import split_template_path
 from jinja2.meta import find_undeclared_variables
-from jinja2.nodes import Name
+from jinja2.nodes import Filter, Name
 
 from pyconsul_client.system.text_file import decoded
 from pyconsul_template.data.extra_lookups import AllLookups
@@ -53,7 +53,7 @@ from pyconsul_template.jinja.go_functions import (
     Scratch,
     Writes,
 )
-from pyconsul_template.jinja.on_demand import named_in
+from pyconsul_template.jinja.on_demand import named_in, unsupported_reason
 from pyconsul_template.jinja.sprig import sprigs_in
 from pyconsul_template.settings.plans import TemplateSource
 
@@ -214,6 +214,11 @@ class Template:
         problems = [
             TemplateError(self._label, line, text)
             for line, text in find_errors(tree, functions)
+        ]
+        problems += [
+            TemplateError(self._label, node.lineno, reason)
+            for node in (*tree.find_all(Name), *tree.find_all(Filter))
+            if (reason := unsupported_reason(node.name))
         ]
         for name in sorted(find_undeclared_variables(tree) - known):
             lines = [n.lineno for n in tree.find_all(Name) if n.name == name]

@@ -252,7 +252,7 @@ def _plan(
     error_fatal: bool | None,
     is_file: bool = True,
 ) -> TemplatePlan:
-    if bool(block.source) == (block.contents is not None):
+    if block.contents if block.source else block.contents is None:
         raise ConfigError(f"{where}: give either source or contents")
     if not block.destination and not dry and is_file:
         raise ConfigError(f"{where}: destination is missing")

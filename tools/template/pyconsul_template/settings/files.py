@@ -1,6 +1,6 @@
 """Read configuration files and handle HCL-specific quirks.
 
-A directory is walked in lexical order, skipping files with unknown suffixes. Later
+A directory is walked in lexical order, with a warning for each skipped file. Later
 files override earlier ones, but ``template`` blocks accumulate.
 """
 
@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from pyconsul_client.tool import config_files as directories
 from pyconsul_client.tool import schema
 from pyconsul_template.errors import ConfigError
 from pyconsul_template.settings.schema import Decimal, FileConfig
@@ -20,10 +21,8 @@ if TYPE_CHECKING:
     from pyconsul_client.tool.schema import Values
 
 KEYS = FileConfig.keys
-SUFFIXES = (*schema.SUFFIXES, ".conf", ".cfg")
-"""Suffixes of the files read from a directory; an explicitly named file can have
-any.
-"""
+SUFFIXES = (*directories.SUFFIXES, ".conf", ".cfg")
+"""Suffixes of the files that must be valid if they are in a directory."""
 _DECIMAL = re.compile(r"\bperms\s*[=:]\s*([1-9]\d*)\b")
 
 
@@ -32,28 +31,34 @@ def load_files(paths: Sequence[str]) -> Values:
     return schema.read(all_files(paths), KEYS, normalize_values)
 
 
-def all_files(paths: Sequence[str]) -> list[str]:
+def all_files(
+    paths: Sequence[str], warn: Callable[[str], object] = lambda _: None
+) -> list[str]:
     """Return the files that ``-config`` names; raises ``ConfigError``."""
-    found = [file for path in paths for file in config_files(Path(path))]
+    found = schema.expand(
+        paths, KEYS, normalize_values, warn, walk=_walk, is_required=_is_required
+    )
     for file in found:
         try:
-            file.stat()
+            os.stat(file)
         except OSError as error:
             raise ConfigError(f"{file}: {error.strerror}") from error
-    return [str(file) for file in found]
+    return found
 
 
 def config_files(path: Path) -> list[Path]:
-    """Return the path itself or, for a directory, the configuration files under it."""
+    """Return the path itself or, for a directory, the files that might be read."""
     if path.is_dir():
-        found = (
-            Path(directory, name)
-            for directory, _, names in os.walk(path)
-            for name in names
-            if name.lower().endswith(SUFFIXES) and not name.startswith(".")
-        )
-        return sorted(found)
+        return [Path(file) for file in _walk(str(path)) if directories.is_likely(file)]
     return [path]
+
+
+def _walk(directory: str) -> list[str]:
+    return sorted(directories.walk(directory), key=Path)
+
+
+def _is_required(path: str) -> bool:
+    return path.lower().endswith(SUFFIXES) and directories.is_likely(path)
 
 
 def normalize_values(values: Values, text: str, name: str) -> Values:

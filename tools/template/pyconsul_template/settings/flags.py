@@ -98,8 +98,13 @@ def settings_of(
     """
     environ = os.environ if environ is None else environ
     paths = call.many("config")
+    skipped: list[str] = []
     values = common.load(
-        all_files(paths), environ, _flag_values(call), KEYS, normalize_values
+        all_files(paths, skipped.append),
+        environ,
+        _flag_values(call),
+        KEYS,
+        normalize_values,
     )
     fatal = "template-error-fatal" in call.given
     settings = build(
@@ -114,6 +119,7 @@ def settings_of(
     return replace(
         settings,
         config_paths=tuple(paths),
+        warnings=(*skipped, *common.warnings_of(values), *settings.warnings),
         data=Path(data) if data else None,
         # A data file never changes, so a missing key would block forever.
         fail_on_missing=settings.fail_on_missing or bool(data),

@@ -23,7 +23,7 @@ SYNTAXES = {
     **dict.fromkeys(("gotemplate", "go", "ctmpl"), True),
 }
 """Maps each ``syntax`` value to whether it means Go; ``None`` decides by file
-suffix.
+suffix, or else by the text.
 """
 
 DEFAULT_TIMEOUT_S = 30.0
@@ -70,7 +70,7 @@ class TemplateSource(Struct, frozen=True, kw_only=True):
     denied: tuple[str, ...] = ()
     """Function names or patterns that the template may not use."""
     syntax: str = "auto"
-    """The language, as a key of ``SYNTAXES``; ``auto`` decides by file suffix."""
+    """The language, as a key of ``SYNTAXES``; ``auto`` decides by suffix or text."""
     is_dry: bool = False
     """Whether this is a dry run, in which ``writeToFile`` writes nothing."""
     file_root: Path | None = None

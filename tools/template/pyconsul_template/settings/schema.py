@@ -52,18 +52,22 @@ def mode(value: object) -> int:
     return (DecimalMode if isinstance(value, Decimal) else int)(digits, 8)
 
 
-def user_id(value: object) -> int:
-    """Read a user by number or name."""
+def user_id(value: object) -> int | None:
+    """Read a user by number or name; an empty name sets no user."""
     name = text(value)
+    if not name:
+        return None
     try:
         return int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid
     except KeyError as error:
         raise ValueError(f"there is no user {name!r}") from error
 
 
-def group_id(value: object) -> int:
-    """Read a group by number or name."""
+def group_id(value: object) -> int | None:
+    """Read a group by number or name; an empty name sets no group."""
     name = text(value)
+    if not name:
+        return None
     try:
         return int(name) if name.isdecimal() else grp.getgrnam(name).gr_gid
     except KeyError as error:

@@ -1,0 +1,70 @@
+"""Select the files of a configuration directory, and name those that are skipped."""
+
+from __future__ import annotations
+
+import os
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+SUFFIXES = (".hcl", ".json", ".toml", ".yaml", ".yml")
+"""The extensions of files that must be valid; an explicit file can have any."""
+LIKELY_SUFFIXES = ("", ".conf", ".cfg", ".config")
+"""The extensions of files that are read if they are valid, unlike a ``README``."""
+_BACKUPS = ("~", "#", ".bak", ".swp", ".tmp")
+
+
+def walk(directory: str) -> Iterator[str]:
+    """Yield the files below a directory in lexical order, except for backups."""
+    for parent, below, names in os.walk(directory):
+        below.sort()
+        for name in sorted(names):
+            if not name.endswith(_BACKUPS):
+                yield os.path.join(parent, name)
+
+
+def is_regular(path: str) -> bool:
+    """Return whether a file has a configuration extension and is not a link."""
+    return path.lower().endswith(SUFFIXES) and not os.path.islink(path)
+
+
+def is_likely(path: str) -> bool:
+    """Return whether a file's name suggests that it holds configuration."""
+    suffix = os.path.splitext(path)[1].lower()
+    return suffix in (*SUFFIXES, *LIKELY_SUFFIXES) and not _is_hidden(path)
+
+
+def _is_hidden(path: str) -> bool:
+    return os.path.basename(path).startswith(".")
+
+
+def select(
+    found: Iterable[str],
+    is_required: Callable[[str], bool],
+    is_valid: Callable[[str], bool],
+    warn: Callable[[str], object],
+) -> list[str]:
+    """Return the files to read among those ``found`` in a directory."""
+    paths = list(found)
+    # A Kubernetes volume has each file twice: in a hidden directory, and as a link.
+    seen = {os.path.realpath(path) for path in paths if is_required(path)}
+    chosen: list[str] = []
+    for path in paths:
+        target = os.path.realpath(path)
+        if is_required(path):
+            chosen.append(path)
+        elif target in seen or _is_hidden(path):
+            continue
+        elif os.path.islink(path):
+            warn(f"{path}: skipped, because it is a link; pass it with -config")
+        elif not is_likely(path):
+            warn(f"{path}: skipped, because of its extension; pass it with -config")
+        elif os.path.isfile(path) and is_valid(path):
+            chosen.append(path)
+        else:
+            warn(
+                f"{path}: skipped, because it is not valid configuration; "
+                "pass it with -config to see the error"
+            )
+    return chosen

@@ -1,0 +1,82 @@
+"""The ``spew_*`` functions, which show values while a template is being debugged."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import msgspec
+
+from pyconsul_template.ctmpl.encode import DEPTH_MAX
+from pyconsul_template.ctmpl.printf import printf
+from pyconsul_template.ctmpl.values import (
+    check_length,
+    go_bytes,
+    keys_sorted,
+    print_values,
+    printed,
+    println_values,
+    struct_values,
+    type_name,
+)
+from pyconsul_template.ctmpl.verbs import go_syntax
+from pyconsul_template.errors import GoExecError
+
+
+def dump(*values: Any) -> str:
+    """Return each value with its type and length, in the layout of go-spew."""
+    return check_length("".join(f"{_dumped(value, 0)}\n" for value in values))
+
+
+def _dumped(value: Any, depth: int) -> str:
+    if depth > DEPTH_MAX:
+        raise GoExecError(f"nested deeper than {DEPTH_MAX}")
+    if value is None:
+        return "(interface {}) <nil>"
+    kind, inner = f"({type_name(value)})", depth + 1
+    if isinstance(value, str):
+        size = f" (len={len(go_bytes(value))})" if value else ""
+        return f"{kind}{size} {go_syntax(str(value))}"
+    if isinstance(value, msgspec.Struct):
+        items = [f"{name}: {_dumped(one, inner)}" for name, one in struct_values(value)]
+        return f"{kind}({_block(items, depth)})"
+    if isinstance(value, dict):
+        found = cast("dict[Any, Any]", value)
+        items = [
+            f"{_dumped(key, inner)}: {_dumped(found[key], inner)}"
+            for key in keys_sorted(found)
+        ]
+        size = f" (len={len(items)})"
+    elif isinstance(value, list | tuple):
+        items = [_dumped(one, inner) for one in cast("Sequence[Any]", value)]
+        size = f" (len={len(items)} cap={len(items)})"
+    else:
+        return f"{kind} {printed(value)}"
+    return f"{kind}{size if items else ''} {_block(items, depth)}"
+
+
+def _block(items: list[str], depth: int) -> str:
+    indent = " " * depth
+    lines = ",".join(f"\n{indent} {item}" for item in items)
+    return f"{{{lines}\n{indent}}}"
+
+
+def to_stdout(formatter: Callable[..., str]) -> Callable[..., str]:
+    """Return a function that prints the formatter's text instead of rendering it."""
+
+    def write(*values: Any) -> str:
+        sys.stdout.buffer.write(go_bytes(formatter(*values)))
+        sys.stdout.flush()
+        return ""
+
+    return write
+
+
+FORMATTERS: dict[str, tuple[Callable[..., str], str]] = {
+    "dump": (dump, "a*"),
+    "print": (print_values, "a*"),
+    "println": (println_values, "a*"),
+    "printf": (printf, "sa*"),
+}
+"""``spew_sNAME`` returns the text, and ``spew_NAME`` prints it."""

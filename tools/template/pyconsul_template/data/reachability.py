@@ -1,0 +1,59 @@
+"""Find the datacenters that respond, for ``datacenters true``."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from pyconsul_client.errors import ApiError, ClientError
+from pyconsul_client.queries import Queries, Query
+from pyconsul_client.transport import HttpTransport
+from pyconsul_template.data.polling import PollingProvider
+
+INTERVAL_S = 15.0
+PROBE_TIMEOUT_S = 10.0
+"""Seconds in which a datacenter must respond; a leader election takes less."""
+PROBES_MAX = 16
+"""Maximum number of concurrent probes, each of which needs a connection."""
+
+
+class ReachabilityProvider(PollingProvider):
+    """Yields those of a query's ``dc`` parameters that serve a consistent read."""
+
+    def _interval(self, query: Query) -> float:
+        return INTERVAL_S
+
+    async def _fetch(self, query: Query) -> bytes:
+        names = [name for _, name in query.params]
+        if self._settings.data is None:
+            names = await self._reachable(names)
+        return msgspec.json.encode(names)
+
+    def _decode(self, query: Query, body: bytes) -> Any:
+        return msgspec.json.decode(body)
+
+    async def _reachable(self, names: list[str]) -> list[str]:
+        transport = HttpTransport(self._settings.consul)
+        slots = asyncio.Semaphore(PROBES_MAX)
+
+        async def probe(name: str) -> ClientError | None:
+            target = Queries().services(name).target([("consistent", "")])
+            try:
+                async with slots:
+                    response = await transport.fetch(target, PROBE_TIMEOUT_S)
+            except ClientError as error:
+                return error
+            if response.status == 200:
+                return None
+            return ApiError(response.status, f"datacenter {name} is not reachable")
+
+        try:
+            errors = await asyncio.gather(*map(probe, names))
+        finally:
+            await transport.aclose()
+        if all(errors) and errors and errors[0]:
+            # The local agent is probably at fault, so keep the previous list.
+            raise errors[0]
+        return [name for name, error in zip(names, errors, strict=True) if not error]
