@@ -91,8 +91,11 @@ class View:
         if self._scope is not None:
             self._scope.cancel()
 
-    async def run(self, transport: Transport) -> None:
-        """Run the query loop until it is stopped or cancelled; called by ``Views``."""
+    async def run(self, transport: Transport, park: object = None) -> None:
+        """Run the query loop until it is stopped or cancelled; called by ``Views``.
+
+        ``park`` is accepted for compatibility and ignored.
+        """
         if self._scope is not None:
             raise RuntimeError("the view is already running")
         lane: Lane | None = None
@@ -129,8 +132,12 @@ class View:
         """Plan the initial request; pass its outcome to ``take`` or ``fail``."""
         return self.core.ask(anyio.current_time(), may_block=False)
 
+    def target(self, ask: Ask) -> str:
+        """Return the path and query string of a request."""
+        return self.query.target(ask.params())
+
     async def _send(self, transport: Transport, lane: Lane | None, ask: Ask) -> None:
-        target = self.query.target(ask.params())
+        target = self.target(ask)
         try:
             if ask.index and lane is not None:
                 response = await lane.get(target, ask.timeout)
