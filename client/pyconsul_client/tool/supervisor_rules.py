@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import signal
 
+from ..backoff import backoff_delay
 from .exits import KILLED, STOPPED
 
 SPAWN = "spawn"
@@ -154,8 +155,9 @@ class Supervision:
             if now - self._started_at >= STEADY_S:
                 self._backoff_count = 0
             self._in_backoff = True
-            self.deadline = now + min(RESTART_S * 2**self._backoff_count, RESTART_MAX_S)
-            self._backoff_count = min(self._backoff_count + 1, 10)
+            self._backoff_count += 1
+            delay = backoff_delay(self._backoff_count, RESTART_S, RESTART_MAX_S)
+            self.deadline = now + delay
             return [(KILL_GROUP, 0)]
         return [(EXIT, KILLED if status < 0 else status)]
 
