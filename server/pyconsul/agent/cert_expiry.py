@@ -24,7 +24,7 @@ _ENDED = "a certificate has expired"
 
 
 class CertExpiryMonitor:
-    """Collects ``agent.tls.cert.expiry`` and warns daily about expiring
+    """Sets the ``agent.tls.cert.expiry`` gauge and warns daily of expiring
     certificates.
     """
 
@@ -34,7 +34,11 @@ class CertExpiryMonitor:
         clock: Callable[[], float] = time.time,
         made: Callable[[], float] = float,
     ) -> None:
-        """``made`` returns the expiry time of the auto-encrypt certificate, or 0."""
+        """Create the monitor.
+
+        ``made`` returns the expiry time of the auto-encrypt certificate in Unix
+        seconds, or 0 if there is none.
+        """
         self._config = config
         self._clock = clock
         self._auto_cert_expiry = made
@@ -43,7 +47,10 @@ class CertExpiryMonitor:
         self._warned_at: dict[str, float] = {}
 
     def __call__(self, metrics: Metrics) -> None:
-        """Set the gauge to the seconds until the first certificate expires."""
+        """Set the certificate expiry gauges and log warnings that are due.
+
+        ``agent.tls.cert.expiry`` is the number of seconds until the earliest expiry.
+        """
         now = self._clock()
         found = self._seconds_left()
         for path, left in found.items():

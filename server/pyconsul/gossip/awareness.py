@@ -14,9 +14,9 @@ class Awareness:
         self.score = 0
 
     def apply(self, delta: int) -> None:
-        """Add ``delta`` to the score, clamped to its range."""
+        """Add ``delta`` to the health score, keeping it within its allowed range."""
         self.score = min(self._max, max(0, self.score + delta))
 
     def scaled(self, duration_s: float) -> float:
-        """Return a duration multiplied by ``score + 1``."""
+        """Return ``duration_s`` multiplied by the health score plus one."""
         return duration_s * (self.score + 1)

@@ -425,7 +425,10 @@ def decode_header(body: _Buffer) -> StreamHeader:
 
 
 def split_header(body: bytes) -> tuple[StreamHeader, int]:
-    """Decode the header at the start of ``body``; return it and its length."""
+    """Decode the header at the start of a stream message's ``body``.
+
+    Return the header and its encoded length in bytes.
+    """
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False)
     unpacker.feed(body[:_HEADER_BYTES_MAX])
     try:
@@ -460,12 +463,12 @@ def decode_push_pull(body: bytes) -> PushPull:
 
 
 def encode_user_stream(payload: bytes) -> bytes:
-    """Encode a user message for a stream."""
+    """Encode a memberlist user message (a delegate's payload) for sending over TCP."""
     return b"\x08\x81\xaaUserMsgLen" + pack_uint(len(payload)) + payload
 
 
 def decode_user_stream(body: bytes) -> bytes:
-    """Return the payload of a user message from a stream."""
+    """Return the payload of a memberlist user message that was received over TCP."""
     header, start = split_header(body)
     if len(body) != start + header.user_msg_len:
         raise DecodeError("user message is not as long as its header says")

@@ -104,7 +104,10 @@ class Memberlist:
         self._rng = rng
         self._exchanges: dict[int, _Exchange] = {}  # by stream id
         self.packets_dropped = 0
-        """The number of packets and messages dropped for bad encoding, key or label."""
+        """The number of received packets and messages that were dropped as invalid.
+
+        The causes are a malformed encoding, an unknown encryption key or a wrong label.
+        """
 
         table = self._table = NodeTable(rng)
         self.nodes = table.nodes
@@ -151,7 +154,9 @@ class Memberlist:
         return self._timers.next_deadline()
 
     def take_outputs(self) -> list[Output]:
-        """Remove and return the pending outputs, in the order to execute them."""
+        """Remove and return the pending actions for the I/O layer, in execution
+        order.
+        """
         outputs = self._outbox.outputs
         if not outputs:
             return []
@@ -231,13 +236,16 @@ class Memberlist:
             raise DecodeError(f"unexpected message type {kind} in a packet")
 
     def send_user(self, address: Address, payload: bytes) -> None:
-        """Send a user message in a packet (unreliable, not piggybacked)."""
+        """Send a delegate's payload to one node in its own UDP packet, best effort."""
         self._outbox.packet(address, bytes((_USER,)) + payload)
 
     # Streams.
 
     def stream_reader(self, *, reply: bool = False) -> StreamReader:
-        """Return a parser for an inbound stream or, with ``reply``, for a response."""
+        """Return a parser for one memberlist message on a TCP connection.
+
+        Set ``reply`` to parse the response on a connection that this node opened.
+        """
         settings = self._settings
         return StreamReader(
             self._keyring,
@@ -276,7 +284,10 @@ class Memberlist:
         raise DecodeError(f"unexpected message type {kind} in a stream")
 
     def stream_done(self, stream_id: int, reply: bytes | None, now: float) -> None:
-        """Complete an ``OpenStream`` with its parsed reply, or ``None`` on failure."""
+        """Process the result of a TCP exchange that an ``OpenStream`` output requested.
+
+        ``reply`` is the parsed response, or ``None`` if the exchange failed.
+        """
         exchange = self._exchanges.pop(stream_id, None)
         if exchange is None:
             self._prober.on_stream(stream_id, _ack_in(reply))
@@ -308,8 +319,9 @@ class Memberlist:
     # Operations for the layer above.
 
     def join(self, address: Address, now: float, *, node_name: str = "") -> int:
-        """Start a push/pull with an address; return the ID of its ``Joined`` output.
+        """Start joining the node at ``address`` with a push/pull exchange.
 
+        Return an ID, which the ``Joined`` output carries when the join has finished.
         ``node_name`` is used only in the error message.
         """
         return self._exchange(address, node_name, True, now)
@@ -336,7 +348,10 @@ class Memberlist:
         self.local.meta = meta
 
     def leave(self, now: float) -> None:
-        """Broadcast that this node is leaving; keep running until ``LeaveSent``."""
+        """Broadcast that this node is leaving the pool.
+
+        The caller must keep the node running until it outputs ``LeaveSent``.
+        """
         self._rules.leave(now)
 
     def alive_nodes(self) -> list[Node]:
@@ -351,7 +366,9 @@ class Memberlist:
 
     @property
     def queue_length(self) -> int:
-        """The number of queued memberlist broadcasts, excluding the delegate's."""
+        """The number of queued membership broadcasts; Serf's broadcasts are not
+        counted.
+        """
         return len(self._outbox.queue)
 
 

@@ -27,13 +27,14 @@ class KeyringError(GossipError):
 
 
 class Keyring:
-    """An ordered set of gossip keys: the first (primary) encrypts and all decrypt.
+    """The gossip encryption keys of a pool, with the primary key first.
 
-    An empty keyring disables encryption. Nonces come from the operating system even in
-    simulations, because reusing a nonce is unsafe and nonces do not affect behaviour.
+    The primary key encrypts messages, and any key can decrypt them. An empty keyring
+    disables encryption. Nonces come from the operating system even in simulations,
+    because reusing a nonce is unsafe and nonces do not affect behaviour.
 
-    ``save`` receives the new keys before a change takes effect. It rejects the change
-    by raising ``KeyringError``.
+    The ``save`` callback receives the new keys before a change takes effect. It rejects
+    the change by raising ``KeyringError``.
     """
 
     def __init__(
@@ -64,9 +65,10 @@ class Keyring:
         return next(iter(self._ciphers), None)
 
     def add(self, key: bytes) -> None:
-        """Install a key if it is new; the first key becomes the primary key.
+        """Install a key unless it is already installed.
 
-        Raises ``KeyringError`` if the key has an invalid size.
+        In an empty keyring, it becomes the primary key. Raises ``KeyringError`` if the
+        key has an invalid size.
         """
         if len(key) not in KEY_SIZES:
             raise KeyringError("key size must be 16, 24 or 32 bytes")

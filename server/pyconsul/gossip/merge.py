@@ -84,7 +84,10 @@ class Merger:
         return encode_push_pull(join, nodes, self._delegate.local_state(join))
 
     def merge(self, remote: PushPull, now: float) -> None:
-        """Merge the other side's state. Raises ``MergeRefusedError``."""
+        """Merge the membership state that a peer sent in a push/pull exchange.
+
+        Raises ``MergeRefusedError`` if the peer's nodes are rejected.
+        """
         check_versions(self._table.nodes.values(), remote.nodes)
         if remote.join:
             self._delegate.check_merge([_node_of(node) for node in remote.nodes])

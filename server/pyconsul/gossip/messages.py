@@ -17,7 +17,11 @@ from pyconsul_client.limits import Limit
 Address: TypeAlias = tuple[str, int]
 
 VERSIONS_DEFAULT = b"\x01\x05\x02\x02\x05\x04"
-"""A Consul agent's minimum, maximum and current protocol and delegate versions."""
+"""The protocol versions that a Consul agent advertises, as six bytes.
+
+They are the minimum, maximum and current version of the memberlist protocol, followed
+by the same three for the delegate (Serf) protocol.
+"""
 
 META_BYTES_MAX = 512
 MESSAGE_BYTES_MAX = Limit(20 << 20, "gossip_message_bytes")
@@ -33,7 +37,7 @@ class GossipError(ConsulError):
 
 
 class MergeRefusedError(GossipError):
-    """Remote nodes were rejected by the delegate or for their protocol versions."""
+    """A peer's nodes were rejected by the delegate or have incompatible protocols."""
 
 
 class DecodeError(GossipError):
@@ -80,16 +84,27 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     indirect_checks: int = 3
     """The number of nodes asked to probe indirectly when a direct ping fails."""
     retransmit_mult: int = 4
-    """A broadcast is sent ``retransmit_mult * ceil(log10(n + 1))`` times.
+    """Each broadcast is sent ``retransmit_mult * ceil(log10(n + 1))`` times.
 
-    Events and queries can be sent more often; see ``queue.reliable_retransmit_limit``.
+    ``n`` is the number of nodes. Serf events and queries can be sent more often; see
+    ``queue.reliable_retransmit_limit``.
     """
     suspicion_mult: int = 4
-    """Minimum suspicion timeout: ``suspicion_mult * log10(n) * probe_interval``."""
+    """The multiplier for the time until a suspect node is declared dead.
+
+    In a pool of ``n`` nodes, the minimum time is ``suspicion_mult * log10(n) *
+    probe_interval``.
+    """
     suspicion_max_timeout_mult: int = 6
-    """The suspicion timeout without confirmations, as a multiple of the minimum."""
+    """The maximum suspicion timeout, as a multiple of the minimum suspicion timeout.
+
+    The maximum applies while no other node has confirmed the suspicion.
+    """
     push_pull_interval: float = 30.0
-    """Time between push/pulls with a random node; grows with log2(n) above 32 nodes."""
+    """Seconds between push/pull exchanges with a random node.
+
+    In pools of more than 32 nodes, the interval grows with the logarithm of the size.
+    """
     probe_interval: float = 1.0
     probe_timeout: float = 0.5
     """How long to wait for a direct ack before probing indirectly."""
@@ -100,7 +115,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     gossip_to_the_dead_time: float = 30.0
     """How long dead nodes still receive gossip, so that they can refute their death."""
     dead_node_reclaim_time: float = 0.0
-    """Time after which a dead node's name can get a new address; 0 is never."""
+    """Seconds until a node at a new address can take over a dead node's name.
+
+    With 0, the name cannot be taken over.
+    """
     udp_buffer_size: int = 1400
     """The maximum size in bytes of a packet that is filled with broadcasts."""
     label: str = ""
@@ -150,7 +168,11 @@ class Node:
     port: int
     meta: bytes = b""
     versions: bytes = VERSIONS_DEFAULT
-    """Six bytes: the minimum, maximum and current protocol and delegate versions."""
+    """The node's protocol versions, as six bytes.
+
+    They are the minimum, maximum and current version of the memberlist protocol,
+    followed by the same three for the delegate (Serf) protocol.
+    """
     incarnation: int = 0
     state: NodeState = NodeState.ALIVE
     changed_at: float = 0.0
@@ -162,7 +184,10 @@ class Node:
 
     @property
     def protocol_max(self) -> int:
-        """The node's highest protocol version (3 adds TCP ping, 4 nack, 5 CRC)."""
+        """The highest memberlist protocol version that the node supports.
+
+        Version 3 adds TCP pings, version 4 adds nacks, and version 5 adds checksums.
+        """
         return self.versions[1]
 
 
@@ -182,15 +207,19 @@ class Delegate(Protocol):
         ...
 
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
-        """Return payloads to piggyback in ``limit`` bytes, with ``overhead`` each."""
+        """Return the delegate's queued messages to piggyback on an outgoing packet.
+
+        They must fit into ``limit`` bytes, counting ``overhead`` extra bytes per
+        message.
+        """
         ...
 
     def local_state(self, join: bool) -> bytes:
-        """Return the user state for a push/pull."""
+        """Return the delegate's own state, to be sent in a push/pull exchange."""
         ...
 
     def merge_state(self, state: bytes, join: bool) -> None:
-        """Merge the user state that a peer sent in a push/pull."""
+        """Merge the delegate state that a peer sent in a push/pull exchange."""
         ...
 
     def on_join(self, node: Node) -> None:
@@ -210,7 +239,9 @@ class Delegate(Protocol):
         ...
 
     def check_alive(self, node: Node) -> None:
-        """Raise ``MergeRefusedError`` to ignore an alive message."""
+        """Check a node from an alive message; raise ``MergeRefusedError`` to ignore
+        it.
+        """
         ...
 
     def check_merge(self, nodes: list[Node]) -> None:
@@ -252,7 +283,10 @@ class OpenStream(msgspec.Struct, frozen=True, gc=False):
 
 
 class Joined(msgspec.Struct, frozen=True, gc=False):
-    """Reports that join ``id`` has finished; ``error`` is empty on success."""
+    """Reports that the join with this ``id`` has finished.
+
+    ``error`` is empty on success.
+    """
 
     id: int
     error: str

@@ -31,7 +31,10 @@ CRC_PROTOCOL = 5
 
 
 class Outbox:
-    """Collects outputs in order; owns the queue of memberlist's broadcasts."""
+    """Builds outgoing packets and streams, and queues them for the I/O layer in order.
+
+    It also holds memberlist's broadcast queue.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,11 @@ class Outbox:
             self.packet(address, message)
 
     def broadcasts(self, used: int = 0) -> list[bytes]:
-        """Return one packet's broadcasts: memberlist's first, then the delegate's."""
+        """Return the queued broadcasts that fit into a packet with ``used`` bytes
+        taken.
+
+        Memberlist's own broadcasts come first, followed by the delegate's broadcasts.
+        """
         limit = self._limit_plain - used
         if self._keyring and self._settings.verify_outgoing:
             limit -= OVERHEAD_BYTES

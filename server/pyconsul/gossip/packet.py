@@ -1,7 +1,8 @@
 """Wrap and unwrap the layers of a memberlist UDP packet.
 
-From the outside in, the layers are label, encryption, CRC, compress, compound and
-message. Only the message is required. Compress and compound can contain each other.
+From the outside in, the layers are the label, encryption, a CRC, a compress message, a
+compound message and the actual message. Only the actual message is required. Compress
+messages and compound messages can contain each other.
 """
 
 from __future__ import annotations
@@ -95,7 +96,9 @@ def _unwrap(data: bytes, messages: list[bytes], depth: int) -> None:
 
 
 def split_compound(data: bytes) -> list[bytes]:
-    """Return the complete parts of a compound message."""
+    """Return the messages inside a compound message, omitting any truncated
+    messages.
+    """
     if len(data) < COMPOUND_HEADER_BYTES:
         raise DecodeError("missing compound length byte")
     start = COMPOUND_HEADER_BYTES + data[1] * COMPOUND_PART_BYTES
@@ -112,7 +115,10 @@ def split_compound(data: bytes) -> list[bytes]:
 
 
 def make_compound(messages: Sequence[bytes]) -> bytes:
-    """Combine up to 255 messages of up to 65535 bytes; a single one is not wrapped."""
+    """Combine messages into one compound message; a single message is not wrapped.
+
+    There can be up to 255 messages of up to 65535 bytes each.
+    """
     if len(messages) == 1:
         return messages[0]
     lengths = b"".join([len(message).to_bytes(2, "big") for message in messages])
@@ -120,7 +126,9 @@ def make_compound(messages: Sequence[bytes]) -> bytes:
 
 
 def compressed(message: bytes) -> bytes:
-    """Return the message in its compressed form if that is shorter."""
+    """Return the message compressed, or unchanged if compression does not shorten
+    it.
+    """
     wrapped = encode_compress(lzw.compress(message))
     return wrapped if len(wrapped) < len(message) else message
 

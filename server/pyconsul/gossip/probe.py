@@ -44,7 +44,7 @@ ignored.
 """
 SEQ_MAX = 0xFFFFFFFF
 NACK_TIMEOUT_FRACTION = 0.8
-"""The fraction of the probe timeout after which a relay sends a nack.
+"""The fraction of the probe timeout after which an indirect prober sends a nack.
 
 The figure is from the Lifeguard paper. After a full timeout, the nack would arrive just
 after the requester's probe has ended.
@@ -192,7 +192,11 @@ class Prober:
     # Responses to this node's pings.
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Complete the probe or relay that an ack belongs to; ignore duplicates."""
+        """Handle an ack: complete this node's probe, or forward the ack of an indirect
+        ping.
+
+        Duplicate acks are ignored.
+        """
         probe = self._pending.probes.pop(ack.seq, None)
         if probe is not None:
             if probe.timer is not None:
@@ -209,13 +213,17 @@ class Prober:
             self._outbox.direct(relay.requester, encode_ack(Ack(relay.seq)))
 
     def on_nack(self, nack: Nack) -> None:
-        """Count a nack, which shows that a relay is working but got no ack either."""
+        """Count a nack, by which an indirect prober reports that it got no ack
+        either.
+        """
         probe = self._pending.probes.get(nack.seq)
         if probe is not None:
             probe.nacks += 1
 
     def on_stream(self, stream_id: int, ack: Ack | None) -> bool:
-        """Record a TCP ping's result; return whether the stream was a TCP ping."""
+        """Record the result of a TCP ping; return ``False`` if ``stream_id`` is not
+        one.
+        """
         probe = self._tcp_pings.pop(stream_id, None)
         if probe is None:
             return False

@@ -20,12 +20,14 @@ def retransmit_limit(retransmit_mult: int, node_count: int) -> int:
 def reliable_retransmit_limit(retransmit_mult: int, node_count: int) -> int:
     """Return how many times to send a Serf event, query or intent.
 
-    The result is at least ``retransmit_limit``, which is too low for messages that
-    nothing repairs soon: if each of 9 nodes sends an event four times, 1 event in 24
-    misses a node until the next push/pull (1 in 45 for 99 nodes sending eight times). A
-    node is missed with probability e^-sent, so ln(n) + 9 transmissions lower this to
-    about 1 in 10,000. In a small pool, two passes over the other nodes reach them all.
-    Membership messages do not need this, because probes repair their losses.
+    The result is at least ``retransmit_limit``. That limit suffices for membership
+    messages, because probes repair their losses. A lost event, however, is repaired
+    only by the next push/pull. If each of 9 nodes sends an event four times, 1 event in
+    24 misses a node. For 99 nodes that send eight times, it is 1 in 45.
+
+    With ``k`` transmissions, a node is missed with probability ``exp(-k)``. For ``n``
+    nodes, ``ln(n) + 9`` transmissions therefore lower the rate to about 1 event in
+    10,000. In a small pool, two passes over the other nodes reach them all.
     """
     others = max(node_count - 1, 0)
     enough = min(2 * others, math.log(others + 1) + 9)
@@ -82,9 +84,11 @@ class BroadcastQueue:
         self._count += 1
 
     def take(self, overhead: int, limit: int, node_count: int) -> list[bytes]:
-        """Return messages that fit into ``limit`` bytes, at ``overhead`` bytes each.
+        """Return the next messages to send, with a total size of at most ``limit``
+        bytes.
 
-        The transmit count of each returned message is incremented.
+        Each message counts as its length plus ``overhead`` bytes. The transmit count of
+        each returned message is incremented.
         """
         taken: list[bytes] = []
         if not self._count:

@@ -57,7 +57,9 @@ class StateRules:
         self._awareness = awareness
         self._countdowns: dict[str, _Countdown] = {}
         self.leaving = False
-        """Whether ``leave`` was called, so that the local node no longer refutes."""
+        """Whether this node is leaving; it then no longer refutes reports of its
+        death.
+        """
 
     def announce(self, now: float) -> None:
         """Broadcast the local node as alive, with a new incarnation number."""
@@ -154,7 +156,10 @@ class StateRules:
     # Suspect.
 
     def suspect(self, suspect: Suspect, now: float) -> None:
-        """Apply a suspect message: start or confirm a suspicion, or refute it."""
+        """Apply a suspect message by starting or confirming the suspicion of a node.
+
+        If the message is about the local node, refute it instead.
+        """
         node = self._table.nodes.get(suspect.node)
         if node is None or suspect.incarnation < node.incarnation:
             return
@@ -252,7 +257,7 @@ class StateRules:
 
 
 def alive_of(node: Node) -> Alive:
-    """Return the alive message about a node."""
+    """Build an alive message that announces ``node``."""
     return Alive(
         node.incarnation, node.name, node.host, node.port, node.meta, node.versions
     )

@@ -59,7 +59,10 @@ def seal_stream(
 
 
 class StreamReader:
-    """Incrementally parses one stream message; the dialer sets ``reply``."""
+    """Incrementally parses one memberlist message from a TCP connection.
+
+    Set ``reply`` to parse the response on a connection that this node opened.
+    """
 
     def __init__(
         self,
@@ -80,10 +83,10 @@ class StreamReader:
         self._scanned = 0
 
     def feed(self, data: bytes) -> bytes | None:
-        """Buffer bytes and return the message once it is complete.
+        """Buffer bytes and return the message once it is complete, or else ``None``.
 
-        The result starts with the type byte and is unlabelled, decrypted and
-        decompressed. Trailing bytes are ignored. Raises ``StreamError``.
+        The returned message starts with its type byte. Its label is removed, and it is
+        decrypted and decompressed. Trailing bytes are ignored. Raises ``StreamError``.
         """
         size = len(self._buffer) + len(data)
         if MESSAGE_BYTES_MAX.is_below(size - _FRAME_BYTES_MAX):
@@ -189,7 +192,10 @@ class _Scanner:
             raise DecodeError(f"unknown message type {kind} in a stream")
 
     def feed(self, data: bytes) -> int | None:
-        """Scan more of the body; return the body's length once it is complete."""
+        """Scan the next bytes of a message body.
+
+        Return the body's length once it is complete, and ``None`` until then.
+        """
         self._fed += len(data)
         if self._wants_header:
             self._start += data

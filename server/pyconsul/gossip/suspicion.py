@@ -12,7 +12,10 @@ from pyconsul.gossip.messages import Settings
 
 
 def shortest_timeout_s(settings: Settings, node_count: int) -> float:
-    """Return ``suspicion_mult * max(1, log10 n) * probe_interval``."""
+    """Return the minimum time in seconds until a suspect node is declared dead.
+
+    It is ``suspicion_mult * max(1, log10(node_count)) * probe_interval``.
+    """
     scale = max(1.0, math.log10(max(1, node_count)))
     return settings.suspicion_mult * scale * settings.probe_interval
 
@@ -42,7 +45,11 @@ class Suspicion:
         return max(self.min_s, math.floor(left_s * 1000) / 1000)
 
     def confirm(self, accuser: str) -> bool:
-        """Record a confirmation; return whether it was new and was counted."""
+        """Record that the node ``accuser`` also suspects this timer's node.
+
+        Return whether the confirmation was counted. A repeated confirmation is not, and
+        neither is one after the timeout has reached its minimum.
+        """
         if len(self._accusers) > self.wanted or accuser in self._accusers:
             return False
         self._accusers.add(accuser)

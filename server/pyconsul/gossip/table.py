@@ -14,8 +14,10 @@ class RandomSet:
         self._items: list[Node] = []
         self._at: dict[str, int] = {}
         self._dealt = 0
-        """The number of leading items that ``pick_round_robin`` returned in this
-        round."""
+        """How many nodes ``pick_round_robin`` has returned in its current pass.
+
+        These nodes are at the start of ``_items``.
+        """
 
     def __len__(self) -> int:
         return len(self._items)
@@ -53,10 +55,10 @@ class RandomSet:
         return picks[:count]
 
     def pick_round_robin(self, rng: random.Random, count: int) -> list[Node]:
-        """Return up to ``count`` random nodes, repeating none until all were returned.
+        """Return up to ``count`` random nodes, cycling through the set across calls.
 
-        A message is sent only a few times, so independent draws would occasionally miss
-        a node in a small pool.
+        No node is repeated until all nodes have been returned. A message is sent only a
+        few times, so independent draws would occasionally miss a node in a small pool.
         """
         items = self._items
         picks: list[Node] = []

@@ -44,7 +44,10 @@ class Timers:
         return heap[0][0] if heap else math.inf
 
     def run(self, now: float) -> None:
-        """Run all timers due at ``now``; timers that they add wait for the next run."""
+        """Run all timers that are due at ``now``.
+
+        Timers that are created during this call wait for the next call.
+        """
         heap = self._heap
         last = self._number
         while heap and heap[0][0] <= now and heap[0][1] <= last:

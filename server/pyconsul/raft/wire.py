@@ -41,7 +41,10 @@ PRE_VOTE = 4
 
 PROTOCOL_VERSION = 3
 MAX_MESSAGE_BYTES = 64 << 20
-"""Maximum request size. An append holds up to 1 MiB, or a single larger entry."""
+"""The maximum size of a Raft request in bytes.
+
+An AppendEntries request holds up to 1 MiB of entries, or a single larger entry.
+"""
 MAX_COMMAND_BYTES = Limit(MAX_MESSAGE_BYTES - (1 << 16), "raft_command_bytes")
 """Size of one write in the Raft log; a larger write is rejected, because followers
 could not accept it and the cluster would stall.
@@ -86,7 +89,10 @@ class RequestContext(msgspec.Struct, frozen=True, gc=False):
 
 
 class Incoming(msgspec.Struct, frozen=True):
-    """A decoded request and its sender's address; ``size`` snapshot bytes follow it."""
+    """A decoded Raft request and its sender's address.
+
+    For a snapshot request, ``size`` is the number of snapshot bytes that follow it.
+    """
 
     message: Message
     address: str
@@ -119,7 +125,10 @@ def raw(data: bytes) -> bytes:
 def encode_entries(
     entries: Sequence[Entry], times: Sequence[bytes] | None = None
 ) -> bytes:
-    """Encode entries as an array of Log maps; ``times`` are AppendedAt values."""
+    """Encode log entries as a msgpack array of HashiCorp Raft's ``Log`` structs.
+
+    ``times`` optionally gives the encoded ``AppendedAt`` value of each entry.
+    """
     count = len(entries)
     head = bytes((0x90 | count,)) if count < 16 else _U16(0xDC, count)
     parts = [head]
@@ -151,8 +160,9 @@ def encode_entries(
 class Encoder:
     """Encodes the Raft requests and responses that one server sends.
 
-    ``identify`` adds the header keys ID and Addr, as newer servers do. The last encoded
-    batch of entries is cached, because followers usually get the same batch.
+    With ``identify``, each message includes the sender's ``ID`` and ``Addr`` fields, as
+    newer Consul servers do. The last encoded batch of entries is cached, because
+    followers usually get the same batch.
     """
 
     def __init__(self, server_id: str, address: str, *, identify: bool = True) -> None:
@@ -250,7 +260,7 @@ class Encoder:
         return b"\xa0" + self._map(None, fields)
 
     def error(self, text: str) -> bytes:
-        """Encode an error response: the message and a map with only header fields."""
+        """Encode an error response, which is ``text`` followed by a header-only map."""
         return cast(bytes, _pack(_text(text)[:4096])) + self._map(
             None, {"ProtocolVersion": PROTOCOL_VERSION}
         )
@@ -294,7 +304,7 @@ class Encoder:
 
 
 def request_context(message: Message) -> RequestContext:
-    """Return the context to keep for a request until its response arrives."""
+    """Return the fields of a request that are needed later to decode its response."""
     me, peer, term = message.sender, message.target, message.term
     if isinstance(message, AppendRequest):
         last = message.prev_index + len(message.entries)
@@ -363,9 +373,10 @@ def decode_response(context: RequestContext, plain: object) -> Message:
 
 
 def decode_request(kind: int, plain: object, target: str, tag: int = 0) -> Incoming:
-    """Decode a request sent to server ``target``; raise ``WireError`` if it is invalid.
+    """Decode a Raft request that the local server, whose ID is ``target``, received.
 
-    ``message.sender`` is empty if the header does not include the sender's ID.
+    The result's ``message.sender`` is empty if the request does not include the
+    sender's ID. Raise ``WireError`` if the request is invalid.
     """
     fields = _fields(plain)
     version = _number(fields, b"ProtocolVersion")

@@ -31,7 +31,9 @@ class RequestReader:
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[int, object] | None:
-        """Return the type and map of the next complete request, or ``None``."""
+        """Return the next request's type byte and msgpack map, or ``None`` if
+        incomplete.
+        """
         if self._kind is None:
             head: bytes = self._unpacker.read_bytes(1)
             if not head:
@@ -46,7 +48,10 @@ class RequestReader:
         return kind, found
 
     def rest(self, limit: int) -> bytes:
-        """Return up to ``limit`` raw bytes that follow the last request."""
+        """Return up to ``limit`` buffered bytes that follow the last request.
+
+        These bytes are the snapshot data after a snapshot request.
+        """
         return cast(bytes, self._unpacker.read_bytes(limit))
 
 
@@ -62,7 +67,9 @@ class ResponseReader:
         _feed(self._unpacker, data)
 
     def next(self) -> tuple[str, object] | None:
-        """Return the next complete response's error and map, or ``None``."""
+        """Return the next response's error string and msgpack map, or ``None`` if
+        incomplete.
+        """
         if self._error is None:
             error = _next(self._unpacker)
             if error is _MISSING:

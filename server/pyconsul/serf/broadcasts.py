@@ -16,7 +16,10 @@ _Entry = tuple[int, int, bytes, Done | None]
 
 
 class BroadcastQueue:
-    """A queue of messages to piggyback on packets, each a limited number of times."""
+    """A queue of Serf messages to piggyback on gossip packets.
+
+    Each message is sent a limited number of times and is then removed.
+    """
 
     def __init__(self) -> None:
         self._tiers: dict[int, list[_Entry]] = {}  # by transmits
@@ -34,7 +37,12 @@ class BroadcastQueue:
         self._count += 1
 
     def take(self, overhead: int, limit: int, transmits_max: int) -> list[bytes]:
-        """Return messages that fit into ``limit`` bytes, at ``overhead`` bytes each."""
+        """Return the next messages to send, with a total size of at most ``limit``
+        bytes.
+
+        Each message counts as its length plus ``overhead`` bytes. A message is removed
+        from the queue after ``transmits_max`` transmissions.
+        """
         if not self._count:
             return []
         taken: list[tuple[int, _Entry]] = []
@@ -62,7 +70,9 @@ class BroadcastQueue:
         return [entry[2] for _, entry in taken]
 
     def prune(self, depth: int) -> None:
-        """Shrink the queue to ``depth``, dropping low-priority messages first."""
+        """Shrink the queue to ``depth`` messages, dropping the most-transmitted
+        first.
+        """
         finished: list[Done] = []
         while self._count > depth:
             transmits = max(self._tiers)

@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 LTIME_MAX: Final = 1 << 62
-"""Times from this value on are ignored, so that a peer cannot exhaust the clocks."""
+"""The upper bound of valid Lamport times.
+
+Received times at or above it are ignored, so that a peer cannot make a clock overflow.
+"""
 
 
 class LamportClock:
@@ -14,7 +17,9 @@ class LamportClock:
     __slots__ = ("time",)
 
     def __init__(self, time: int = 1) -> None:
-        """Start at 1 by default, because 0 means "never" on the wire."""
+        """Create the clock. It starts at 1 by default, as 0 means "never" on the
+        wire.
+        """
         self.time = time
 
     def increment(self) -> int:

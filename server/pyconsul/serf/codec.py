@@ -67,7 +67,10 @@ def decode(payload: bytes) -> Message:
 
 
 def encode_typed(kind: Kind, body: msgspec.Struct | None) -> bytes:
-    """Encode ``body`` after the type byte ``kind``; ``None`` becomes nil."""
+    """Encode a Serf message as the type byte ``kind`` followed by ``body`` in msgpack.
+
+    A ``body`` of ``None`` is encoded as nil.
+    """
     encoded = gomsgpack.pack(None) if body is None else gomsgpack.encode(body)
     return bytes((kind,)) + encoded
 
@@ -114,7 +117,10 @@ def encode_relay(address: tuple[str, int], name: str, message: bytes) -> bytes:
 
 
 def decode_relay(payload: bytes) -> tuple[tuple[str, int], bytes]:
-    """Return a relay's destination and inner message; can raise ``MsgpackError``."""
+    """Decode a relay message to its destination address and the message to forward.
+
+    Raises ``MsgpackError``.
+    """
     unpacker: Any = msgpack.Unpacker(
         raw=False,
         unicode_errors="surrogateescape",

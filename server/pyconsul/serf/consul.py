@@ -27,11 +27,17 @@ ACLS_DISABLED: Final = "0"
 ACLS_ENABLED: Final = "1"
 ACLS_LEGACY: Final = "2"
 ACLS_UNKNOWN: Final = "3"
-"""The mode assumed for a missing or invalid ``acls`` tag; it is never sent."""
+"""The ACL mode assumed if a member's ``acls`` tag is missing or invalid.
+
+This value is never sent in a tag.
+"""
 _UNIQUE_IDS_SINCE: Final = (0, 8, 5)
 """The first Consul version that generates unique node IDs."""
 _HOLDERS_MAX: Final = 1 << 16
-"""The cache of node ID owners is cleared at this size, because IDs are untrusted."""
+"""The size at which the merge check clears its map from node IDs to member names.
+
+The map must be bounded, because the IDs come from untrusted peers.
+"""
 _RPC_HOST: Final = "rpc_host"
 _SEGMENT: Final = "sl_"
 _BUILD = re.compile(r"[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}")
@@ -44,7 +50,10 @@ class AgentTags(msgspec.Struct, frozen=True, kw_only=True):
     datacenter: str
     node_id: str
     version: str
-    """The version, such as ``1.10.11``; the ``build`` tag appends the revision."""
+    """The Consul version, such as ``1.10.11``.
+
+    The ``build`` tag consists of this version and the revision.
+    """
     revision: str = ""
     segment: str = ""
     acls: str = ACLS_DISABLED
@@ -65,10 +74,11 @@ class ServerTags(AgentTags, frozen=True, kw_only=True):
     rpc_host: str = ""
     """The RPC host, if it differs from the server's address in the gossip pool."""
     segments: Mapping[str, str] = {}
-    """The ``ip:port`` of the server's listener for each other network segment.
+    """The ``ip:port`` of the server's gossip listener for each network segment, by
+    name.
 
-    The IP is omitted if it is the member's address, because tags are limited to 512
-    bytes in total.
+    The server's own segment is not included. The IP is omitted if it equals the
+    server's member address, because tags are limited to 512 bytes in total.
     """
 
 
@@ -202,7 +212,10 @@ def server_info(member: Member) -> ServerInfo | None:
 
 
 def segment_listener(member: Member, segment: str) -> tuple[str, int] | None:
-    """Return a server's gossip address for a network segment, or ``None``."""
+    """Return a server's gossip host and port in a network segment, from its tags.
+
+    Return ``None`` if the server advertises no valid address for that segment.
+    """
     text = member.tags.get(_SEGMENT + segment)
     if not text:
         return None
@@ -214,7 +227,7 @@ def segment_listener(member: Member, segment: str) -> tuple[str, int] | None:
 
 
 def build_version(text: str) -> tuple[int, int, int] | None:
-    """Return the first ``digits.digits.digits`` in a ``build`` tag."""
+    """Return the (major, minor, patch) version in a ``build`` tag, or ``None``."""
     found = _BUILD.search(text)
     if found is None:
         return None
@@ -223,7 +236,10 @@ def build_version(text: str) -> tuple[int, int, int] | None:
 
 
 def acl_mode(member: Member) -> str:
-    """Return the ``acls`` tag, or ``ACLS_UNKNOWN``."""
+    """Return a member's ACL mode from its ``acls`` tag.
+
+    Return ``ACLS_UNKNOWN`` if the tag is missing or invalid.
+    """
     mode = member.tags.get("acls", "")
     known = (ACLS_DISABLED, ACLS_ENABLED, ACLS_LEGACY)
     return mode if mode in known else ACLS_UNKNOWN
@@ -237,11 +253,12 @@ def lan_merge_check(
     node_name: str,
     known: Callable[[str], Member | None] = lambda _: None,
 ) -> Callable[[Sequence[Member]], None]:
-    """Return the LAN pool's merge check, which raises ``MergeRefusedError``.
+    """Return a function that raises ``MergeRefusedError`` for invalid LAN members.
 
     It rejects members of another datacenter or segment, and duplicate node IDs.
-    ``known`` looks up a pool member by name, so that a newcomer with a live member's ID
-    is also rejected. Otherwise the pool would hold both, and no new node could join it.
+    ``known`` looks up a pool member by name, so that a joining node is also rejected if
+    it has the ID of a live member. Otherwise the pool would contain both nodes, and no
+    new node could join it.
     """
     holders: dict[str, str] = {}
 
@@ -290,7 +307,10 @@ def wan_merge_check(members: Sequence[Member]) -> None:
 
 
 def area_merge_check(*datacenters: str) -> Callable[[Sequence[Member]], None]:
-    """Return a network area's merge check, which admits only its own servers."""
+    """Return a function that raises ``MergeRefusedError`` for invalid area members.
+
+    A network area admits only the servers of the given datacenters.
+    """
 
     def check(members: Sequence[Member]) -> None:
         wan_merge_check(members)
@@ -373,7 +393,11 @@ def _common(agent: AgentTags, role: str) -> dict[str, str]:
 def _check_id(
     member: Member, node_id: str, node_name: str, names: dict[str, str]
 ) -> None:
-    """Reject a node ID used by two names; ``names`` maps the IDs seen to names."""
+    """Raise ``MergeRefusedError`` if a member's node ID belongs to another node name.
+
+    ``node_id`` and ``node_name`` identify the local agent. ``names`` maps the node IDs
+    seen so far to their names, and this member is added to it.
+    """
     theirs = member.tags.get("id", "")
     build = build_version(member.tags.get("build", ""))
     if not theirs or build is None or build < _UNIQUE_IDS_SINCE:

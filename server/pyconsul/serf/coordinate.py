@@ -73,7 +73,10 @@ class CoordinateClient:
         self._latencies: dict[str, tuple[float, ...]] = {}
 
     def update(self, node: str, other: Coord, rtt_s: float) -> bool:
-        """Update the coordinate from an RTT; return ``False`` if it is invalid."""
+        """Update this node's coordinate from the RTT to ``node``, located at ``other``.
+
+        Return ``False``, and change nothing, if the RTT or ``other`` is invalid.
+        """
         if not is_valid(other) or not 0 <= rtt_s <= RTT_MAX_S:
             return False
         rtt = self._filtered(node, rtt_s)
@@ -126,7 +129,10 @@ class CoordinateClient:
     def _apply_force(
         self, own: Coord, other: Coord, force: float, error: float
     ) -> Coord:
-        """Return ``own`` moved away from ``other`` by ``force`` (can be negative)."""
+        """Return the coordinate ``own`` moved away from ``other`` by ``force`` seconds.
+
+        A negative ``force`` moves it toward ``other``.
+        """
         difference = [a - b for a, b in zip(own.vec, other.vec, strict=True)]
         magnitude = math.hypot(*difference)
         height = own.height

@@ -65,11 +65,11 @@ class Serf:
         merge: MergeCheck | None = None,
         versions: bytes = gossip.VERSIONS_DEFAULT,
     ) -> None:
-        """Create a node that has not joined a pool yet.
+        """Create a Serf node that has not joined a pool yet.
 
-        With a ``snapshot`` (even an empty one), the node outputs snapshot lines and
-        tries to rejoin the snapshot's members. Raises ``TooLargeError`` for oversized
-        tags and ``ConfigError`` for invalid settings.
+        With a ``snapshot`` (even an empty one), the node outputs lines for the Serf
+        snapshot file and tries to rejoin the snapshot's members. Raises
+        ``TooLargeError`` for oversized tags and ``ConfigError`` for invalid settings.
         """
         if settings.user_event_bytes_max > USER_EVENT_BYTES_MAX:
             raise ConfigError(
@@ -148,7 +148,10 @@ class Serf:
         return reply
 
     def stream_done(self, stream_id: int, reply: bytes | None, now: float) -> None:
-        """Complete an ``OpenStream`` with its reply, or ``None`` on failure."""
+        """Process the result of a TCP exchange that an ``OpenStream`` output requested.
+
+        ``reply`` is the parsed response, or ``None`` if the exchange failed.
+        """
         self.now = now
         self.memberlist.stream_done(stream_id, reply, now)
         self._collect_outputs()
@@ -158,7 +161,9 @@ class Serf:
         return min(self.memberlist.next_deadline(), self._timers[0][0])
 
     def take_outputs(self) -> list[Output]:
-        """Remove and return the pending outputs, in the order to execute them."""
+        """Remove and return the pending actions for the I/O layer, in execution
+        order.
+        """
         outputs = self._outputs
         self._outputs = []
         return outputs
@@ -173,7 +178,10 @@ class Serf:
         node_name: str = "",
         ignore_old: bool = False,
     ) -> int:
-        """Join the node at ``address``; return the ID of its ``Joined`` output."""
+        """Start joining the node at ``address``.
+
+        Return an ID, which the ``Joined`` output carries when the join has finished.
+        """
         self.now = now
         join_id = self.memberlist.join(address, now, node_name=node_name)
         self._joins[join_id] = ignore_old
@@ -189,7 +197,9 @@ class Serf:
         self._collect_outputs()
 
     def force_leave(self, name: str, prune: bool, now: float) -> None:
-        """Mark a failed member as left; with ``prune``, remove it from the list."""
+        """Mark a failed member as left; with ``prune``, remove it from the member
+        list.
+        """
         self.now = now
         ltime = self._table.clock.increment()
         intent = LeaveIntent(ltime=ltime, node=name, prune=prune)
@@ -208,7 +218,10 @@ class Serf:
         self._collect_outputs()
 
     def user_event(self, name: str, payload: bytes, coalesce: bool, now: float) -> None:
-        """Broadcast a user event, also to this node; can raise ``TooLargeError``."""
+        """Broadcast a user event to all members, including this node.
+
+        Raises ``TooLargeError`` if the event exceeds the size limit.
+        """
         self.now = now
         limit = self.settings.user_event_bytes_max
         size = len(name.encode("utf-8", "surrogateescape")) + len(payload)
@@ -251,8 +264,8 @@ class Serf:
     ) -> int:
         """Run ``list``, ``install``, ``use`` or ``remove`` on every member's keyring.
 
-        ``key`` is base64-encoded. Return the ID of the ``KeysDone`` output. Raises
-        ``BadRequestError``.
+        ``key`` is base64-encoded. Return an ID, which the ``KeysDone`` output carries
+        with the result. Raises ``BadRequestError``.
         """
         self.now = now
         handle = self._query_manager.query_keys(operation, key, relay_factor)
@@ -286,7 +299,7 @@ class Serf:
         return self.delegate.coordinates.coordinate
 
     def coordinate_of(self, name: str) -> Coord | None:
-        """Return a member's coordinate as last seen in a ping's ack."""
+        """Return a member's network coordinate from its last ping ack, or ``None``."""
         return self.delegate.coordinate_of(name)
 
     def round_trips_to(self, name: str) -> Sequence[float]:
@@ -329,7 +342,7 @@ class Serf:
         heappush(self._timers, (when, self._timer_number, callback))
 
     def send(self, address: gossip.Address, payload: bytes) -> None:
-        """Send a Serf message to one node; local messages are delivered directly."""
+        """Send a Serf message to one node; a message to this node skips the network."""
         if address == self.address:
             self.delegate.on_message(payload)
         else:
@@ -340,7 +353,7 @@ class Serf:
         return any(node.name != self.name for node in self.memberlist.alive_nodes())
 
     def note_query(self, ltime: int) -> None:
-        """Record a query's Lamport time in the snapshot."""
+        """Record a query's Lamport time in the Serf snapshot file."""
         self._rejoining.note_query(ltime)
 
     def queue_intent(
@@ -352,7 +365,10 @@ class Serf:
     def join_quietly(
         self, name: str, address: gossip.Address, done: Callable[[str], None]
     ) -> None:
-        """Join a node without a ``Joined`` output; ``done`` gets the error or ""."""
+        """Start joining a node without producing a ``Joined`` output.
+
+        Instead, ``done`` is called with the error message, or with ``""`` on success.
+        """
         join_id = self.memberlist.join(address, self.now, node_name=name)
         self._internal_joins[join_id] = done
 

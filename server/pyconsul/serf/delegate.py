@@ -40,11 +40,17 @@ _STATUSES = {
     gossip.NodeState.DEAD: Status.FAILED,
     gossip.NodeState.LEFT: Status.LEFT,
 }
-"""The Serf status of dead and left nodes. Suspect nodes count as alive."""
+"""Maps memberlist's dead and left states to Serf statuses.
+
+Nodes in any other state, including suspect, count as alive.
+"""
 
 
 class PoolDelegate:
-    """Handles memberlist's callbacks and owns Serf's queues and event state."""
+    """Implements memberlist's delegate callbacks for Serf.
+
+    It holds Serf's broadcast queues, recent user events and network coordinates.
+    """
 
     def __init__(
         self,
@@ -56,7 +62,11 @@ class PoolDelegate:
         merge: MergeCheck | None,
         ignores_old: Callable[[], bool],
     ) -> None:
-        """``ignores_old`` returns whether a join in progress ignores old events."""
+        """Create the delegate.
+
+        ``ignores_old`` returns whether a join in progress asked to ignore the user
+        events that were sent before the join.
+        """
         self.meta = meta
         self.ignores_old = ignores_old
         self.event_clock = LamportClock()
@@ -80,7 +90,7 @@ class PoolDelegate:
         return self.intents, self.queries, self.user_events
 
     def coordinate_of(self, name: str) -> coordinate.Coord | None:
-        """Return a member's coordinate as last seen in a ping's ack."""
+        """Return a member's network coordinate from its last ping ack, or ``None``."""
         if name == self._host.name:
             return self.coordinates.coordinate
         return coordinate.decode_ack(self._peer_acks.get(name, b""))
@@ -123,7 +133,10 @@ class PoolDelegate:
             self.query_manager.handle_response(message)
 
     def broadcasts(self, overhead: int, limit: int) -> list[bytes]:
-        """Return intents, then queries, then events, as space allows."""
+        """Return the queued Serf messages that fit into ``limit`` bytes of a packet.
+
+        Join and leave intents have priority, followed by queries and then user events.
+        """
         if not (self.intents or self.queries or self.user_events):
             return []
         mult = self._host.memberlist_settings.retransmit_mult
@@ -136,7 +149,11 @@ class PoolDelegate:
         return taken
 
     def local_state(self, join: bool) -> bytes:
-        """Encode the clocks, member status times and recent events for a push/pull."""
+        """Encode Serf's state for a push/pull exchange.
+
+        The state consists of the Lamport clocks, the Lamport time of each member's
+        status, and the recent user events.
+        """
         state = PushPull(
             ltime=self._table.clock.time,
             status_ltimes={
@@ -152,7 +169,11 @@ class PoolDelegate:
         return codec.encode_push_pull(state)
 
     def merge_state(self, state: bytes, join: bool) -> None:
-        """Merge a peer's clocks, member status times and events from a push/pull."""
+        """Merge the Serf state that a peer sent in a push/pull exchange.
+
+        The state consists of the Lamport clocks, the Lamport time of each member's
+        status, and the recent user events.
+        """
         try:
             remote = codec.decode_push_pull(state)
         except MsgpackError:
@@ -184,10 +205,11 @@ class PoolDelegate:
                 )
 
     def _request_refutation(self, intent: LeaveIntent) -> None:
-        """Forward a stale leave intent to the live member so that it can refute it.
+        """Send a leave intent from a push/pull to the member that it names, if still
+        alive.
 
-        The member may have rejoined since. Without a refutation, it would stay
-        *leaving* on this node indefinitely.
+        The member might have rejoined since it left, and can then refute the intent.
+        Without a refutation, its status on this node would stay *leaving* indefinitely.
         """
         member = self._table.get(intent.node)
         if member is not None and member.status is Status.LEAVING:
@@ -200,7 +222,9 @@ class PoolDelegate:
         self._table.joined(node)
 
     def on_leave(self, node: gossip.Node) -> None:
-        """Mark the member of a dead or departed node as failed or left."""
+        """Mark a member as failed or left after memberlist reports that its node is
+        gone.
+        """
         self._table.departed(node, self._host.now)
 
     def on_update(self, node: gossip.Node) -> None:
@@ -208,7 +232,11 @@ class PoolDelegate:
         self._table.updated(node)
 
     def on_conflict(self, known: gossip.Node, other: gossip.Node) -> None:
-        """Report a name conflict; resolve it by a query if it names this node."""
+        """Report that two nodes use the same name.
+
+        If it is this node's name and ``resolve_conflicts`` is set, query the pool to
+        decide which node keeps it.
+        """
         self._host.emit(
             NameConflict(name=known.name, known=known.address, other=other.address)
         )
@@ -216,7 +244,9 @@ class PoolDelegate:
             self.query_manager.resolve_conflict()
 
     def check_alive(self, node: gossip.Node) -> None:
-        """Raise ``MergeRefusedError`` to ignore an alive message."""
+        """Raise ``MergeRefusedError`` if the merge check rejects an alive message's
+        node.
+        """
         if self._merge is not None:
             self._merge([member_of(node)])
 
@@ -226,7 +256,9 @@ class PoolDelegate:
             self._merge([_remote_member(node) for node in nodes])
 
     def ack_payload(self) -> bytes:
-        """Return this node's encoded coordinate, or ``b""`` if disabled."""
+        """Return this node's encoded coordinate, or ``b""`` if coordinates are
+        disabled.
+        """
         if not self._ack and self._host.settings.coordinates:
             self._ack = coordinate.encode_ack(self.coordinates.coordinate)
         return self._ack

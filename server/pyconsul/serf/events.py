@@ -8,21 +8,22 @@ from pyconsul.serf.messages import EventBody, EventMessage, EventsAt
 class EventBuffer:
     """Deduplicates the user events of the last ``slots`` Lamport times.
 
-    Older events are rejected. Only used slots are stored, so an idle pool stores and
-    sends nothing.
+    Older events are rejected. Lamport times without events take no space, so an idle
+    pool stores no events and sends none in a push/pull.
     """
 
     def __init__(self, slots: int) -> None:
         """Create a buffer for events up to ``slots`` Lamport times behind the clock."""
         self.minimum = 0
-        """Events with an earlier Lamport time are rejected."""
+        """The lowest Lamport time that is accepted; earlier events are rejected."""
         self._slots = slots
         self._by_slot: dict[int, tuple[int, dict[tuple[str, bytes], None]]] = {}
 
     def add(self, message: EventMessage, now_ltime: int) -> bool:
         """Record an event; return ``False`` if it is a duplicate or too old.
 
-        ``now_ltime`` is the event clock after it has witnessed the message.
+        ``now_ltime`` is the time of the event Lamport clock, already advanced past the
+        event's own time.
         """
         ltime = message.ltime
         if ltime < self.minimum or ltime + self._slots < now_ltime:
@@ -54,9 +55,11 @@ class QueryBuffer:
     """Deduplicates the queries of the last ``slots`` Lamport times by their IDs."""
 
     def __init__(self, slots: int) -> None:
-        """Accept queries up to ``slots`` Lamport times behind the clock."""
+        """Create a buffer for queries up to ``slots`` Lamport times behind the
+        clock.
+        """
         self.minimum = 0
-        """Queries with an earlier Lamport time are rejected."""
+        """The lowest Lamport time that is accepted; earlier queries are rejected."""
         self._slots = slots
         self._by_slot: dict[int, tuple[int, set[int]]] = {}
 

@@ -15,7 +15,7 @@ from pyconsul.serf.settings import Settings
 
 
 class Host(Protocol):
-    """The part of ``Serf`` that its components use."""
+    """The methods and state of ``Serf`` that helpers such as ``QueryManager`` use."""
 
     name: str
     address: tuple[str, int]
@@ -35,7 +35,7 @@ class Host(Protocol):
         ...
 
     def send(self, address: tuple[str, int], payload: bytes) -> None:
-        """Send a Serf message to one node; local messages are delivered directly."""
+        """Send a Serf message to one node; a message to this node skips the network."""
         ...
 
     def has_alive_peers(self) -> bool:
@@ -43,7 +43,7 @@ class Host(Protocol):
         ...
 
     def note_query(self, ltime: int) -> None:
-        """Record a query's Lamport time in the snapshot."""
+        """Record a query's Lamport time in the Serf snapshot file."""
         ...
 
     def queue_intent(
@@ -55,5 +55,8 @@ class Host(Protocol):
     def join_quietly(
         self, name: str, address: tuple[str, int], done: Callable[[str], None]
     ) -> None:
-        """Join a node without a ``Joined`` output; ``done`` gets the error or ""."""
+        """Start joining a node without producing a ``Joined`` output.
+
+        Instead, ``done`` is called with the error message, or with ``""`` on success.
+        """
         ...

@@ -27,14 +27,19 @@ OPERATIONS: Final[dict[str, Operation]] = {
     name: operation for operation, name in QUERY_NAMES.items()
 }
 _KEYS_SHOWN_MAX: Final = 40
-"""The most keys, of at least 25 bytes each, that fit into a 1024-byte response."""
+"""The maximum number of keys in a truncated key list response.
+
+Each key takes at least 25 bytes, and a response is limited to 1024 bytes.
+"""
 
 
 class KeyResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The aggregated result of a keyring operation; keys are base64 strings.
 
-    ``messages`` is keyed by node. ``keys`` and ``primary_keys`` map each key to a node
-    count. ``error`` is empty or a summary such as ``1/3 nodes reported failure``.
+    ``messages`` maps node names to their messages. ``keys`` maps each key to the number
+    of nodes that have it installed, and ``primary_keys`` to the number that use it as
+    their primary key. ``error`` is empty or a summary such as ``1/3 nodes reported
+    failure``.
     """
 
     num_nodes: int = 0
@@ -58,7 +63,10 @@ def key_query(operation: str, key: str) -> tuple[str, bytes]:
 
 
 def encode_request(key: bytes) -> bytes:
-    """Encode a key query's payload; as in Go, a missing key is empty instead of nil."""
+    """Encode the payload of a keyring query.
+
+    As in Go, an empty key is encoded as an empty string instead of nil.
+    """
     packed = codec.encode_typed(Kind.KEY_REQUEST, KeyRequest(key=key))
     return packed if key else packed[:-1] + b"\xa0"
 
@@ -93,7 +101,7 @@ def apply_key_query(
 
 
 def truncated_responses(full: NodeKeyResponse) -> Iterator[NodeKeyResponse]:
-    """Yield the full response, then versions with fewer and fewer keys.
+    """Yield a key list response in full, then truncated to fewer and fewer keys.
 
     The caller sends the first version that fits the response size limit.
     """
@@ -155,7 +163,9 @@ class KeyTally:
             self._primary_keys[found.primary_key] = count + 1
 
     def response(self) -> KeyResponse:
-        """Return the result, with an error if a node failed or was silent."""
+        """Return the aggregated result; ``error`` is set if a node failed or did not
+        respond.
+        """
         error = ""
         if self._num_errors:
             error = f"{self._num_errors}/{self._num_nodes} nodes reported failure"

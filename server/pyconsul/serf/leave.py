@@ -10,10 +10,10 @@ from pyconsul.serf.outputs import LeaveDone
 
 
 class GracefulLeave:
-    """Runs the steps of a graceful leave; each waits until it succeeds or times out.
+    """Runs the steps of a graceful leave in order, each with a timeout.
 
-    The intent must be sent before memberlist's dead message, or other nodes would treat
-    the leave as a failure.
+    The leave intent must be sent before memberlist's dead message, or other nodes would
+    treat the leave as a failure.
     """
 
     def __init__(self, host: Host, table: MemberTable) -> None:
@@ -41,7 +41,11 @@ class GracefulLeave:
         )
 
     def memberlist_left(self) -> None:
-        """Continue after memberlist has broadcast its leave or has timed out."""
+        """Start the final wait, during which the leave propagates through the pool.
+
+        This is called once memberlist has broadcast its leave message, or that
+        broadcast has timed out.
+        """
         if self._memberlist_left or not self._intent_sent:
             return
         self._memberlist_left = True

@@ -68,7 +68,9 @@ class MemberTable:
         self.failed: dict[str, None] = {}
         self.left: dict[str, None] = {}
         self.is_staying = True
-        """Whether this node is staying and refutes leave intents about itself."""
+        """Whether this node has not begun to leave, and so refutes leave intents about
+        it.
+        """
         self._names: list[str] = []  # for random choice
         self._local_name = local_name
         self._settings = settings
@@ -90,7 +92,10 @@ class MemberTable:
         return None if state is None else state.member
 
     def at(self, position: int) -> Member:
-        """Return the member at an index below ``len``, for random selection."""
+        """Return the member at a position from 0 to ``len(table) - 1``.
+
+        Callers use this to select random members.
+        """
         return self.states[self._names[position]].member
 
     # Events from memberlist.
@@ -115,7 +120,10 @@ class MemberTable:
         self._emit(MemberEvent(kind="join", members=[state.member]))
 
     def departed(self, node: Node, now: float) -> None:
-        """Mark a dead node's member as left if it was leaving, or else as failed."""
+        """Handle a node that memberlist reports as gone.
+
+        Its member becomes *left* if it had announced a leave, and *failed* otherwise.
+        """
         state = self.states.get(node.name)
         if state is None:
             return
@@ -191,7 +199,9 @@ class MemberTable:
     # Time.
 
     def reap(self, now: float) -> None:
-        """Remove failed and left members, and buffered intents, on timeout."""
+        """Remove the failed members, left members and buffered intents that have timed
+        out.
+        """
         for name in list(self.failed):
             member = self.states[name].member
             if now - member.left_at > self._reconnect_timeout_s(member):

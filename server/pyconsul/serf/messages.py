@@ -10,7 +10,10 @@ import msgspec
 from pyconsul.types.records import Record
 
 FLAG_ACK: Final = 1
-"""Requests an ack if set on a query; marks an ack if set on a response."""
+"""The query flag for acknowledgements.
+
+On a query, it requests an ack. On a response, it marks the response as an ack.
+"""
 FLAG_NO_BROADCAST: Final = 2
 
 
@@ -114,7 +117,7 @@ class TagFilter(Record, frozen=True, kw_only=True):
 
 
 class KeyRequest(Record, frozen=True, kw_only=True):
-    """The payload of a key query."""
+    """The payload of a keyring query, which holds the key to install, use or remove."""
 
     key: bytes = b""
 

@@ -52,7 +52,7 @@ class KeysDone(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotLine(msgspec.Struct, frozen=True, kw_only=True):
-    """A line for the snapshot file, without its newline."""
+    """A line to append to the Serf snapshot file, without its newline."""
 
     text: str
 
@@ -70,7 +70,10 @@ class NameConflict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConflictLost(msgspec.Struct, frozen=True, kw_only=True):
-    """Reports that this node lost the vote in a name conflict and must stop."""
+    """Reports that this node must stop because of a node name conflict.
+
+    No majority of the responding members confirmed that the name belongs to this node.
+    """
 
 
 SerfOutput = (

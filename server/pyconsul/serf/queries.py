@@ -36,7 +36,11 @@ class QueryParams(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class PendingQuery:
-    """A query sent by this node; ``keys`` or ``conflict`` marks an internal query."""
+    """A query that this node sent and that is still collecting responses.
+
+    For a keyring query, ``keys`` aggregates the responses. For a name conflict query,
+    ``conflict`` does.
+    """
 
     handle: int
     query_id: int
@@ -47,7 +51,10 @@ class PendingQuery:
 
 
 class ConflictTally:
-    """Counts the votes on whether this node's name belongs to this node's address."""
+    """Counts the responses to a name conflict query.
+
+    Each response gives the address that a member has on record for this node's name.
+    """
 
     def __init__(self, address: tuple[str, int]) -> None:
         """Create a tally for this node's own ``address``."""
@@ -72,7 +79,7 @@ class ConflictTally:
 
 
 def build_filters(params: QueryParams) -> list[bytes]:
-    """Return the wire filters of a query."""
+    """Return the encoded node and tag filters of a query."""
     filters: list[bytes] = []
     if params.filter_nodes:
         filters.append(codec.encode_node_filter(list(params.filter_nodes)))
@@ -82,7 +89,10 @@ def build_filters(params: QueryParams) -> list[bytes]:
 
 
 def matches_filters(query: Query, local: Member) -> bool:
-    """Return whether a node matches all of a query's filters; invalid filters fail."""
+    """Return whether the local member matches all of a query's filters.
+
+    An invalid filter does not match.
+    """
     try:
         for data in query.filters:
             wanted = codec.decode_filter(data)

@@ -53,9 +53,10 @@ from pyconsul_client.limits import Limit
 _RELAY_FACTOR_MAX: Final = 255  # one byte on the wire
 _RELAY_PROTOCOL_MIN: Final = 5
 KEY_TIMEOUT_S: Final = 10.0
-"""The minimum timeout of a key query, which allows nodes to write their keyrings.
+"""The minimum timeout of a keyring query, in seconds.
 
-The query ends early once all nodes have responded.
+It gives the nodes time to write their keyring files. The query ends early once all
+nodes have responded.
 """
 _TIMEOUT_S_MAX: Final = 24 * 3600.0
 _OPEN_MAX = Limit(4096, "serf_queries")
@@ -96,7 +97,11 @@ class QueryManager:
         return self._send_query(params, keys=KeyTally(self._alive_count()))
 
     def resolve_conflict(self) -> None:
-        """Query the pool for the owner of this node's name, unless already doing so."""
+        """Ask the pool's members which address they have on record for this node's
+        name.
+
+        This does nothing if such a query is already in progress.
+        """
         if self._resolving_conflict:
             return
         self._resolving_conflict = True
@@ -231,7 +236,11 @@ class QueryManager:
         return rebroadcast
 
     def respond(self, query: QueryEvent, payload: bytes) -> None:
-        """Send the application's response to a query, once and before its deadline."""
+        """Send the application's response to a Serf query.
+
+        Raise ``ConsulError`` if the query has expired or this node has already
+        responded.
+        """
         if self._host.now >= query.deadline:
             raise ConsulError("response is past the deadline")
         key = (query.ltime, query.id, query.source_node)
@@ -287,7 +296,11 @@ class QueryManager:
             self._host.send(address, relay)
 
     def _relays(self, wanted: int) -> list[tuple[str, int]]:
-        """Pick up to ``wanted`` random live relays, in a bounded number of attempts."""
+        """Return the addresses of up to ``wanted`` random live members to relay a
+        response.
+
+        The number of random draws is bounded, so fewer members might be found.
+        """
         found: dict[str, tuple[str, int]] = {}
         count = len(self._table)
         for _ in range(3 * wanted + 10):

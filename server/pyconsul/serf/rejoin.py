@@ -10,10 +10,14 @@ from pyconsul.serf.snapshot import SnapshotState, alive_line
 
 
 class Rejoiner:
-    """Outputs snapshot lines, rejoins from a snapshot, and retries failed members."""
+    """Maintains the Serf snapshot, rejoins from it, and reconnects to failed
+    members.
+    """
 
     def __init__(self, host: Host, table: MemberTable, *, writes: bool) -> None:
-        """Set ``writes`` if there is a snapshot file to output lines for."""
+        """Create the rejoiner; it outputs Serf snapshot lines only if ``writes`` is
+        true.
+        """
         self._host = host
         self._table = table
         self._writes = writes
@@ -24,7 +28,11 @@ class Rejoiner:
         self._untried: list[tuple[str, tuple[str, int]]] = []
 
     def begin(self, snapshot: SnapshotState) -> None:
-        """Restore the clocks from a snapshot and try its members until one joins."""
+        """Start rejoining the pool from a Serf snapshot.
+
+        The snapshot's members are tried in random order until one join succeeds. Its
+        Lamport times are remembered, so that only later times are written.
+        """
         self._clock = snapshot.clock
         self._event_clock = snapshot.event_clock
         self._query_clock = snapshot.query_clock
@@ -37,7 +45,11 @@ class Rejoiner:
         self._host.at(self._host.now, self._try_next)
 
     def reconnect(self) -> None:
-        """Try to join a random failed member, with probability failed / alive."""
+        """Possibly try to reconnect to one random failed member.
+
+        The probability of an attempt is the number of failed members divided by the
+        number of alive members.
+        """
         failed = self._table.failed
         if not failed:
             return
@@ -72,7 +84,9 @@ class Rejoiner:
             self._line(f"query-clock: {ltime}")
 
     def note_clock(self) -> None:
-        """Schedule a snapshot line for the member clock if it has advanced."""
+        """Schedule writing the membership Lamport clock to the snapshot if it has
+        advanced.
+        """
         if (
             self._writes
             and not self._clock_line_due
@@ -83,7 +97,7 @@ class Rejoiner:
             self._host.at(self._host.now + delay, self._write_clock)
 
     def note_leave(self) -> None:
-        """Record the leave in the snapshot and stop writing to it."""
+        """Record in the Serf snapshot that this node left, and write no more lines."""
         if self._writes:
             self._line("leave")
             self._writes = False

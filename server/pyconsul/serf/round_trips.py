@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from typing import Final
 
 SAMPLES_MAX: Final = 512
-"""Samples kept per member (2 KiB). A WAN member is pinged every few seconds to
-minutes.
+"""The number of RTT samples kept per member, which takes 2 KiB.
+
+A WAN member is pinged every few seconds to minutes.
 """
 
 

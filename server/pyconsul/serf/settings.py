@@ -14,7 +14,10 @@ META_BYTES_MAX: Final = 512
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """Serf settings in seconds and bytes; the defaults match the Serf library's."""
+    """Serf settings, with times in seconds and sizes in bytes.
+
+    The defaults match the defaults of HashiCorp's Serf library.
+    """
 
     reap_interval_s: float = 15.0
     reconnect_interval_s: float = 30.0
@@ -30,23 +33,37 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     event_buffer_slots: int = 512
     query_buffer_slots: int = 512
     user_event_bytes_max: int = 512
-    """The limit for an event's name plus payload, also encoded; at most 9216."""
+    """The maximum size of a user event in bytes; it can be set to at most 9216.
+
+    The limit applies both to the name plus payload and to the encoded message.
+    """
     query_bytes_max: int = 1024
     query_response_bytes_max: int = 1024
     query_timeout_mult: int = 16
     queue_check_interval_s: float = 30.0
     queue_depth_max: int = 4096
     queue_depth_min: int = 0
-    """If positive, a queue's limit is the larger of this and twice the member count."""
+    """The lower bound of a broadcast queue limit that scales with the pool size.
+
+    If positive, each queue is limited to this many messages or twice the member count,
+    whichever is larger. If 0, ``queue_depth_max`` applies.
+    """
     clock_line_interval_s: float = 0.5
-    """The minimum time between writes of the member clock to the snapshot."""
+    """The minimum time between writes of the membership Lamport clock to the
+    snapshot.
+    """
     rejoin_after_leave: bool = False
-    """Whether a snapshot that ends in ``leave`` is still used."""
+    """Whether to rejoin the members in the Serf snapshot even after a graceful
+    leave.
+    """
     coordinates: bool = True
     round_trips: bool = False
     """Whether to record the recent RTTs to each member."""
     resolve_conflicts: bool = True
-    """Whether to vote on conflicts over this node's name, and stop on a loss."""
+    """Whether to ask the pool who keeps this node's name if another node claims it.
+
+    This node must stop if it does not get a majority.
+    """
 
 
 SERF: Final = Settings()

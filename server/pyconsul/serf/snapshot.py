@@ -36,7 +36,9 @@ class SnapshotLog:
     """Tracks the state that a snapshot file's lines describe, and the file's size."""
 
     def __init__(self, *, rejoin_after_leave: bool = False) -> None:
-        """Start empty; with ``rejoin_after_leave``, ``leave`` lines are ignored."""
+        """Create an empty state; with ``rejoin_after_leave``, ``leave`` lines are
+        ignored.
+        """
         self.size_bytes = 0
         self._rejoin_after_leave = rejoin_after_leave
         self._alive: dict[str, tuple[str, int]] = {}
@@ -46,7 +48,9 @@ class SnapshotLog:
         self._left = False
 
     def add(self, line: str) -> bytes:
-        """Apply a line and return the bytes to append to the file."""
+        """Update the state with one snapshot line; return the bytes to append to the
+        file.
+        """
         data = line.encode("utf-8", "surrogateescape") + b"\n"
         self.size_bytes += len(data)
         self._apply(line)
@@ -69,12 +73,18 @@ class SnapshotLog:
         )
 
     def should_compact(self) -> bool:
-        """Return whether the file has outgrown the size limit for its member count."""
+        """Return whether the file should be compacted because it has become too large.
+
+        The size limit grows with the number of live members.
+        """
         limit = max(COMPACT_BYTES_MIN, len(self._alive) * COMPACT_BYTES_PER_NODE)
         return self.size_bytes > limit
 
     def compacted(self) -> bytes:
-        """Return a minimal file for the current state, and update ``size_bytes``."""
+        """Return the shortest file content that describes the current state.
+
+        ``size_bytes`` is set to the size of that content.
+        """
         lines = [alive_line(name, address) for name, address in self._alive.items()]
         lines.append(f"clock: {self._clock}")
         lines.append(f"event-clock: {self._event_clock}")

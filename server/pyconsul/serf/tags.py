@@ -28,8 +28,8 @@ def encode_tags(tags: Mapping[str, str]) -> bytes:
 def decode_tags(meta: bytes) -> Mapping[str, str]:
     """Decode node metadata to tags. The result is cached and must not be modified.
 
-    Without the magic byte, the whole metadata is the ``role`` tag. Malformed metadata
-    yields no tags.
+    If the metadata does not start with the byte 255, all of it is the value of the
+    ``role`` tag. Malformed metadata yields no tags.
     """
     if not meta or meta[0] != MAGIC:
         return {"role": meta.decode("utf-8", "surrogateescape")}

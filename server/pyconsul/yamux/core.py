@@ -46,7 +46,10 @@ from pyconsul.yamux.frames import (
 
 
 class YamuxError(ConsulError):
-    """A stream cannot be opened: too many are pending, or the session is over."""
+    """A stream cannot be opened.
+
+    Either too many streams are unacknowledged, or the session allows no new streams.
+    """
 
 
 class _Stream:
@@ -174,7 +177,7 @@ class Session:
         self._push(ident, stream)
 
     def pending(self, ident: int) -> bool:
-        """Return whether a stream has buffered data waiting for the peer's window."""
+        """Return whether a stream has unsent data that waits for a window update."""
         stream = self._streams.get(ident)
         return stream is not None and stream.pending is not None
 
@@ -194,7 +197,9 @@ class Session:
             self._out.append(frame(WINDOW_UPDATE, RST, ident, 0))
 
     def consumed(self, ident: int, size: int) -> None:
-        """Return ``size`` processed bytes to a stream's receive window."""
+        """Report that ``size`` received bytes were processed, so the peer can send
+        more.
+        """
         stream = self._streams.get(ident)
         if stream is None:
             return
@@ -269,7 +274,10 @@ class Session:
         return self._last_received
 
     def ping_silence_s(self, now: float) -> float:
-        """Return the seconds of silence since the outstanding ping, or 0."""
+        """Return how many seconds the peer has sent nothing while a ping is unanswered.
+
+        Return 0 if no ping is waiting for its response.
+        """
         if self._ping_sent is None:
             return 0.0
         # A long transfer can delay the reply, so any received byte counts.
@@ -351,7 +359,9 @@ class Session:
             self._on_fin(ident, stream, events)
 
     def _on_syn(self, ident: int, events: list[Event]) -> bool:
-        """Handle a stream opened by the peer; return whether to keep parsing."""
+        """Handle a stream opened by the peer; return ``False`` if the session has
+        failed.
+        """
         ours = ident % 2 == (1 if self._client else 0)
         if ours or ident == 0 or ident in self._streams:
             self._fail("duplicate stream initiated", events)
@@ -404,7 +414,9 @@ class Session:
             self._out.append(data)
 
     def _push(self, ident: int, stream: _Stream) -> bool:
-        """Send buffered data up to the window; return whether all was sent."""
+        """Send as much buffered data as the send window allows; return whether none is
+        left.
+        """
         pending = stream.pending
         while pending and stream.send_window:
             first = pending[0]

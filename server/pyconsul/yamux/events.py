@@ -51,14 +51,20 @@ class StreamEnded(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamReset(msgspec.Struct, frozen=True, gc=False):
-    """A stream was reset. Unless ``acknowledged``, the peer read none of it."""
+    """A stream was reset.
+
+    If ``acknowledged`` is false, the peer never accepted the stream and read none of
+    its data.
+    """
 
     stream: int
     acknowledged: bool
 
 
 class StreamDrained(msgspec.Struct, frozen=True, gc=False):
-    """All buffered data of a stream has now been sent within the peer's window."""
+    """All data that was waiting for a stream's flow control window has now been
+    sent.
+    """
 
     stream: int
 

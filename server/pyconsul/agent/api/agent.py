@@ -64,7 +64,8 @@ class Agent(Registrations):
     # -- files --------------------------------------------------------------
 
     def load(self, config: AgentConfig) -> None:
-        """Register the configured services and checks, and restore the persisted ones.
+        """Register the services and checks from the configuration and from
+        ``data_dir``.
 
         Raises ``StartError`` with the failed step and the reason.
         """
@@ -102,14 +103,21 @@ class Agent(Registrations):
             self._file_services[service_id] = service, plans
 
     def _is_in_effect(self, plan: PlannedService) -> bool:
-        """Return whether the API has not replaced or removed any part of a service."""
+        """Return whether a service from a configuration file is still registered as
+        defined.
+
+        This is false if an API request has replaced or removed the service or one of
+        its checks.
+        """
         return (
             plan.service.id in self._configured_services
             and _check_ids([plan]) <= self._configured_checks
         )
 
     def _drop_overridden(self, service_id: str, check_ids: Iterable[str]) -> None:
-        """Delete the files of the API registrations that the configuration replaces."""
+        """Delete the persisted API registrations that a configuration file
+        overrides.
+        """
         if self.local.service(service_id) is not None:
             self._store.drop_service(service_id)
         for check_id in check_ids:
@@ -117,7 +125,9 @@ class Agent(Registrations):
                 self._store.drop_check(check_id)
 
     def _load_checks(self, config: AgentConfig) -> None:
-        """Apply the checks in the configuration; a changed check keeps its result."""
+        """Register the checks in the configuration; a redefined check keeps its
+        status.
+        """
         fresh = {
             one.key or one.name: with_token(one, self._registration_token)
             for one in config.checks
@@ -137,9 +147,10 @@ class Agent(Registrations):
             self._file_checks[check_id] = plan
 
     def _apply_registration_token(self) -> None:
-        """Give a new registration token to the definitions that have no token.
+        """Apply a changed registration token to the services and checks in files.
 
-        They are not registered again, so their checks keep running.
+        Only definitions that specify no token are affected. They are not registered
+        again, so their checks keep running.
         """
         old, new = self._registration_token, self.tokens.registration
         if old == new:
@@ -266,7 +277,9 @@ class Agent(Registrations):
             self.event_log.add(event)
 
     def events(self, name: str) -> list[UserEvent]:
-        """Return the events received, oldest first."""
+        """Return the received user events, oldest first; a non-empty ``name`` filters
+        them.
+        """
         return self.event_log.listed(name)
 
     def on_event(self, callback: Callable[[], None]) -> Callable[[], None]:

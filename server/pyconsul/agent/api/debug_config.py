@@ -36,7 +36,9 @@ _WAN_GOSSIP = Gossip(
 
 
 def debug_config(config: AgentConfig) -> dict[str, Any]:
-    """Return all settings, sorted by name."""
+    """Return the ``DebugConfig`` section of ``/v1/agent/self``, sorted by setting
+    name.
+    """
     view = {
         **_node(config),
         **_network(config),

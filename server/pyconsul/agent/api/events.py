@@ -17,8 +17,9 @@ RING = 256
 
 
 def validate_event(event: UserEvent) -> None:
-    """Raise ``ConsulError`` if an event's filters are invalid; servers check the
-    size.
+    """Raise ``ConsulError`` if a user event's node, service or tag filter is invalid.
+
+    The event's size is not checked here, because the servers check it.
     """
     if event.tag_filter and not event.service_filter:
         raise ConsulError("Cannot provide tag filter without service filter")

@@ -24,10 +24,10 @@ _Path = tuple[str, int, str]
 
 
 def _check_target(check: CheckDefinition) -> tuple[str, _Path] | None:
-    """Return a check's host and target; raises ``ValueError`` for an invalid port.
+    """Return the host that a check connects to, and its (path, port, protocol).
 
-    Return ``None`` if the check is not plaintext HTTP or gRPC, which the proxy
-    requires.
+    Return ``None`` if the check is not plaintext HTTP or gRPC, because the proxy
+    exposes only those. Raises ``ValueError`` for an invalid port.
     """
     if check.http.startswith("http:"):
         url = urlsplit(check.http)
@@ -49,7 +49,9 @@ class ExposedChecks:
         last: int,
         synchronise: Callable[[], None],
     ) -> None:
-        """Allocate ports from ``first`` to ``last``, inclusive."""
+        """Create the allocator for the proxy ports from ``first`` to ``last``,
+        inclusive.
+        """
         self.addresses: dict[str, tuple[str, int]] = {}
         """The proxy host and port of each exposed check, by check ID."""
         self._local = local
@@ -57,7 +59,9 @@ class ExposedChecks:
         self._all = range(first, last + 1)
         self._synchronise = synchronise
         self._ports: dict[str, dict[_Path, int]] = {}
-        """The allocated ports, by service ID and target."""
+        """The allocated proxy ports, by service ID and then by (path, port,
+        protocol).
+        """
 
     def expose(self, service_id: str, host: str) -> tuple[Exposed, ...]:
         """Route a service's checks through its proxy and return the exposed paths.

@@ -38,7 +38,7 @@ from pyconsul.types.messages import Caller
 from pyconsul.types.records import NodeService
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""Go's architecture names, which ``consul info`` prints."""
+"""Maps machine names to Go's architecture names, which ``consul info`` prints."""
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class Process:
 
     delegate: AgentDelegate
     resolver: Resolver
-    """The resolver through which caches watch ACL tokens."""
+    """The ACL resolver that the agent's caches use to watch tokens for changes."""
     reload: Callable[[], None]
     leave: Callable[[], Coroutine[Any, Any, object]]
     pools: Pools
@@ -55,13 +55,18 @@ class Process:
 
 
 class FullAgent(Agent):
-    """Implements ``AgentApi`` completely."""
+    """The complete ``AgentApi``: adds status, metrics, mesh and control to
+    ``Agent``.
+    """
 
     def __init__(self, config: AgentConfig, caller: Caller, process: Process) -> None:
         super().__init__(config, caller)
         self._process = process
         self.more_stats: dict[str, Callable[[], dict[str, str]]] = {}
-        """Providers of additional ``info`` sections; empty sections are omitted."""
+        """Functions that return additional ``pyconsul info`` sections, by section name.
+
+        Empty sections are omitted.
+        """
         self.xds_info: dict[str, Any] = {}
         """Additional ``/v1/agent/self`` fields, set when the xDS server is enabled."""
         self.leaves = LeafCertCache(caller, self._authorizer_in)
@@ -94,7 +99,11 @@ class FullAgent(Agent):
     def _authorizer_in(
         self, token: str, datacenter: str
     ) -> Authorizer | asyncio.Future[Authorizer]:
-        """Resolve a token in any datacenter, since policies can be scoped to one."""
+        """Resolve an ACL token to its authorizer in the given datacenter.
+
+        The result can differ by datacenter, because policies can be scoped to
+        datacenters.
+        """
         config = self.config
         if datacenter == config.datacenter or not config.acl_enabled:
             return self.get_authorizer(token)
@@ -178,8 +187,10 @@ class FullAgent(Agent):
     async def leaf(
         self, service: str, datacenter: str, token: str, min_index: int, wait: int
     ) -> IssuedCert:
-        """Return a service's leaf certificate, waiting for an index above
-        ``min_index``.
+        """Return a service's leaf certificate, as a blocking query.
+
+        If its index is not above ``min_index``, wait up to ``wait`` nanoseconds for a
+        new certificate.
         """
         key = LeafKey(service, datacenter or self.config.datacenter, token)
         return await self.leaves.get(key, min_index, wait)
@@ -193,8 +204,9 @@ class FullAgent(Agent):
         return self.proxy_settings.configured(service, self.service_read_token(service))
 
     def configured_now(self, service: NodeService) -> NodeService:
-        """Return a local service merged with the central configuration cached so
-        far.
+        """Return a local service merged with its cached central configuration.
+
+        Unlike ``configured``, this never waits for the servers.
         """
         if not self.config.central_service_config:
             return service
@@ -207,8 +219,10 @@ class FullAgent(Agent):
         return self.local.service_token(service.id) or self.tokens.default
 
     def on_service_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Subscribe to local and central config changes; return the unsubscribe
-        function.
+        """Register a callback for changes to local services or their central
+        configuration.
+
+        Return a function that unregisters the callback.
         """
         ends = (
             self.on_local_change(callback),
@@ -223,7 +237,11 @@ class FullAgent(Agent):
 
     @property
     def has_mesh(self) -> bool:
-        """Whether the service mesh is enabled; a client agent defers to the servers."""
+        """Whether this agent serves service mesh requests.
+
+        This is always true on a client agent, because only the servers know whether the
+        mesh is enabled.
+        """
         return self.config.connect_enabled or not self.config.server
 
     async def authorize(self, target: str, uri: str, token: str) -> Decision:
@@ -255,7 +273,9 @@ class FullAgent(Agent):
         return self.telemetry.view()
 
     def metrics_stream(self) -> Callable[[Sink], None]:
-        """Return a function that streams each interval's metrics to a sink."""
+        """Return a function that subscribes a streaming response to each interval's
+        metrics.
+        """
         return self.telemetry.stream()
 
     def prometheus(self) -> str | None:
@@ -276,13 +296,15 @@ class FullAgent(Agent):
         }
 
     def monitor(self, level: str, as_json: bool) -> Callable[[Sink], None]:
-        """Return a function that streams the agent's log to a sink."""
+        """Return a function that subscribes a streaming response to the agent's log."""
         return self._process.log.monitor(level, as_json)
 
     # -- control
 
     def set_token(self, kind: str, secret: str, token: str) -> None:
-        """Set one of the agent's own tokens."""
+        """Set the agent's ACL token of type ``kind``, such as ``default``, to
+        ``secret``.
+        """
         self.tokens.set(kind, secret)
 
     def join(self, address: str, wan: bool, token: str) -> Done:

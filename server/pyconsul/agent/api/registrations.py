@@ -77,7 +77,11 @@ log = logging.getLogger("agent")
 T = TypeVar("T")
 Done = asyncio.Future[None]
 Authorize = Callable[[], None]
-"""Repeats a request's ACL check, because records can change during a disk write."""
+"""A function that repeats a request's ACL check after the disk write.
+
+The check must be repeated because other requests can change the local services and
+checks during the write.
+"""
 
 
 def _no_acls() -> None:
@@ -146,7 +150,10 @@ class Registrations:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def renew_tls(self, made: IssuedCertificate | None) -> None:
-        """Make checks use the agent's current TLS certificate and CA files."""
+        """Make checks use the agent's current TLS certificate and CA files.
+
+        ``made`` is the agent's auto-encrypt certificate, if it has one.
+        """
         self._factory.tls.update(check_tls(self.config, made))
 
     def _apply_tokens(self) -> None:
@@ -169,7 +176,10 @@ class Registrations:
             self.reap(self._clock())
 
     def reap(self, now: float) -> None:
-        """Remove services whose checks were critical for too long."""
+        """Deregister each service that has a check that was critical for too long.
+
+        The limit is the check's ``DeregisterCriticalServiceAfter``.
+        """
         gone: set[str] = set()
         for check, seconds in self.local.critical_for(now):
             definition = self._definitions.get(check.check_id)
@@ -214,7 +224,9 @@ class Registrations:
         return self.local.checks()
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
-        """Return the local checks of a service ("" for the node's own)."""
+        """Return a service's local checks, or the node checks if ``service_id`` is
+        empty.
+        """
         return self.local.checks_of(service_id)
 
     def service(self, service_id: str) -> NodeService | None:
@@ -230,7 +242,9 @@ class Registrations:
         return subscribe(self.local.on_change, callback)
 
     def counts(self) -> dict[str, int]:
-        """Return how many services, checks and runners there are."""
+        """Return the numbers of local services, checks, script checks and TTL
+        checks.
+        """
         ttls = sum(isinstance(one, TtlRunner) for one in self._runners.values())
         scripts = sum(one.kind == "script" for one in self._definitions.values())
         return {
@@ -243,7 +257,10 @@ class Registrations:
     # -- AgentApi: services ------------------------------------------------
 
     def record_writes(self, authz: Authorizer) -> RecordWrites:
-        """Return the authorizer for one request's writes to the local records."""
+        """Return an object that checks the ACLs for writing local services and checks.
+
+        Use a new object for each request.
+        """
         return RecordWrites(authz, LocalOwners(self.local))
 
     def planned_records(
@@ -286,7 +303,9 @@ class Registrations:
     def _plan_services(
         self, definition: ServiceDefinition, token: str
     ) -> list[PlannedService]:
-        """Return the records of a service and its sidecar, without changing state."""
+        """Return the catalog records for a service and its sidecar without registering
+        them.
+        """
         validate_service(definition)
         node = self.config.node_name
         plans = [plan_service(definition, token, node)]
@@ -345,9 +364,12 @@ class Registrations:
             self._store.drop_service(one)
 
     def _sidecar_ids(self, service_id: str) -> tuple[str, ...]:
-        """Return the ID of the sidecar that is removed with a service, if any.
+        """Return the ID of the sidecar to remove with a service, as a tuple of 0 or 1
+        IDs.
 
-        With ACLs, a matching ID is not enough, because anyone can choose a parent's ID.
+        With ACLs, the sidecar must also proxy that service or have the same token. A
+        matching ID is not enough, because anyone can register a service under the
+        parent's ID.
         """
         local, sidecar_id = self.local, service_id + SIDECAR_SUFFIX
         parent, sidecar = local.service(service_id), local.service(sidecar_id)
@@ -379,7 +401,11 @@ class Registrations:
         return PlannedCheck(check, definition, token)
 
     def _owner(self, service_id: str) -> NodeService | None:
-        """Return the service of a check, or ``None`` for a node check."""
+        """Return the local service that a check belongs to, or ``None`` for a node
+        check.
+
+        Raise ``ConsulError`` if the service does not exist.
+        """
         service = self.local.service(service_id) if service_id else None
         if service_id and service is None:
             raise ConsulError(f'ServiceID "{service_id}" does not exist')
@@ -457,11 +483,11 @@ class Registrations:
     def update_ttl(
         self, check_id: str, status: str, output: str, token: str
     ) -> Done | None:
-        """Update a TTL check; the returned future, if any, is done once it is
-        persisted.
+        """Set a TTL check's status and output, and restart its TTL.
 
-        The update takes effect even if it cannot be persisted. Otherwise a full disk
-        would make every TTL check on the agent critical.
+        Return a future that resolves once the result is on disk, or ``None`` if nothing
+        needs to be written. The update takes effect even if it cannot be persisted.
+        Otherwise a full disk would make every TTL check on the agent critical.
         """
         runner = self._runners.get(check_id)
         if not isinstance(runner, TtlRunner):
@@ -552,7 +578,8 @@ class Registrations:
     def _persist_and_apply(
         self, records: Sequence[StoredService | StoredCheck], apply: Callable[[], None]
     ) -> Done:
-        """Write records to disk, and only then call ``apply`` and sync the result.
+        """Write a registration to disk, then call ``apply``, then sync it to the
+        catalog.
 
         If the disk is full, the future fails and nothing changes. ``apply`` can reject
         the change by raising ``ConsulError``.
@@ -582,7 +609,11 @@ class Registrations:
         return self._detached(register())
 
     def _synced(self) -> Done:
-        """Return a future that is done after one sync attempt and the file changes."""
+        """Start syncing local changes to the catalog, and return a future.
+
+        The future resolves once the sync was attempted and the pending file writes are
+        complete.
+        """
         return self._detached(self._sync(self._store.flush()))
 
     async def _sync(self, written: Done | None) -> None:
@@ -598,7 +629,10 @@ class Registrations:
             raise _disk_error(what, error) from error
 
     def _detached(self, work: Coroutine[Any, Any, None]) -> Done:
-        """Return the outcome of ``work``, which continues if the client disconnects."""
+        """Run ``work`` in a task and return a future for its completion.
+
+        Cancelling the future, as a client disconnect does, does not cancel the task.
+        """
         return then_shielded(self._task(work), lambda _: None)
 
     def _task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -609,7 +643,9 @@ class Registrations:
         return task
 
     def _done_by(self, work: Coroutine[Any, Any, object]) -> Done:
-        """Return a future that is done when ``work`` is."""
+        """Run ``work`` in a task and return a future that resolves to ``None`` after
+        it.
+        """
 
         async def whole() -> None:
             await work
@@ -635,7 +671,11 @@ def _stored_check(plan: PlannedCheck) -> StoredCheck:
 
 
 def _disk_error(what: str, error: BaseException) -> BaseException:
-    """Return the error that tells a client the outcome of a failed file change."""
+    """Convert an ``OSError`` from writing to ``data_dir`` to an error for the client.
+
+    ``what`` says whether the requested change took effect. Other errors are returned
+    unchanged.
+    """
     if not isinstance(error, OSError):
         return error
     return ConsulError(f"{what}: cannot write to data_dir: {error.strerror}")

@@ -6,7 +6,8 @@ digits), and finally ``exit``. Every write acquires its key with the job's sessi
 nothing is left behind when the session ends. At that point the sender has stopped
 listening, and the command is terminated.
 
-Remote execution requires ``disable_remote_exec = false``. Observed: Consul 1.10.11.
+Remote execution requires ``disable_remote_exec = false``. The protocol matches the
+observed behaviour of Consul 1.10.11.
 """
 
 from __future__ import annotations
@@ -39,7 +40,10 @@ GRACE_S = 5.0
 """Seconds between SIGTERM and SIGKILL for an abandoned job."""
 WRITES = 5
 RETRY_S = 1.0
-"""Seconds between the ``WRITES`` attempts of a write, to survive leader changes."""
+"""Seconds between attempts to write a result to the KV store.
+
+Each write is attempted up to ``WRITES`` times, to survive a leader change.
+"""
 MAX_JOBS = Limit(64, "remote_exec_jobs")
 """Concurrent `pyconsul exec` jobs. Additional jobs are ignored, and their senders get
 no response from this node.
@@ -60,7 +64,8 @@ class RemoteExecEvent(msgspec.Struct, frozen=True, rename="pascal"):
 class Job(msgspec.Struct, frozen=True, rename="pascal"):
     """A remote exec job: a script, an argument list or a shell command.
 
-    ``wait`` is how long the sender tolerates silence, in nanoseconds.
+    ``wait`` is how long ``consul exec`` waits for more output before it gives up, in
+    nanoseconds.
     """
 
     command: str = ""
@@ -74,7 +79,10 @@ class _AbandonedError(Exception):
 
 
 class RemoteExec:
-    """Runs the jobs that events announce; ``receive`` needs a running loop."""
+    """Runs the ``consul exec`` jobs that ``_rexec`` user events announce.
+
+    ``receive`` requires a running event loop.
+    """
 
     def __init__(self, node: str, caller: Caller, token: Callable[[], str]) -> None:
         self._node = node
@@ -180,7 +188,10 @@ class _ResultWriter:
         self._chunks = 0
 
     async def write(self, name: str, value: bytes) -> None:
-        """Write a key under the session; raises ``_AbandonedError``."""
+        """Write a result key, locked by the job's session.
+
+        Raises ``_AbandonedError`` if the key cannot be written.
+        """
         key = self._prefix + name
         entry = DirEntry(key=key, value=value, session=self._session)
         request = KVSRequest(op="lock", dir_ent=entry, token=self._token)
@@ -247,7 +258,10 @@ async def _run(argv: list[str], wait: float, results: _ResultWriter) -> int:
 
 
 async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
-    """Write the command's output until EOF, or until it has exited and is silent."""
+    """Copy the command's output to the KV store until the output ends.
+
+    Copying also stops if the command has exited and no more output arrives.
+    """
     exited = asyncio.ensure_future(child.wait())
     buffered = b""
     try:
@@ -271,7 +285,11 @@ async def _stream(child: Child, wait: float, results: _ResultWriter) -> None:
 async def _read(
     child: Child, exited: asyncio.Future[int], size: int, within: float
 ) -> bytes | None:
-    """Return new output, or ``None`` on timeout, which is shorter after the exit."""
+    """Read up to ``size`` bytes of the command's output; return ``None`` on timeout.
+
+    The timeout is ``within`` seconds, but at most ``QUIET_S`` once the command has
+    exited.
+    """
     reading = asyncio.ensure_future(child.read(size))
     try:
         if not exited.done():

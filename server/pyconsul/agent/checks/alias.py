@@ -18,15 +18,18 @@ REFRESH_S = 60.0
 WAIT_NS = 60_000_000_000
 STALE_NS = 15_000_000_000
 FREE_RETRIES = 3
-"""The number of failures before a remote alias starts exponential backoff."""
+"""Failed queries that a remote alias check retries before its backoff starts to
+grow.
+"""
 
 
 def alias_status(
     checks: Iterable[HealthCheck], service_id: str, own_id: str
 ) -> tuple[str, str]:
-    """Return an alias's status and output, given the checks on the target node.
+    """Return an alias check's status and output, given the checks on the target node.
 
-    Node checks apply to every service. The alias check itself is ignored.
+    The result reflects the node checks and the checks of ``service_id``. The alias
+    check itself, whose ID is ``own_id``, is ignored.
     """
     worst: HealthCheck | None = None
     found = False
@@ -166,7 +169,7 @@ class RemoteAlias:
                 self._notify(*alias_status(records, self._service_id, self._own_id))
 
     async def _missing(self, checks: list[HealthCheck]) -> str:
-        """Return an error message if the node or service does not exist, else
+        """Return an error message if the aliased node or service does not exist, else
         ``""``.
         """
         wanted = self._service_id

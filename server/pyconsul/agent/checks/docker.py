@@ -31,7 +31,7 @@ DEFAULT_HOST = "unix:///var/run/docker.sock"
 RESPONSE_BYTES = 1 << 16
 """The maximum number of bytes to keep from a JSON response."""
 POLL_S = 0.05
-"""Seconds between polls for the exit code."""
+"""Seconds between requests to the Docker daemon for a command's exit code."""
 
 
 @dataclass(frozen=True, slots=True)

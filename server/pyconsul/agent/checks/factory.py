@@ -141,7 +141,11 @@ class RunnerFactory:
 
 
 def check_tls(config: AgentConfig, made: IssuedCertificate | None = None) -> ClientTls:
-    """Return the TLS settings for checks, per ``enable_agent_tls_for_checks``."""
+    """Return the client TLS settings for health checks.
+
+    With ``enable_agent_tls_for_checks``, they use the agent's CA and certificate;
+    ``made`` is its auto-encrypt certificate. Otherwise they use the system defaults.
+    """
     if not config.raw.get("enable_agent_tls_for_checks"):
         return ClientTls()
     files = tls_files(config)
@@ -156,7 +160,7 @@ def check_tls(config: AgentConfig, made: IssuedCertificate | None = None) -> Cli
 
 
 def _warn(check_id: str, definition: CheckDefinition) -> None:
-    """Log a warning for each interval that is below its minimum."""
+    """Warn if a check's interval or ``DeregisterCriticalServiceAfter`` is too short."""
     if 0 < definition.interval < MIN_INTERVAL:
         log.warning(
             "check has interval below minimum: check=%s minimum_interval=%s",

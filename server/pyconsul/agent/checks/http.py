@@ -49,7 +49,11 @@ class HttpProbe(Probe):
         user_agent: str = "Consul Health Check",
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
     ) -> None:
-        """``exposed`` returns the proxy address for this check, if it is exposed."""
+        """Create the probe.
+
+        ``exposed`` returns the proxy's host and port if the check is routed through a
+        mesh proxy (``expose.checks``), and otherwise ``None``.
+        """
         self.timeout = timeout
         self._url = url
         self._method = (method or "GET").upper()
@@ -117,8 +121,10 @@ class HttpProbe(Probe):
         return "warning" if status == 429 else "critical", output
 
     async def _through_proxy(self, hop: _Hop) -> ResponseParser | None:
-        """Send the request through the proxy; return ``None`` if that is
-        unavailable.
+        """Send the check's request through the mesh proxy that exposes it.
+
+        Return the response, or ``None`` if the check is not exposed, uses HTTPS, or the
+        request to the proxy fails.
         """
         place = self._exposed()
         if place is None or hop.secure:
@@ -145,7 +151,11 @@ class HttpProbe(Probe):
         return response
 
     def _hop(self, url: str, method: str, body: bytes, same: bool) -> _Hop:
-        """Build one request; ``same`` says whether it goes to the configured host."""
+        """Build the HTTP request for the check's URL or for a redirect.
+
+        ``same`` says whether ``url`` has the check's configured host. If not, the
+        configured credential headers and ``Host`` header are omitted.
+        """
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         if parts.scheme not in ("http", "https"):
@@ -189,7 +199,7 @@ class HttpProbe(Probe):
 
 
 class _Hop:
-    """One request of a probe, ready to be sent."""
+    """An encoded HTTP request and its destination; each redirect needs a new one."""
 
     __slots__ = ("host", "port", "request", "secure")
 

@@ -48,10 +48,11 @@ def rpc_error(code: int, text: str) -> str:
 
 
 class _Exchange(asyncio.Protocol):
-    """An HTTP/2 connection that sends one request and sets ``ended`` on the response.
+    """An HTTP/2 client connection that sends one request.
 
-    ``ended`` fails with ``OSError`` if the connection closes, and with ``ValueError``
-    if the server does not speak HTTP/2.
+    The future ``ended`` resolves when the response is complete. It fails with
+    ``OSError`` if the connection closes, and with ``ValueError`` if the server does not
+    speak HTTP/2.
     """
 
     def __init__(self) -> None:
@@ -109,7 +110,7 @@ class _Ping(_Exchange):
 
 
 class _Call(_Exchange):
-    """A gRPC call with one message each way."""
+    """A unary gRPC call: one request message and one response message."""
 
     def __init__(self, scheme: str, host: str, path: str, message: bytes) -> None:
         super().__init__()
@@ -144,7 +145,10 @@ class _Call(_Exchange):
             fail(self.ended, ConnectionError("the server ended the call"))
 
     def serving(self) -> int:
-        """Return the serving status in the response; raises ``ValueError``."""
+        """Return the gRPC health status in the response, where 1 means SERVING.
+
+        Raises ``ValueError`` if the call failed.
+        """
         code = self.fields.get("grpc-status", "")
         if not code.isdecimal():
             status = self.fields[":status"]
@@ -210,12 +214,20 @@ class GrpcProbe(_Http2Probe):
         server_name: str,
         exposed: Callable[[], tuple[str, int] | None] = lambda: None,
     ) -> None:
-        """``exposed`` returns the proxy address for this check, if it is exposed."""
+        """Create the probe.
+
+        ``exposed`` returns the proxy's host and port if the check is routed through a
+        mesh proxy (``expose.checks``), and otherwise ``None``.
+        """
         super().__init__(address, timeout, tls, server_name)
         self._exposed = exposed
 
     async def run(self) -> tuple[str, str]:
-        """Call the health service; the address part after ``/`` is the service name."""
+        """Call the gRPC health service and return the check status and output.
+
+        If the check's address has the form ``host:port/name``, it checks the service
+        ``name``.
+        """
         address, _, service = self.address.partition("/")
         call: _Call | None = None
         if (place := self._exposed()) is not None:
@@ -232,7 +244,10 @@ class GrpcProbe(_Http2Probe):
         return "critical", f"gRPC {self.address} serving status: {shown}"
 
     async def _call(self, address: str, service: str) -> _Call:
-        """Make one health call and return it when complete; raises ``ValueError``."""
+        """Send one gRPC health check request and return the completed call.
+
+        Raises ``ValueError`` if the connection fails.
+        """
         scheme = "https" if self.tls else "http"
         message = protobuf.text(1, service)
         try:

@@ -8,7 +8,10 @@ from pyconsul_client.http.asyncio_connection import Exchange, ResponseParser
 MAX_HEAD = 256 << 10
 """The maximum size of the response headers in bytes."""
 MAX_BODY = 16 << 20
-"""Reading stops after this many body bytes, but the status code still applies."""
+"""The maximum number of response body bytes that a check reads.
+
+A longer body is truncated, and the status code still determines the check result.
+"""
 
 
 def response_parser(keep: int, *, takes_body: bool = True) -> ResponseParser:

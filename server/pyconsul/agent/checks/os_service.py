@@ -49,7 +49,7 @@ class OsServiceProbe(Probe):
 
 
 def unit_status(service: str, shown: str) -> tuple[str, str]:
-    """Return the check status and output for the output of ``systemctl show``."""
+    """Convert the text printed by ``systemctl show`` to a check status and output."""
     found: dict[str, str] = {}
     for line in shown.splitlines():
         name, _, value = line.partition("=")
