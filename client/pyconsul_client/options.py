@@ -51,6 +51,7 @@ class Options:
         "tls",
         "token",
         "token_file",
+        "token_header",
         "verify",
     )
 
@@ -65,6 +66,7 @@ class Options:
         self.token = ""
         self.token_file = ""
         """The file that the token comes from, if any; it is reread when it changes."""
+        self.token_header = "X-Consul-Token"
         self._token_seen: tuple[int, ...] = ()
         self.auth = ""
         """The ``user:password`` credentials for HTTP basic authentication."""
@@ -105,7 +107,7 @@ class Options:
         self.renew_token()
         headers: dict[str, str] = {}
         if self.token:
-            headers["X-Consul-Token"] = self.token
+            headers[self.token_header] = self.token
         if self.auth:
             coded = b2a_base64(self.auth.encode(), newline=False).decode()
             headers["Authorization"] = f"Basic {coded}"

@@ -474,3 +474,12 @@ def parse(words: str, name: str) -> Values:
         line = str(error).removeprefix("At ").partition(":")[0]
         where = f"{name}:{line}" if line.isdecimal() else name
         raise SettingsError(f"{where}: {error}") from error
+
+
+def without_empty(values: Values) -> Values:
+    """Drop empty strings, which existing files use to mean "not set"."""
+    return {
+        key: without_empty(values[key]) if type(value) is dict else value
+        for key, value in values.items()
+        if value != ""
+    }

@@ -206,21 +206,12 @@ def vault_settings(values: Values, environ: Mapping[str, str]) -> VaultSettings:
 
     As in consul-template, files and flags override ``VAULT_*`` variables.
     """
-    given = _without_empty(values.get("vault", {}))
+    given = schema.without_empty(values.get("vault", {}))
     merged = schema.merge(_from_environment(environ), given, VaultSettings.keys)
     settings = VaultSettings(merged)
     settings.home = environ.get("HOME", "")
     settings.exported = _exported(given) if settings.enabled else {}
     return settings
-
-
-def _without_empty(values: Values) -> Values:
-    """Drop empty strings, which existing files use to mean "not set"."""
-    return {
-        key: _without_empty(values[key]) if type(value) is dict else value
-        for key, value in values.items()
-        if value != ""
-    }
 
 
 def _from_environment(environ: Mapping[str, str]) -> Values:
