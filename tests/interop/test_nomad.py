@@ -2,115 +2,31 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import os
 import shutil
-import signal
-import subprocess
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from real_nomad import PATIENCE_S, Nomad, needs_nomad
 from running_agent import free_port
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("nomad") is None, reason="nomad is missing"
-)
+pytestmark = needs_nomad
 
-PATIENCE_S = 60.0
-# It would ask HashiCorp for newer versions, and clouds whether it is theirs.
-CONFIG = """
-data_dir             = "{folder}"
-bind_addr            = "127.0.0.1"
-disable_update_check = true
-leave_on_terminate   = true
-
-ports {{
-  http = {http}
-  rpc  = {rpc}
-  serf = {serf}
-}}
-
-client {{
-  network_interface = "lo"
-  options {{
-    "driver.allowlist"     = "raw_exec"
-    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,cni,bridge"
-  }}
-}}
-
-plugin "raw_exec" {{
-  config {{
-    enabled = true
-  }}
-}}
-
-consul {{
-  address = "127.0.0.1:{consul}"
-}}
-"""
 TEMPLATE = """\
 colour={{ key "shop/colour" }}
 {{ range service "web" }}web={{ .Port }}{{ end }}
 """
 
 
-class Nomad:
-    """A server and client in one process."""
-
-    def __init__(self, folder: Path, consul: int) -> None:
-        self.folder = folder / "nomad"
-        self.port = free_port()
-        config = folder / "nomad.hcl"
-        ports = {"http": self.port, "rpc": free_port(), "serf": free_port()}
-        config.write_text(CONFIG.format(folder=self.folder, consul=consul, **ports))
-        self.log = folder / "nomad.log"
-        with open(self.log, "wb") as log:
-            self.process = subprocess.Popen(
-                ["nomad", "agent", "-dev", f"-config={config}"],
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                # A proxy or a token of whoever runs the tests is not meant.
-                env={"PATH": os.environ["PATH"], "HOME": str(folder)},
-            )
-
-    def ask(self, method: str, path: str, body: Any = None) -> Any:
-        """Return its answer; raises ``OSError`` for any that is no success."""
-        data = None if body is None else json.dumps(body).encode()
-        url = f"http://127.0.0.1:{self.port}/v1/{path}"
-        request = urllib.request.Request(url, data, method=method)
-        with urllib.request.urlopen(request, timeout=20) as answer:
-            return json.load(answer)
-
-    def eventually(self, path: str, right: Callable[[Any], Any]) -> Any:
-        """Repeat a question until its answer is right; return that answer."""
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            found: Any = None
-            with contextlib.suppress(OSError):
-                found = self.ask("GET", path)
-                if right(found):
-                    return found
-            assert self.process.poll() is None, self.log.read_text()
-            assert time.monotonic() < deadline, (path, found, self.log.read_text())
-            time.sleep(0.05)
-
-
 @pytest.fixture
 def nomad(agent: Any, tmp_path: Path) -> Iterator[Nomad]:
     one = Nomad(tmp_path, agent.ports["http"])
     yield one
-    one.process.send_signal(signal.SIGINT)
-    try:
-        one.process.wait(20)
-    except subprocess.TimeoutExpired:
-        one.process.kill()
-        one.process.wait()
+    one.stop()
 
 
 def job(port: int) -> dict[str, Any]:

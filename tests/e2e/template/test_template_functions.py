@@ -155,8 +155,6 @@ def test_a_plugin_in_python(tmp_path: Path, agent: RunningAgent) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [
-        ("t.ctmpl", '{{ nomadService "a" }}', "nomadService needs Nomad"),
-        ("t.j2", "{{ nomad_service('a') }}", "nomad_service needs Nomad"),
         ("t.j2", "{{ partitions() }}", "partitions needs Consul Enterprise"),
         ("t.ctmpl", "{{ sprig_genCA }}", "sprig_genCA generates keys"),
         ("t.j2", "{{ sprig_uuidv4() }}", "sprig_uuidv4 generates keys"),

@@ -204,9 +204,6 @@ def test_what_is_not_here_is_named(folder: Path) -> None:
     done = run(folder, *TEMPLATE, settings(folder, namespace="n"))
     assert done.returncode == 15
     assert "namespaces are not supported" in done.stderr
-    done = run(folder, *TEMPLATE, "-nomad-addr=x")
-    assert done.returncode == 13
-    assert "Nomad is not supported" in done.stderr
     done = run(folder, "-no-such-flag")
     assert done.returncode == 13
     assert "no-such-flag" in done.stderr

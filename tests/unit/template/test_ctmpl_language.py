@@ -212,7 +212,7 @@ def test_renders(template: str, text: str | None) -> None:
         ('{{scratch.Set "a"}}', 1, "want 2 got 1"),
         ('{{scratch.Nope "a"}}', 1, "can't evaluate field Nope"),
         ('{{secret "a" "b"}}', 1, "argument 1 is not NAME=VALUE"),
-        ('{{nomadVar "a"}}', 1, "needs Nomad"),
+        ('{{nomadVar "a b"}}', 1, "of the form PATH"),
         ("{{partitions}}", 1, "needs Consul Enterprise"),
         ("{{sprig_nope}}", 1, "not defined"),
     ],

@@ -159,7 +159,6 @@ def test_a_wrong_value_is_an_error_that_names_the_filter(text: str, words: str) 
 @pytest.mark.parametrize(
     ("name", "needs"),
     [
-        *(("nomadService", "Nomad"), ("nomad_var", "Nomad")),
         *(("partitions", "Consul Enterprise"), ("exportedServices", "Enterprise")),
     ],
 )

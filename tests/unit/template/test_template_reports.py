@@ -189,14 +189,6 @@ def test_check_names_every_problem_with_line_and_hint(
     assert "a Go template?" in error
 
 
-@pytest.mark.parametrize("flag", ["-nomad-token=y"])
-def test_flags_of_nomad_are_refused_by_name(
-    flag: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert cli.run([flag]) == 13
-    assert "is not supported" in capsys.readouterr().err
-
-
 @pytest.mark.anyio
 async def test_names_cannot_forge_a_row(tmp_path: Path) -> None:
     status = await status_after(tmp_path)

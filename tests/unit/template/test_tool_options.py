@@ -97,7 +97,7 @@ def keys_of_schema(fields: dict[str, Any], before: str = "") -> Iterator[str]:
 def test_every_option_of_pyconsul_template_is_run() -> None:
     texts = texts_of(TEMPLATE + SHARED)
     names = [flag.label for flag in flags.FLAGS]
-    keys = [key for key in keys_of_schema(schema.FileConfig.keys) if key not in REFUSED]
+    keys = list(keys_of_schema(schema.FileConfig.keys))
     assert "exec-kill-signal" in names
     assert "template.exec.env.custom" in keys
     assert missing(names, keys, texts) == []

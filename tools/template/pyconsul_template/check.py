@@ -6,11 +6,14 @@ with its file, its line and, where available, a hint.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 
+from pyconsul_client.errors import OptionsError
 from pyconsul_client.system.terminal import printable
 from pyconsul_client.tool.commandline import ToolArguments
+from pyconsul_template.data.nomad_lookups import NOMAD_CALL, VARIABLE_CALL
 from pyconsul_template.data.source import NoData, Source
 from pyconsul_template.data.vault_lookups import SECRET_CALL
 from pyconsul_template.errors import ConfigError, TemplateError
@@ -34,10 +37,11 @@ def check(call: ToolArguments) -> int:
     for note in (*settings.warnings, *_detected_languages(settings)):
         print(printable(note), file=sys.stderr)
     problems = [line for plan in settings.templates for line in problems_of(plan)]
-    readers = [plan for plan in settings.templates if _reads_secrets(plan)]
-    if readers:
+    if _callers(settings, SECRET_CALL):
         problems += _vault_problems(settings)
-    for plan in readers:
+    if _callers(settings, NOMAD_CALL):
+        problems += _nomad_problems(settings)
+    for plan in _callers(settings, SECRET_CALL, VARIABLE_CALL):
         if plan.target is not None and plan.target.mode is None:
             advice = 'a new file is readable by all users; set perms = "0600"'
             print(printable(f"{plan.name} reads secrets: {advice}"), file=sys.stderr)
@@ -64,13 +68,32 @@ def _detected_languages(settings: Settings) -> Iterator[str]:
         yield f"{plan.name}: detected as a {language} template"
 
 
-def _reads_secrets(plan: TemplatePlan) -> bool:
+def _callers(settings: Settings, *calls: re.Pattern[str]) -> list[TemplatePlan]:
+    """Return the templates whose text matches one of ``calls``."""
+    return [
+        plan
+        for plan in settings.templates
+        if any(call.search(_text_of(plan)) for call in calls)
+    ]
+
+
+def _text_of(plan: TemplatePlan) -> str:
     source = plan.source
     try:
         text = source.path.read_text("utf-8", "replace") if source.path else ""
     except OSError:
-        return False
-    return SECRET_CALL.search(text or source.contents) is not None
+        return ""
+    return text or source.contents
+
+
+def _nomad_problems(settings: Settings) -> list[str]:
+    from pyconsul_template.data.nomad_transport import connection_options
+
+    try:
+        connection_options(settings.nomad)
+    except OptionsError as error:
+        return [str(error)]
+    return []
 
 
 def _vault_problems(settings: Settings) -> list[str]:

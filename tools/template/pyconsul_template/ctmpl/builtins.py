@@ -10,7 +10,6 @@ from urllib.parse import quote_plus
 from pyconsul_template.ctmpl.values import (
     Byte,
     Loop,
-    StringMap,
     Strings,
     escaper_operand,
     go_bytes,
@@ -41,8 +40,8 @@ def _item(value: Any, key: Any) -> Any:
                 if key is None
                 else f"value has type {type_name(key)}; should be string"
             )
-        zero = "" if isinstance(value, StringMap) else None
-        return cast("dict[Any, Any]", value).get(key, zero)
+        entries = cast("dict[Any, Any]", value)
+        return entries.get(key, getattr(entries, "GO_ZERO", None))
     if isinstance(value, list | tuple):
         items = cast("Sequence[Any]", value)
         return items[_position(key, len(items))]

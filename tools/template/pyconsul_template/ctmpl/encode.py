@@ -173,7 +173,9 @@ def _yaml_value(value: Any, depth: int) -> Any:
         return int(value) if value.lstrip("-").isdecimal() else _YamlFloat(value)
     if isinstance(value, float):
         return _YamlFloat(value)
-    if value is None or isinstance(value, str | bool):
+    if isinstance(value, str):
+        return str(value)
+    if value is None or isinstance(value, bool):
         return value
     if isinstance(value, int):
         return int(value)

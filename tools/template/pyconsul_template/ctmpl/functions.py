@@ -29,10 +29,6 @@ PLUGIN_ERROR_BYTES = 1000
 PLUGIN_BYTES_MAX = Limit(16 * 1024 * 1024, "template_plugin_bytes")
 """Bytes of output from a plugin; more output fails the render."""
 
-_NOMAD = (
-    *("nomadServices", "nomadService", "nomadVarList", "nomadVarListSafe"),
-    *("nomadVar", "nomadVarExists"),
-)
 _ENTERPRISE = ("exportedServices", "importedServices", "partitions")
 _ALIASES = {"key_exists": "keyExists", "key_or_default": "keyOrDefault"}
 
@@ -255,14 +251,7 @@ _PURE: dict[str, tuple[Callable[..., Any], str]] = {
         for name, (function, kinds) in spew.FORMATTERS.items()
     },
     **{f"sprig_{name}": entry for name, entry in sprig_all.TABLE.items()},
-    **{
-        name: (unsupported(name, needs), "a*")
-        for names, needs in (
-            (_NOMAD, "Nomad"),
-            (_ENTERPRISE, "Consul Enterprise"),
-        )
-        for name in names
-    },
+    **{name: (unsupported(name, "Consul Enterprise"), "a*") for name in _ENTERPRISE},
 }
 
 
@@ -292,6 +281,12 @@ def function_table(environment: Environment) -> Mapping[str, Function]:
         "secret": (lookups.secret, "ss*"),
         "secrets": (lookups.go_secrets, "s"),
         "pkiCert": (lookups.pki_cert, "ss*"),
+        "nomadServices": (lookups.nomad_services, "s?"),
+        "nomadService": (lookups.nomad_service, "aa*"),
+        "nomadVar": (lookups.nomad_var, "s"),
+        "nomadVarExists": (lookups.nomad_var_exists, "s"),
+        "nomadVarList": (lookups.nomad_var_list, "s?"),
+        "nomadVarListSafe": (lookups.nomad_var_list_safe, "s?"),
         # pyconsul extensions, also available in Jinja2
         "secretExists": (lookups.secret_exists, "s"),
         "secretOrDefault": (lookups.secret_or_default, "saa?"),

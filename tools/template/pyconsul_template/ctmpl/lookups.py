@@ -6,6 +6,7 @@ from typing import Any
 
 from pyconsul_template.ctmpl.values import NodeNotFound, Strings
 from pyconsul_template.data.extra_lookups import AllLookups
+from pyconsul_template.data.nomad_records import go_items
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.vault_records import go_secret
 from pyconsul_template.errors import UnavailableFunction
@@ -15,6 +16,7 @@ class GoLookups(AllLookups):
     """The lookup functions of a Go template."""
 
     _convert_secret = staticmethod(go_secret)
+    _convert_items = staticmethod(go_items)
 
     def go_secrets(self, path: str) -> Any:
         """Return the names of the secrets below a path."""

@@ -3,7 +3,8 @@
 A Go string is ``str`` (invalid UTF-8 bytes become surrogates), a number is ``int`` or
 ``float``, a slice is ``list``, a map is ``dict`` and nil is ``None``. ``Strings`` and
 ``StringMap`` hold only strings, because Go treats them as distinct types. Records are
-structs, which are always true and use consul-template's field names.
+structs, which are always true and use consul-template's field names. A class lists its
+argumentless methods in ``GO_METHODS``, and a map gives its zero value in ``GO_ZERO``.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from pyconsul_client.records import (
     HealthCheck,
     ServiceEntry,
 )
+from pyconsul_template.data.nomad_records import Item, Items, VariableMetadata
 from pyconsul_template.data.pending import PENDING, Pending
 from pyconsul_template.data.records import (
     Instance,
@@ -52,6 +54,7 @@ class StringMap(dict[str, Any]):
     """Go's ``map[string]string`` type."""
 
     __slots__ = ()
+    GO_ZERO = ""
 
 
 class Labelled(dict[str, Any]):
@@ -148,6 +151,8 @@ _TYPES: dict[type, str] = {
     SecretRecord: "*dependency.Secret",
     VersionedData: "map[string]interface {}",
     Number: "json.Number",
+    Item: "dependency.NomadVarItem",
+    Items: "dependency.NomadVarItems",
 }
 
 
@@ -229,8 +234,11 @@ class FieldGetters(dict[type, Getter]):
 
     def _getter(self, kind: type) -> Getter:
         name = self._name
+        if name in getattr(kind, "GO_METHODS", ()):
+            return attrgetter(name)
+        zero = getattr(kind, "GO_ZERO", None)
         if issubclass(kind, dict):
-            return self._map_getter(zero="" if kind is StringMap else None)
+            return self._map_getter(zero)
         if issubclass(kind, Pending):
             return lambda value: value
         if issubclass(kind, msgspec.Struct):
@@ -298,6 +306,7 @@ _KINDS: dict[type, str] = {
     float: "float",
     complex: "complex",
     Number: "string",
+    Item: "string",
     str: "string",
 }
 
@@ -479,6 +488,8 @@ def printed(value: Any) -> str:
         return float_text(value)
     if value is None:
         return "<nil>"
+    if kind is VariableMetadata:
+        return str(value)
     if kind is Labelled:
         return cast("Labelled", value).label
     if isinstance(value, dict):

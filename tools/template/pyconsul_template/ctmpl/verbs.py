@@ -89,7 +89,7 @@ def _item(verb: str, value: Any, spec: Spec) -> str:
 
 def _value(verb: str, value: Any, spec: Spec) -> str:
     kind = value.__class__
-    if kind is str:
+    if isinstance(value, str):
         text = _string(verb, value, spec)
     elif kind is bool:
         text = _padded("true" if value else "false", spec) if verb in "tv" else None

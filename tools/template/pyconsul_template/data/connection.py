@@ -36,22 +36,24 @@ def connection_key(settings: Settings) -> tuple[Any, ...]:
     values = [(name, getattr(options, name)) for name in names]
     files = [stamp(Path(value)) for name, value in values if name in _FILES and value]
     is_shared = settings.dedup is not None
-    return (*values, *files, _lanes(settings), _rules(settings), is_shared)
+    return (*values, *files, _lanes(settings), view_rules(settings), is_shared)
 
 
-def _renders_once(settings: Settings) -> bool:
+def renders_once(settings: Settings) -> bool:
+    """Return whether the tool exits after the first render."""
     return settings.once or settings.explain
 
 
 def _lanes(settings: Settings) -> int | None:
     # A single render needs no blocking queries. With zero lanes, the views fetch once
     # and poll for missing data.
-    return 0 if _renders_once(settings) else settings.connections or None
+    return 0 if renders_once(settings) else settings.connections or None
 
 
-def _rules(settings: Settings) -> Rules:
+def view_rules(settings: Settings) -> Rules:
+    """Return the timing and consistency settings of the views."""
     return Rules(
-        poll_interval=ONCE_POLL_S if _renders_once(settings) else POLL_S,
+        poll_interval=ONCE_POLL_S if renders_once(settings) else POLL_S,
         wait=settings.query_wait_s,
         stale=settings.max_stale_s > 0,
         max_stale=settings.max_stale_s,
@@ -77,7 +79,7 @@ class Connection:
             self.client,
             on_change,
             on_error=lambda query, error, _: on_error(query, error),
-            rules=_rules(settings),
+            rules=view_rules(settings),
             # Deduplication followers need a blocking query for the leader's data.
             patient=settings.dedup is None,
         )

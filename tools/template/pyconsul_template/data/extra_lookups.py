@@ -18,6 +18,7 @@ from pyconsul_template.data.lookups import (
     empty_result,
     is_nameless,
 )
+from pyconsul_template.data.nomad_lookups import NomadLookups
 from pyconsul_template.data.pending import PENDING
 from pyconsul_template.data.records import Instance
 from pyconsul_template.data.source import instances
@@ -55,7 +56,7 @@ def _query_instances(found: Any) -> list[Instance]:
     return instances(msgspec.convert(nodes or [], list[ServiceEntry]))
 
 
-class AllLookups(VaultLookups):
+class AllLookups(VaultLookups, NomadLookups):
     """All lookup functions of a template."""
 
     def table(self) -> Mapping[str, Callable[..., Any]]:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from pyconsul_client.records import HealthCheck
+from pyconsul_template.data.nomad_records import NomadService, VariableMetadata
 from pyconsul_template.data.records import (
     Instance,
     NodeDetail,
@@ -55,6 +56,12 @@ RETURN_TYPES: Mapping[str, RecordType] = {
     **dict.fromkeys(("safeLs", "safeTree"), RecordType(Pair)),
     **dict.fromkeys(("checks", "health_state", "healthState"), RecordType(HealthCheck)),
     "services": RecordType(ServiceName),
+    **dict.fromkeys(("nomad_services", "nomadServices"), RecordType(ServiceName)),
+    **dict.fromkeys(("nomad_service", "nomadService"), RecordType(NomadService)),
+    **dict.fromkeys(
+        ("nomad_var_list", "nomadVarList", "nomad_var_list_safe", "nomadVarListSafe"),
+        RecordType(VariableMetadata),
+    ),
     "nodes": RecordType(NodeRecord),
     "node": RecordType(NodeDetail, is_list=False),
     "kv": RecordType(Pair, is_list=False),

@@ -19,6 +19,7 @@ PROVIDERS = {
     "http": "pyconsul_template.data.http_json:UrlProvider",
     "https": "pyconsul_template.data.http_json:UrlProvider",
     "reachable": "pyconsul_template.data.reachability:ReachabilityProvider",
+    "nomad": "pyconsul_template.data.nomad_provider:NomadProvider",
     "vault": "pyconsul_template.data.vault_provider:VaultProvider",
 }
 """The class for each scheme. It is imported at its first query, and is called with

@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from pyconsul_client.records import HealthCheck
 from pyconsul_template.data.lookup_types import RecordType
+from pyconsul_template.data.nomad_records import NOMAD_RECORDS
 from pyconsul_template.data.pending import Pending
 from pyconsul_template.data.records import (
     Instance,
@@ -39,6 +40,7 @@ RECORDS: tuple[type[Struct], ...] = (
     *(Instance, ServiceName, Pair, NodeRecord, NodeService, NodeDetail),
     HealthCheck,
     *VAULT_RECORDS,
+    *NOMAD_RECORDS,
 )
 COMPILED_MAX = 64
 """Maximum number of compiled templates in the cache, which is keyed by their text."""

@@ -32,15 +32,6 @@ _FILTERS = {
 _NEEDS = {
     **dict.fromkeys(
         (
-            *("nomadServices", "nomadService", "nomadVarList", "nomadVarListSafe"),
-            *("nomadVar", "nomadVarExists", "nomad_services", "nomad_service"),
-            *("nomad_var_list", "nomad_var_list_safe", "nomad_var"),
-            "nomad_var_exists",
-        ),
-        "Nomad",
-    ),
-    **dict.fromkeys(
-        (
             *("exportedServices", "importedServices", "partitions"),
             *("exported_services", "imported_services"),
         ),

@@ -34,6 +34,7 @@ from pyconsul_template.settings.commands import (
 )
 from pyconsul_template.settings.directories import expand, is_directory
 from pyconsul_template.settings.files import KEYS
+from pyconsul_template.settings.nomad import nomad_settings
 from pyconsul_template.settings.output_checks import OutputRules, check_encoding
 from pyconsul_template.settings.plans import (
     DEFAULT_TIMEOUT_S,
@@ -115,6 +116,7 @@ def build(
     return Settings(
         templates=plans,
         consul=_options(values),
+        nomad=nomad_settings(values, environ),
         vault=vault_settings(values, environ),
         max_stale_s=file.max_stale,
         query_wait_s=file.block_query_wait,

@@ -14,6 +14,7 @@ from msgspec import Struct, field
 from pyconsul_client.options import Options
 from pyconsul_client.tool.common import Syslog
 from pyconsul_client.tool.vault_settings import VaultSettings
+from pyconsul_template.settings.nomad import NomadSettings
 from pyconsul_template.settings.output_checks import OutputRules
 from pyconsul_template.settings.schema import LogFileBlock, TelemetryBlock
 
@@ -306,6 +307,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     templates: tuple[TemplatePlan, ...]
     consul: Options
     vault: VaultSettings = field(default_factory=VaultSettings)
+    nomad: NomadSettings = field(default_factory=NomadSettings)
     max_stale_s: float
     query_wait_s: float
     backoff_s: float

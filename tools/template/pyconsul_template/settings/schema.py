@@ -32,6 +32,7 @@ from pyconsul_client.tool.schema import (
 )
 from pyconsul_client.tool.signals import SIGNALS
 from pyconsul_client.tool.vault_settings import VAULT_GROUP, VaultSettings
+from pyconsul_template.settings.nomad import NOMAD_GROUP, NomadSettings
 
 _ON_COMMAND_ERROR = one_of("log", "exit", "rollback")
 
@@ -428,4 +429,4 @@ class FileConfig(common.Common, group="Command Options"):
         "Extension: reload a template automatically when its file changes.",
     )
     vault = one(VaultSettings, group=VAULT_GROUP)
-    nomad = maybe(refused("Nomad is not supported"), flag="")
+    nomad = one(NomadSettings, group=NOMAD_GROUP)

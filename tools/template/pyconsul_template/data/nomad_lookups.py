@@ -1,0 +1,178 @@
+"""The template functions that read Nomad's services and variables."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from pyconsul_client.queries import Query
+from pyconsul_template.data.lookups import BadLookupError, Lookups, empty_result
+from pyconsul_template.data.nomad_records import (
+    python_items,
+    service_instances,
+    service_names,
+    variable_list,
+)
+from pyconsul_template.data.pending import PENDING
+from pyconsul_template.data.source import Entry
+from pyconsul_template.errors import SourceError
+
+NOMAD_CALL = re.compile(r"\bnomad(Service|Var|_service|_var)")
+"""Matches a call of any Nomad function."""
+VARIABLE_CALL = re.compile(r"\b(nomadVar|nomad_var)\b")
+"""Matches a call that puts a variable's items into a template's output."""
+
+_REGION = r"(?P<region>[\w.\-]+)"
+_PATH = r"(?P<name>[\w~/\-]*)"
+_SYNTAX = {
+    "nomadServices": ("@REGION", rf"(?:@{_REGION})?"),
+    "nomadService": (
+        "[TAG.]NAME[@REGION]",
+        rf"(?:(?P<tag>[^@]+)\.)?(?P<name>[\w\-]+)(?:@{_REGION})?",
+    ),
+    "nomadVar": (
+        "PATH[@NAMESPACE[.REGION]]",
+        rf"/*(?=[\w~\-]){_PATH}(?:@(?P<namespace>[\w\-]+)(?:\.{_REGION})?)?",
+    ),
+    "nomadVarList": (
+        "[PREFIX][@NAMESPACE[.REGION]]",
+        rf"/*{_PATH}(?:@(?P<namespace>[\w\-]+|\*)(?:\.{_REGION})?)?",
+    ),
+}
+"""The form of each function's argument, for users and as a regular expression."""
+
+
+class NomadQuery(Query, frozen=True, kw_only=True):
+    """A Nomad lookup. ``path`` describes it, and ``endpoint`` is the URL path."""
+
+    endpoint: str
+
+
+class NomadCallError(BadLookupError):
+    """A Nomad function got invalid arguments; the message quotes none of them."""
+
+    is_safe = True
+
+
+class NomadLookups(Lookups):
+    """``nomadService``, ``nomadVar`` and the related functions."""
+
+    _convert_items = staticmethod(python_items)
+
+    def table(self) -> Mapping[str, Callable[..., Any]]:
+        """Return the lookup functions by their template names."""
+        return {
+            **super().table(),
+            "nomad_services": self.nomad_services,
+            "nomad_service": self.nomad_service,
+            "nomad_var": self.nomad_var,
+            "nomad_var_exists": self.nomad_var_exists,
+            "nomad_var_list": self.nomad_var_list,
+            "nomad_var_list_safe": self.nomad_var_list_safe,
+        }
+
+    def nomad_services(self, region: str = "") -> Any:
+        """Return the names and tags of Nomad's services."""
+        if region is PENDING:
+            return PENDING
+        parts = _parse("nomadServices", region)
+        entry = self._nomad_entry("nomadServices", "/v1/services", parts)
+        return PENDING if entry is None else entry.converted(service_names)
+
+    def nomad_service(self, *arguments: Any) -> Any:
+        """Return a service's instances, given ``NAME`` or ``COUNT KEY NAME``.
+
+        With a count, Nomad chooses that many instances by hashing the key.
+        """
+        if any(value is PENDING for value in arguments):
+            return PENDING
+        if len(arguments) not in (1, 3):
+            raise NomadCallError("nomadService: expected NAME, or COUNT KEY NAME")
+        choose = _choice(*arguments[:2]) if len(arguments) == 3 else ""
+        if not arguments[-1]:
+            return []
+        parts = _parse("nomadService", arguments[-1])
+        endpoint = f"/v1/service/{parts['name']}"
+        entry = self._nomad_entry("nomadService", endpoint, parts, choose=choose)
+        if entry is None:
+            return PENDING
+        found, tag = entry.converted(service_instances), parts["tag"]
+        return [one for one in found if tag in one.tags] if tag else found
+
+    def nomad_var(self, path: str) -> Any:
+        """Return a variable's items; a missing variable blocks rendering."""
+        self.reads_secrets = True
+        if not path:
+            return empty_result(path, None)
+        entry = self._variable_entry(path)
+        if entry is None:
+            return PENDING
+        if entry.view.data is None:
+            return self._absent(entry)
+        return entry.converted(self._convert_items)
+
+    def nomad_var_exists(self, path: str) -> Any:
+        """Return whether a variable exists."""
+        if not path:
+            return empty_result(path, False)
+        entry = self._variable_entry(path)
+        return PENDING if entry is None else entry.view.data is not None
+
+    def nomad_var_list(self, prefix: str = "", *, safe: bool = False) -> Any:
+        """Return the metadata of the variables whose paths begin with a prefix."""
+        if prefix is PENDING:
+            return PENDING
+        parts = _parse("nomadVarList", prefix)
+        entry = self._nomad_entry(
+            "nomadVarList", "/v1/vars", parts, prefix=parts["name"]
+        )
+        if entry is None:
+            return PENDING
+        found = entry.converted(variable_list)
+        return self._absent(entry) if safe and not found else found
+
+    def nomad_var_list_safe(self, prefix: str = "") -> Any:
+        """Like ``nomad_var_list``, but block rendering until a variable exists."""
+        return self.nomad_var_list(prefix, safe=True)
+
+    def _variable_entry(self, path: str) -> Entry | None:
+        parts = _parse("nomadVar", path)
+        endpoint = "/".join(["/v1/var", *filter(None, parts["name"].split("/"))])
+        return self._nomad_entry("nomadVar", endpoint, parts)
+
+    def _nomad_entry(
+        self, function: str, endpoint: str, parts: Mapping[str, str], **params: str
+    ) -> Entry | None:
+        """Return the entry of a call, or ``None`` if the render must wait for it."""
+        scope = {key: parts[key] for key in ("namespace", "region") if parts.get(key)}
+        words = [function, parts.get("name"), *(f"({k} {v})" for k, v in scope.items())]
+        query = NomadQuery(
+            f"nomad:{' '.join(filter(None, words))}",
+            tuple((key, value) for key, value in (scope | params).items() if value),
+            blocking=False,  # It takes none of the connections to Consul.
+            endpoint=endpoint,
+        )
+        entry = self._source.entry(query)
+        if not self._is_ready(entry):
+            return None
+        if isinstance(entry.view.data, Exception):
+            raise SourceError(str(entry.view.data))
+        return entry
+
+
+def _parse(function: str, argument: object) -> dict[str, str]:
+    form, pattern = _SYNTAX[function]
+    match = isinstance(argument, str) and re.fullmatch(pattern, argument, re.ASCII)
+    if not match:
+        raise NomadCallError(f"{function}: expected an argument of the form {form}")
+    return match.groupdict("")
+
+
+def _choice(count: object, key: object) -> str:
+    """Return the ``choose`` parameter that selects ``count`` instances."""
+    if not re.fullmatch(r"[1-9][0-9]{0,8}", str(count)):
+        raise NomadCallError("nomadService: COUNT must be a positive integer")
+    if not (isinstance(key, str) and key) or "|" in key:
+        raise NomadCallError('nomadService: KEY must be a non-empty string without "|"')
+    return f"{count}|{key}"

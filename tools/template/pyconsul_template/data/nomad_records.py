@@ -1,0 +1,159 @@
+"""The values of the Nomad functions, with consul-template's field names."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any, Self
+
+import msgspec
+
+from pyconsul_template.data.records import Record, ServiceName
+from pyconsul_template.data.source import sorted_tags
+
+
+class NomadService(Record, frozen=True, kw_only=True):
+    """An instance in Nomad's own service registry; ``node`` is the node's ID."""
+
+    id: str = msgspec.field(name="ID")
+    name: str
+    node: str
+    address: str
+    port: int
+    datacenter: str
+    tags: tuple[str, ...]
+    job_id: str = msgspec.field(name="JobID")
+    alloc_id: str = msgspec.field(name="AllocID")
+
+
+class VariableMetadata(Record, frozen=True, kw_only=True):
+    """A variable without its items; it prints as its path."""
+
+    namespace: str
+    path: str
+    create_index: int
+    modify_index: int
+    create_time: str
+    modify_time: str
+
+    def __str__(self) -> str:
+        return self.path
+
+
+class Variable(VariableMetadata, frozen=True, kw_only=True):
+    """A variable with its items."""
+
+    items: dict[str, str]
+
+
+class ItemTuple(Record, frozen=True, kw_only=True):
+    """The key and the value of a variable's item."""
+
+    k: str
+    v: str
+
+
+class Item(str):
+    """An item's value in a Go template, where it also has ``Key`` and ``Value``."""
+
+    GO_METHODS = frozenset(("Key", "Value"))
+    Key = ""
+
+    @classmethod
+    def named(cls, key: str, value: str) -> Self:
+        """Return the item with this key and value."""
+        item = cls(value)
+        item.Key = key
+        return item
+
+    @property
+    def Value(self) -> str:
+        """The value as a plain string."""
+        return str(self)
+
+
+class Items(dict[str, str]):
+    """The value of ``nomadVar``: the items by key, with consul-template's methods."""
+
+    GO_METHODS = frozenset(
+        ("Keys", "Values", "Tuples", "ItemsMap", "Metadata", "Parent")
+    )
+    GO_ZERO = Item()
+
+    def __init__(self, found: Any) -> None:
+        items: dict[str, str] = found["Items"] or {}
+        self.ItemsMap = dict(sorted(items.items()))
+        super().__init__(self.ItemsMap)
+        self.Keys = tuple(self)
+        self.Values = tuple(self.values())
+        self.Tuples = [ItemTuple(k=key, v=value) for key, value in self.items()]
+        self.Metadata = _metadata(found)
+        fields = msgspec.structs.asdict(self.Metadata)
+        self.Parent = Variable(**fields, items=self.ItemsMap)
+
+
+NOMAD_RECORDS = (NomadService, VariableMetadata, Variable, ItemTuple)
+
+
+def python_items(found: Any) -> Items:
+    """Return a variable's items for a Jinja2 template, as plain strings."""
+    return Items(found)
+
+
+def go_items(found: Any) -> Items:
+    """Return a variable's items for a Go template."""
+    items = Items(found)
+    items.update({key: Item.named(key, value) for key, value in items.items()})
+    return items
+
+
+def variable_list(found: Any) -> list[VariableMetadata]:
+    """Return the variables' metadata, sorted by namespace and path."""
+    listed = map(_metadata, found or ())
+    return sorted(listed, key=lambda variable: (variable.namespace, variable.path))
+
+
+def service_names(found: Any) -> list[ServiceName]:
+    """Return the services of the first namespace in a response, sorted by name."""
+    services: Any = found[0]["Services"] if found else None
+    names = (
+        ServiceName(name=service["ServiceName"], tags=sorted_tags(service["Tags"]))
+        for service in services or ()
+    )
+    return sorted(names, key=lambda service: service.name)
+
+
+def service_instances(found: Any) -> list[NomadService]:
+    """Return a service's instances in Nomad's order."""
+    return [
+        NomadService(
+            id=instance["ID"],
+            name=instance["ServiceName"],
+            node=instance["NodeID"],
+            address=instance["Address"],
+            port=instance["Port"],
+            datacenter=instance["Datacenter"],
+            tags=sorted_tags(instance["Tags"]),
+            job_id=instance["JobID"],
+            alloc_id=instance["AllocID"],
+        )
+        for instance in found or ()
+    ]
+
+
+def _metadata(found: Any) -> VariableMetadata:
+    return VariableMetadata(
+        namespace=found["Namespace"],
+        path=found["Path"],
+        create_index=found["CreateIndex"],
+        modify_index=found["ModifyIndex"],
+        create_time=_time_text(found["CreateTime"]),
+        modify_time=_time_text(found["ModifyTime"]),
+    )
+
+
+def _time_text(nanoseconds: int) -> str:
+    """Format a Unix time as Go prints it: ``2026-01-02 03:04:05.6 +0000 UTC``."""
+    seconds, rest = divmod(nanoseconds, 10**9)
+    fraction = f".{rest:09d}".rstrip("0").rstrip(".")
+    moment = datetime.fromtimestamp(seconds, UTC)
+    return f"{moment:%Y-%m-%d %H:%M:%S}{fraction} +0000 UTC"

@@ -1,0 +1,115 @@
+"""The ``nomad`` block.
+
+Only the types of the values are checked here. Addresses and files are checked at
+the first lookup, so a block that no template uses never stops a run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from pyconsul_client.formats.govalues import parse_bool
+from pyconsul_client.tool import common, schema
+from pyconsul_client.tool.schema import Block, boolean, field, maybe, number, one, text
+
+if TYPE_CHECKING:
+    from pyconsul_client.tool.schema import Values
+
+NOMAD_GROUP = "Nomad Options"
+DEFAULT_ADDRESS = "127.0.0.1:4646"
+DEFAULT_CONNECTIONS = 50
+"""Half of the connections that a Nomad agent allows per client address by default."""
+
+VARIABLES = {
+    "address": "NOMAD_ADDR",
+    "token": "NOMAD_TOKEN",
+    "namespace": "NOMAD_NAMESPACE",
+    "region": "NOMAD_REGION",
+    "ssl.ca_cert": "NOMAD_CACERT",
+    "ssl.ca_path": "NOMAD_CAPATH",
+    "ssl.cert": "NOMAD_CLIENT_CERT",
+    "ssl.key": "NOMAD_CLIENT_KEY",
+    "ssl.server_name": "NOMAD_TLS_SERVER_NAME",
+}
+"""The environment variable of each text setting."""
+
+
+class NomadRetry(common.Retry):
+    """``nomad { retry }``."""
+
+    enabled = field(boolean, True, "Retry failed Nomad requests.", flag="nomad-retry")
+    attempts = maybe(
+        number,
+        "Attempts to get the first result of a lookup; 0 is unlimited. The default "
+        "is 12 with -once, and otherwise unlimited.",
+    )
+
+
+class NomadTls(common.Tls):
+    """``nomad { ssl }``; a scheme in the address overrides ``enabled``."""
+
+    enabled = field(
+        boolean, False, "Use TLS if the address has no scheme.", flag="nomad-ssl"
+    )
+
+
+class NomadTransport(common.Transport):
+    """``nomad { transport }``; only ``max_conns_per_host`` has an effect."""
+
+    max_conns_per_host = field(
+        number,
+        0,
+        f"Maximum connections for blocking queries; 0 means {DEFAULT_CONNECTIONS}.",
+        flag="nomad-transport-max-conns-per-host",
+    )
+
+
+class NomadSettings(Block):
+    """``nomad``: how to reach Nomad and authenticate."""
+
+    address = field(
+        text,
+        "",
+        f"Address of Nomad's HTTP API. The default is {DEFAULT_ADDRESS}.",
+        flag="nomad-addr",
+    )
+    enabled = field(boolean, True, "If false, a Nomad lookup is an error.", flag="")
+    namespace = field(text, "", "Namespace of lookups that do not name one.")
+    region = field(text, "", "Region of lookups that do not name one.")
+    token = field(
+        text, "", "Nomad ACL token; a token file keeps it out of the process list."
+    )
+    token_file = field(
+        text,
+        "",
+        "File with the Nomad ACL token; it is read again when it changes.",
+        offers="files",
+    )
+    auth_username = field(text, "", "User name for HTTP basic authentication.", flag="")
+    auth_password = field(text, "", "Password for HTTP basic authentication.", flag="")
+    ssl = one(NomadTls)
+    retry = one(NomadRetry)
+    transport = one(NomadTransport)
+
+
+def nomad_settings(values: Values, environ: Mapping[str, str]) -> NomadSettings:
+    """Return the ``nomad`` block of ``values``, with defaults from the environment.
+
+    As in consul-template, files and flags override ``NOMAD_*`` variables.
+    """
+    given = schema.without_empty(values.get("nomad", {}))
+    if given.get("ssl"):
+        given["ssl"].setdefault("enabled", True)
+    defaults: Values = {}
+    for path, name in VARIABLES.items():
+        if environ.get(name):
+            schema.put(defaults, path, environ[name])
+    # An invalid variable must not stop a tool that does not use Nomad.
+    with suppress(ValueError):
+        skips = parse_bool(environ.get("NOMAD_SKIP_VERIFY") or "false")
+        schema.put(defaults, "ssl.verify", not skips)
+    user, _, password = environ.get("NOMAD_HTTP_AUTH", "").partition(":")
+    defaults |= {"auth_username": user, "auth_password": password}
+    return NomadSettings(schema.merge(defaults, given, NomadSettings.keys))
