@@ -1,1 +1,1 @@
-"""The path of an RPC call: blocking, forwarding, coalescing, caching, limits."""
+"""RPC call handling: blocking queries, forwarding, coalescing, caches, rate limits."""

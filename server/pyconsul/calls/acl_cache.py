@@ -3,9 +3,10 @@
 Client agents query the servers of their datacenter, and secondary servers query the
 primary datacenter. ``down_policy`` applies while no server responds.
 
-Servers do not report ACL changes. A token whose cell has waiters is therefore looked up
-again in the background within each TTL, and the cell fires if the result differs.
-Expiry needs no lookup, so it is also enforced during an outage.
+Servers do not report ACL changes. A token that a blocking query or cached response
+watches is therefore looked up again in the background within each TTL. The token's
+watch cell fires if the result differs. Expiry needs no lookup, so it is also enforced
+during an outage.
 """
 
 from __future__ import annotations
@@ -42,21 +43,26 @@ from pyconsul.types.messages import Caller, Cell, Reply
 
 ANONYMOUS: Final = "anonymous"
 _RETRY_AFTER_S: Final = 1.0
-"""Seconds before the next attempt after a failed lookup, which may be slow again."""
+"""Seconds before a failed token lookup is retried; the retry might also be slow."""
 _TTL_MIN_S: Final = 0.05
 """Minimum TTL, so that a result is still valid for the request that fetched it."""
 _CACHE_MAX: Final = 10_000
-"""Maximum number of entries per cache. A full cache keeps only the watched tokens."""
-_STALE_MAX: Final = 1_024
-"""The cache size above which tokens are evicted once their TTL has ended.
+"""The maximum number of entries in each of the token, policy and role caches.
 
-They are useful only during an outage, and many of them have been deleted.
+A full token cache keeps only the tokens whose watch cell has subscribers.
+"""
+_STALE_MAX: Final = 1_024
+"""The cache size above which tokens with an expired cache TTL are evicted.
+
+Such entries are useful only during an outage, and many belong to deleted tokens.
 """
 _REFRESH_AT: Final = 0.9
 """The fraction of its TTL after which a watched token is looked up again."""
 _WATCH_MAX_S: Final = 600.0
-"""Seconds after which a server fires the cell of an unchanged token. Its cached
-responses have no idle timeout, and would otherwise keep the lookups going forever.
+"""Seconds after which a server invalidates a watched token even if it is unchanged.
+
+A server's cached responses have no idle timeout, so they would otherwise keep the
+background lookups going forever.
 """
 
 
@@ -73,7 +79,11 @@ class AclCacheSettings:
 
 
 class _RefreshedCell(TokenCell):
-    """A token cell that calls ``refresh`` when it is due, while it has waiters."""
+    """A token's watch cell that schedules background lookups of the token.
+
+    It calls ``refresh`` after ``due_in_s()`` seconds, but only while it has
+    subscribers.
+    """
 
     __slots__ = ("_due_in_s", "_refresh", "_refresh_timer")
 
@@ -90,7 +100,10 @@ class _RefreshedCell(TokenCell):
         self._refresh_timer: TimerHandle | None = None
 
     def schedule(self, at_least_s: float) -> None:
-        """Replace the refresh timer, or only cancel it if there are no waiters."""
+        """Restart the refresh timer, with a delay of at least ``at_least_s`` seconds.
+
+        If the cell has no subscribers, the timer is only cancelled.
+        """
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
             self._refresh_timer = None
@@ -117,14 +130,16 @@ class _Lookup:
     expires_at: float = math.inf
     """The token's expiration as a Unix time in seconds."""
     records: object = None
-    """The token, roles and policies. They are compared with their Raft indexes, so a
-    change is detected even if it was undone before the next lookup.
+    """The fetched token, role and policy records, kept to detect changes.
+
+    The comparison includes their Raft indexes, so a change is detected even if it was
+    undone before the next lookup.
     """
 
 
 @dataclass(slots=True)
 class _CacheEntry:
-    """The latest lookup of a token, and the cell that fires when it changes."""
+    """A token's latest lookup result, and the watch cell that fires when it changes."""
 
     lookup: _Lookup
     cell: _RefreshedCell
@@ -146,7 +161,9 @@ class CachingAclResolver:
         clock: Callable[[], float] = time.monotonic,
         unix_time: Callable[[], float] = time.time,
     ) -> None:
-        """``home`` is the datacenter to query; it defaults to the local one."""
+        """Create the resolver; ``home`` is the datacenter to query, by default this
+        one.
+        """
         self.settings = settings
         self._local_tokens: Mapping[str, Authorizer] = {}
         self._local_tokens_changed = Signal()
@@ -196,12 +213,18 @@ class CachingAclResolver:
         return asyncio.shield(self._start_lookup(token))
 
     def expire_all(self) -> None:
-        """End the TTL of all cached tokens, because another server is available."""
+        """Mark all cached tokens as stale, so that they are looked up again on next
+        use.
+
+        This is called when a new server becomes available.
+        """
         for entry in self._cache.values():
             entry.lookup.at = -math.inf
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """Return the pending lookup of a token, or ``None`` if it is cached."""
+        """Start a token lookup and return its future, or ``None`` if the token is
+        cached.
+        """
         found = self.get_authorizer(token)
         return None if isinstance(found, Authorizer) else found
 
@@ -215,7 +238,10 @@ class CachingAclResolver:
         return self._authorizer(entry.lookup)
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the cell that fires at expiry, or within the TTL after a change."""
+        """Return the watch cell that fires when the token expires or changes.
+
+        A change is detected within the cache TTL.
+        """
         if token in self._local_tokens:
             return (self._local_tokens_changed,)
         self.resolve(token)
@@ -267,7 +293,9 @@ class CachingAclResolver:
         return self._authorizer(lookup)
 
     def _store(self, token: str, lookup: _Lookup) -> None:
-        """Cache a lookup, and fire the token's cell if the result has changed."""
+        """Cache a token's lookup result, and fire its watch cell if the result
+        changed.
+        """
         old, now = self._cache.get(token), self._clock()
         if old is None and len(self._cache) >= self._evict_at:
             self._evict()
@@ -284,7 +312,9 @@ class CachingAclResolver:
             old.cell.fire()
 
     def _evict(self) -> None:
-        """Evict the unwatched tokens that were looked up longest ago."""
+        """Evict the oldest cached tokens that no query or cached response is
+        watching.
+        """
         is_full = len(self._cache) >= _CACHE_MAX
         stale_before = self._clock() - self._ttl_s
         unwatched = [item for item in self._cache.items() if not item[1].cell.waiters]
@@ -363,7 +393,11 @@ class CachingAclResolver:
         find: Callable[[list[str]], Awaitable[list[P]]],
         max_age_s: float,
     ) -> dict[str, tuple[float, P | None]]:
-        """Return policies or roles by ID, fetching the missing and expired records."""
+        """Return a map from each wanted policy or role ID to its fetch time and record.
+
+        Records come from the cache ``known``. ``find`` fetches the records that are
+        missing or older than ``max_age_s``.
+        """
         at = self._clock()
         since = at - max_age_s
         parts = {one: known[one] for one in wanted if one in known}

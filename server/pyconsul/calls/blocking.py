@@ -26,7 +26,10 @@ from pyconsul.types.messages import Cell, Reply
 DEFAULT_QUERY_TIME_S = 300.0
 MAX_QUERY_TIME_S = 600.0
 JITTER_FRACTION = 16
-"""Up to wait/16 is added to a wait, so that waiters do not all time out together."""
+"""The divisor for the random jitter that is added to a blocking query's wait time.
+
+Up to 1/16 of the wait is added, so that queries do not all time out together.
+"""
 
 Evaluate = Callable[[], Reply]
 
@@ -39,8 +42,9 @@ class LeaderGate(Protocol):
         ...
 
     def forward(self, min_index: int, left_s: float) -> Future[Reply]:
-        """Forward the query to the leader, blocking for at most ``remaining_wait_s``
-        seconds."""
+        """Forward the query to the leader, where it blocks for at most ``left_s``
+        seconds.
+        """
         ...
 
 
@@ -56,7 +60,7 @@ class _Waiter:
         self.slot = 0
 
     def answer(self) -> None:
-        """Complete the query with the group's last reply, when it times out."""
+        """Complete a timed-out blocking query with its latest result."""
         if self.future.done():
             return
         group = self.group
@@ -122,7 +126,9 @@ class _Group:
             cell.subscribe(self)
 
     def run(self) -> None:
-        """Evaluate the query again and complete the waiters whose result changed."""
+        """Evaluate the query again and reply to the blocked requests whose result
+        changed.
+        """
         self.is_outdated = False
         if not self.waiters:
             return
@@ -158,13 +164,15 @@ class _Group:
             link_futures(role.forward(waiter.min_index, left_s), waiter.future)
 
     def release(self) -> None:
-        """Re-evaluate the query and complete all waiters immediately."""
+        """Evaluate the query again and reply to all of its blocked requests
+        immediately.
+        """
         self.run()
         for waiter in list(self.waiters):
             waiter.answer()
 
     def leave(self, waiter: _Waiter) -> None:
-        """Remove ``waiter``, and drop the group's subscriptions if it was the last."""
+        """Remove a blocked request; stop watching the data when no request is left."""
         self._owner.deadlines.remove(waiter, waiter.slot)
         self.waiters.pop(waiter, None)
         if not self.waiters:
@@ -202,7 +210,7 @@ class BlockingQueries:
 
     @property
     def waiters(self) -> int:
-        """The number of blocked queries; ``len()`` is the number of groups."""
+        """The number of blocked queries, counting each of several identical queries."""
         return sum(len(group.waiters) for group in self._groups.values())
 
     def wait(
@@ -214,11 +222,11 @@ class BlockingQueries:
         max_query_time_ns: int,
         role: LeaderGate | None = None,
     ) -> Reply | Future[Reply]:
-        """Return ``reply`` if its index exceeds ``min_index``, or a future of a later
-        one.
+        """Block a query until its index exceeds ``min_index`` or its wait time ends.
 
-        ``key`` identifies the query without its timing options. ``reply`` is the
-        query's current result.
+        ``reply`` is the query's current result, which is returned directly if its index
+        is already high enough. Otherwise the result is a future of a later reply.
+        ``key`` identifies the query without its timing options.
         """
         if reply.index > min_index:
             return reply
@@ -243,7 +251,9 @@ class BlockingQueries:
         return future
 
     def remove_group(self, group: _Group) -> None:
-        """Unregister a group so that new queries no longer join it."""
+        """Unregister a group of identical queries, so that new queries do not join
+        it.
+        """
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 

@@ -62,10 +62,11 @@ class Signal:
 
 
 class Version(Signal):
-    """The validity of one result, which ends when a cell that it watches fires.
+    """A watch cell that represents the freshness of one cached result.
 
-    An entry that outlives a change of its data, to serve it during an outage or to
-    refresh it, watches the data through a version.
+    It fires once, when any of the cells that it watches fires. A cache entry uses it
+    when the entry must outlive a change of its data, to be served during an outage or
+    to be refreshed.
     """
 
     __slots__ = ("_on_fire", "_sources")
@@ -79,7 +80,9 @@ class Version(Signal):
         self.watch(cells)
 
     def watch(self, cells: Iterable[Cell]) -> None:
-        """Also fire when one of these cells fires."""
+        """Subscribe to more watch cells, so that this version fires when any of them
+        does.
+        """
         for cell in cells:
             if self.fired:
                 return
@@ -87,12 +90,16 @@ class Version(Signal):
             cell.subscribe(self)
 
     def release(self) -> None:
-        """End the version without calling ``on_fire``."""
+        """Fire this cell and stop watching the data, without calling ``on_fire``."""
         self._on_fire = None
         self.fire()
 
     def fire(self) -> None:
-        """Unsubscribe from the cells, and notify the waiters and ``on_fire`` once."""
+        """Mark the result as outdated, notify the subscribers and call ``on_fire``
+        once.
+
+        This also unsubscribes from all watched cells.
+        """
         sources, self._sources = self._sources, []
         on_fire, self._on_fire = self._on_fire, None
         for cell in sources:
@@ -103,7 +110,7 @@ class Version(Signal):
 
 
 class HitCounter(Protocol):
-    """Receives the hits of a cache entry in batches."""
+    """A metrics sink that receives the hit counts of cache entries in batches."""
 
     def add_many(self, count: int, value: float) -> None:
         """Add ``count`` requests that took ``value`` milliseconds each."""
@@ -111,10 +118,11 @@ class HitCounter(Protocol):
 
 
 class CacheEntry:
-    """The base class of cached values: a key, a size in bytes and watch cells.
+    """The base class of cached values, each with a key, a byte size and watch cells.
 
-    The code that serves an entry increments ``hits``, and can sample its duration in
-    ``seconds``. Both are reported to ``counter``, at the latest on removal.
+    The code that serves an entry increments ``hits``, and can store the time that one
+    hit took in ``seconds``. Both values are reported to ``counter``, at the latest when
+    the entry is removed.
     """
 
     __slots__ = (
@@ -141,7 +149,7 @@ class CacheEntry:
         self.seconds = 0.0
 
     def watch(self, cells: Iterable[Cell]) -> None:
-        """Make a cached entry depend on additional cells."""
+        """Also invalidate this entry when any of these additional watch cells fires."""
         for cell in cells:
             if self.cache is None:
                 return  # A signal that had already fired removed the entry.
@@ -157,7 +165,9 @@ class CacheEntry:
         """Release the entry's resources after it was removed from the cache."""
 
     def report_hits(self) -> None:
-        """Report the hits since the last report to ``counter``."""
+        """Add the hits that have not been reported yet to the metrics sink
+        ``counter``.
+        """
         count = self.hits - self._reported_hits
         if count and self.counter is not None:
             self._reported_hits = self.hits
@@ -168,7 +178,9 @@ E = TypeVar("E", bound=CacheEntry)
 
 
 class Cache(Generic[E]):
-    """Entries by key, limited in number and size and evicted oldest first."""
+    """A cache with limits on entry count and total size that evicts the oldest
+    first.
+    """
 
     def __init__(
         self, *, max_entries: float = math.inf, max_bytes: float = math.inf
@@ -183,10 +195,10 @@ class Cache(Generic[E]):
         return len(self.entries)
 
     def add(self, entry: E, cells: Iterable[Cell]) -> None:
-        """Cache an entry until one of ``cells`` fires.
+        """Cache an entry until one of the watch cells in ``cells`` fires.
 
-        A cell of the state store does not remember earlier changes, so call this in the
-        same event loop iteration as the read that returned the cells.
+        A state store cell does not remember earlier changes, so call this in the same
+        event loop iteration as the read that returned the cells.
         """
         if entry.size > self.max_bytes:
             return
@@ -216,7 +228,9 @@ class Cache(Generic[E]):
         entry.on_drop()
 
     def clear(self) -> None:
-        """Remove all entries, after a change that has no cell, such as a reload."""
+        """Remove all entries, after a change that fires no watch cell, such as a
+        reload.
+        """
         for entry in list(self.entries.values()):
             self.drop(entry)
 

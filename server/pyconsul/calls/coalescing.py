@@ -32,13 +32,16 @@ from pyconsul.types.errors import NoLeaderError
 from pyconsul.types.messages import QueryOptions, Reply
 
 Start = Callable[[str, Any], "Future[Reply]"]
-"""Starts a round trip and reports every failure through the returned future."""
+"""A function that sends an RPC call and returns a future of its reply.
+
+It reports every failure through that future instead of raising.
+"""
 
 _SECOND = 1_000_000_000
 
 
 class _RoundTrip:
-    """An in-flight round trip, and the reads queued for the next one."""
+    """An in-flight read, and the identical reads that wait for the next round trip."""
 
     __slots__ = ("_args", "_key", "_method", "_owner", "next", "now")
 
@@ -52,8 +55,9 @@ class _RoundTrip:
         """The arrival time and future of each queued read."""
 
     def start(self) -> Future[Reply]:
-        """Send the request and return its future, which the first reader uses
-        directly.
+        """Send the read and return a future of its reply.
+
+        The caller that started the round trip waits on this future directly.
         """
         upstream = self._owner.start(self._method, self._args)
         upstream.add_done_callback(self._on_done)
@@ -93,8 +97,9 @@ class _JoinedRead:
         self.slot = 0
 
     def answer(self) -> None:
-        """Send a non-blocking read, because this read timed out before the shared
-        one.
+        """Handle this read's timeout by fetching the current result without blocking.
+
+        This happens if the read's wait time ends before the shared request returns.
         """
         self._group.leave(self)
         if not self.future.done():
@@ -130,7 +135,10 @@ class _Group:
         self.joined: dict[_JoinedRead, None] = {}
 
     def start(self, args: QueryOptions) -> Future[Reply]:
-        """Send the upstream request; the first reader uses its future directly."""
+        """Send the shared blocking request and return a future of its reply.
+
+        The caller that started the group waits on this future directly.
+        """
         self._expires_at = self._owner.loop.time() + self._owner.timeouts.wait_s(
             args.max_query_time
         )
@@ -139,8 +147,9 @@ class _Group:
         return upstream
 
     def join(self, args: QueryOptions) -> Future[Reply]:
-        """Return a future of the shared reply that honours the wait time of
-        ``args``.
+        """Add a blocking read to the group and return a future of its reply.
+
+        The read keeps its own wait time, which ``args`` specifies.
         """
         owner = self._owner
         loop = owner.loop
@@ -159,7 +168,11 @@ class _Group:
         return self._owner.call(self._method, now)
 
     def leave(self, read: _JoinedRead) -> None:
-        """Remove a reader; cancel a request made for joined readers if none is left."""
+        """Remove a blocking read from the group.
+
+        If it was the last read, a request that was resent only for the joined reads is
+        cancelled.
+        """
         self._owner.deadlines.remove(read, read.slot)
         self.joined.pop(read, None)
         upstream = self._upstream
@@ -235,7 +248,9 @@ class ReadCoalescer:
         return len(self._trips) + len(self._groups)
 
     def call(self, method: str, args: Any) -> Future[Reply]:
-        """Start or join a read and return the future of its possibly shared reply."""
+        """Send a read, or share an identical read's request; return a future of the
+        reply.
+        """
         if args.min_query_index:
             return self._wait(method, args)
         key = _key(method, args)
@@ -252,7 +267,9 @@ class ReadCoalescer:
         self._trips.pop(key, None)
 
     def remove_group(self, group: _Group) -> None:
-        """Unregister a group so that new blocking reads no longer join it."""
+        """Unregister a group of identical blocking reads, so that new reads do not join
+        it.
+        """
         if self._groups.get(group.key) is group:
             del self._groups[group.key]
 

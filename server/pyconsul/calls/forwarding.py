@@ -31,10 +31,12 @@ RPC_TIMEOUT_S = 60.0
 """Seconds that a non-blocking call may take before it times out."""
 
 HOLD_FRACTION = 16
-"""A call sleeps for up to 1/16 of the hold timeout between attempts."""
+"""The divisor of the hold timeout that gives the longest delay between attempts."""
 
 GRACE_S = 1.0
-"""Seconds to keep waiting for a write's reply after its server was replaced."""
+"""Seconds to keep waiting for a forwarded write's reply after its target server has
+left or lost leadership.
+"""
 
 LEADERSHIP_LOST = "leadership lost while committing log"
 """The error text for a write whose outcome the server does not know."""
@@ -60,8 +62,9 @@ class Target(Protocol):
     """Selects the server for each attempt of a forwarded call and sends the call."""
 
     def send(self, call: ForwardedCall) -> Reply | Future[Reply] | None:
-        """Send one attempt and set ``call.address``; return ``None`` without a
-        server.
+        """Choose a server, store it in ``call.address`` and send the call to it once.
+
+        Returns the reply or a future of it, or ``None`` if no server is available.
         """
         ...
 
@@ -84,7 +87,11 @@ class RpcTimeouts:
     reply_s: float = RPC_TIMEOUT_S
 
     def wait_s(self, max_query_time: int) -> float:
-        """Convert a requested wait in ns to the effective seconds, without jitter."""
+        """Return a blocking query's wait time in seconds, without jitter.
+
+        ``max_query_time`` is the requested wait in nanoseconds. The configured default
+        and maximum apply.
+        """
         wait = max_query_time / _SECOND
         return min(wait, self.max_wait_s) if wait > 0 else self.default_wait_s
 
@@ -193,7 +200,9 @@ class ForwardedCall:
         fail(self.future, error)
 
     def wake(self) -> None:
-        """Retry a parked call, or fail it if its hold timeout has passed."""
+        """Retry a call that is waiting between attempts, or fail it after the hold
+        timeout.
+        """
         self._owner.parked.pop(self, None)
         if self._timer is not None:
             self._timer.cancel()
@@ -336,7 +345,9 @@ class ForwardedCalls:
         return call.future
 
     def wake(self) -> None:
-        """Retry all parked calls immediately, because a new server is available."""
+        """Retry all calls that are waiting between attempts, because a server is
+        available.
+        """
         parked, self.parked = list(self.parked), {}
         for call in parked:
             call.wake()
@@ -358,7 +369,7 @@ class ForwardedCalls:
             call.abandon(ConsulError(LEADERSHIP_LOST))
 
     def stop(self) -> None:
-        """Fail all parked and in-flight calls.
+        """Fail all calls that are in flight or waiting for a retry.
 
         An in-flight write may have been applied, so it fails with ``EOF``. A "no
         leader" error would make the caller retry it.
@@ -370,7 +381,7 @@ class ForwardedCalls:
 
 
 def _relayed(error: BaseException) -> BaseException:
-    """Return a copy of another datacenter's error with the relay prefix added."""
+    """Return another datacenter's error with the prefix ``rpc error making call: ``."""
     if not isinstance(error, ConsulError) or getattr(error, "sent", None) is not None:
         return error
     # Some error constructors take no message.

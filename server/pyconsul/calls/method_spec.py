@@ -55,7 +55,7 @@ _WRITE_FLAGS = Flag.IDEMPOTENT | Flag.READS_TOKEN
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One RPC method."""
+    """The declaration of an RPC method: its name, types, ACL permission and flags."""
 
     name: str
     args: type[msgspec.Struct]

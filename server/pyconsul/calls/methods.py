@@ -798,10 +798,17 @@ def method_names(kind: Kind | None = None, flag: Flag = Flag.NONE) -> frozenset[
 
 
 def rpc_acl(method: str) -> Permission:
-    """Return a method's permission, for a route that only calls the method."""
+    """Return the ACL permission that an RPC method requires.
+
+    An HTTP route that only calls the method declares the same permission.
+    """
     return METHODS[method].permission
 
 
 READ_METHODS = method_names(READ)
-"""Reads can be retried when their outcome is unknown, and identical ones coalesced."""
+"""The names of all read methods.
+
+Reads can be retried when their outcome is unknown, and identical reads can be
+coalesced.
+"""
 IDEMPOTENT_WRITES = method_names(WRITE, IDEMPOTENT)

@@ -46,14 +46,17 @@ and mesh authorization; other requests go to a server each time.
 
 IDLE_S = 600.0
 REFRESH_WAIT = 4 * MINUTE
-"""The wait of a background query. Each reply invalidates the responses that were built
-from the previous one, so a request reaches the entry well within ``IDLE_S``.
+"""The wait time of the blocking query that refreshes a cache entry.
+
+Each reply invalidates the responses that were built from the previous reply. An entry
+that is in use is therefore read again well within ``IDLE_S``.
 """
 UNWATCHED_TTL_S = 1.0
-"""Seconds for which the reply of a method that cannot block is current by default."""
+"""The default cache TTL in seconds for the replies of methods that cannot block."""
 UNWATCHED_TTL_MAX_S = 30.0
-"""The longest such time that a request can select. It bounds the effect of deleting a
-prepared query's own token.
+"""The maximum cache TTL in seconds for the replies of methods that cannot block.
+
+It limits how long results stay cached after a prepared query's own token is deleted.
 """
 
 _CANNOT_BLOCK = method_names(flag=Flag.NON_BLOCKING) | method_names(flag=Flag.LOCAL)
@@ -62,10 +65,11 @@ _TOKEN_IGNORED = method_names(flag=Flag.IGNORES_TOKEN)
 Feed: TypeAlias = Callable[
     [str, QueryOptions, int, Callable[[ConsulError], None]], AsyncIterator[Reply]
 ]
-"""Yields the replies that follow an index, given ``(method, args, index, on_error)``.
+"""A function that streams the updates of a query, to refresh its cache entry.
 
-A feed reports failures to ``on_error`` and retries them. It must yield at least once
-per ``REFRESH_WAIT`` while the servers are reachable.
+It takes ``(method, args, index, on_error)`` and yields the replies after ``index``. It
+reports failures to ``on_error`` and retries them. It must yield at least once per
+``REFRESH_WAIT`` while the servers are reachable.
 """
 
 
@@ -77,7 +81,9 @@ class CacheResult(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether the reply is a cache entry that is valid until its cell fires."""
+        """Whether the reply is up to date and has a watch cell that fires when it
+        changes.
+        """
         cells = self.reply.cells
         return bool(cells) and isinstance(cells[0], Version) and not cells[0].fired
 
@@ -86,7 +92,11 @@ Lookup: TypeAlias = "CacheResult | Future[CacheResult]"
 
 
 class CachedQuery(CacheEntry):
-    """The latest reply to one query. The entry's own cells are those of its token."""
+    """A cache entry with the latest reply to one query.
+
+    The entry is dropped when its ACL token changes or expires. ``version`` tracks
+    changes to the data separately.
+    """
 
     __slots__ = (
         "bucket",
@@ -111,7 +121,11 @@ class CachedQuery(CacheEntry):
         """The background task of an entry whose replies come from another server."""
 
     def store(self, reply: Reply, now: float, version: Version | None) -> Reply:
-        """Replace the reply; without a ``version``, it cannot be watched."""
+        """Replace the cached reply and return the stored copy.
+
+        ``version`` is the watch cell that fires when the reply is outdated. If it is
+        ``None``, the reply counts as outdated immediately.
+        """
         self.reply = _with_cells(reply, (version,) if version else ())
         self.fetched_at = now
         old, self.version = self.version, version or Version()
@@ -123,14 +137,20 @@ class CachedQuery(CacheEntry):
         return self.reply
 
     def on_error(self, error: ConsulError) -> None:
-        """Drop the entry if the request was rejected, or else mark it as stale."""
+        """Handle a failed background refresh.
+
+        The entry is dropped if the request was invalid or denied, and is otherwise
+        marked as stale.
+        """
         if isinstance(error, BadRequestError | PermissionDeniedError):
             self.fire()
         else:
             self.version.fire()
 
     def on_drop(self) -> None:
-        """Stop the feed and invalidate the responses built from the reply."""
+        """Stop the background refresh and invalidate the responses built from the
+        reply.
+        """
         if self.task is not None:
             self.task.cancel()
         self.version.fire()
@@ -169,9 +189,10 @@ class QueryCache(Cache[CachedQuery]):
     ) -> Lookup:
         """Return the cached reply, or fetch it; raises ``ConsulError``.
 
-        A stale reply that is older than ``max_age_s`` is fetched again, and 0 always
-        fetches. With ``stale_if_error``, the stale reply is returned if that fails. A
-        blocking query waits for the cached reply to pass its index.
+        A stale reply that is older than ``max_age_s`` is fetched again, and a
+        ``max_age_s`` of 0 always fetches. With ``stale_if_error``, the stale reply is
+        returned if the fetch fails. A blocking query waits until the cached reply's
+        index exceeds the requested index.
         """
         if args.token and method in _TOKEN_IGNORED:
             args = replace(args, token="")
@@ -184,7 +205,9 @@ class QueryCache(Cache[CachedQuery]):
     async def read(
         self, method: str, args: QueryOptions, max_age_s: float | None = None
     ) -> Reply:
-        """Return the reply of ``get``, for callers that are coroutines."""
+        """Await a cached or fetched reply and return it; the coroutine form of
+        ``get``.
+        """
         found = self.get(method, args, max_age_s=max_age_s)
         return (found if isinstance(found, CacheResult) else await found).reply
 
@@ -231,7 +254,12 @@ class QueryCache(Cache[CachedQuery]):
         return then(found, lambda result: result, fall_back)
 
     def _miss(self, method: str, args: QueryOptions) -> Lookup:
-        """Resolve the token, so that the entry can watch it from before the fetch."""
+        """Handle a cache miss: resolve the ACL token, create an entry and fetch the
+        reply.
+
+        The token is resolved first, so that a token change during the fetch invalidates
+        the entry.
+        """
 
         def add(_: object) -> Lookup:
             try:
@@ -258,7 +286,9 @@ class QueryCache(Cache[CachedQuery]):
         return add(None) if lookup is None else then(lookup, add, rejected)
 
     def _add(self, key: object, cells: Sequence[Cell]) -> CachedQuery:
-        """Create an entry, which is not cached if the cache is full."""
+        """Create and return a cache entry; it is not added to the cache if that is
+        full.
+        """
         now = self._clock()
         while (oldest := next(iter(self.entries.values()), None)) is not None:
             if now - oldest.used_at < IDLE_S:
@@ -277,9 +307,11 @@ class QueryCache(Cache[CachedQuery]):
     def _bypass(
         self, method: str, args: QueryOptions, denied: BaseException
     ) -> Future[CacheResult]:
-        """Let a server decide on a token that this agent cannot resolve.
+        """Send a query to a server, uncached, because this agent cannot resolve its
+        token.
 
-        The token could be very new, or local to the datacenter that is queried.
+        The token could be very new, or local to the datacenter that is queried. If the
+        call fails, ``denied`` is raised.
         """
 
         async def call() -> CacheResult:
@@ -349,7 +381,9 @@ class QueryCache(Cache[CachedQuery]):
     async def _refresh(
         self, entry: CachedQuery, method: str, args: QueryOptions, index: int
     ) -> None:
-        """Store the replies of the feed, and drop the entry when it is idle."""
+        """Keep a cache entry up to date in the background, and drop it when it is
+        idle.
+        """
 
         def drop_if_idle() -> None:
             if self._clock() - entry.used_at >= IDLE_S:
@@ -390,7 +424,11 @@ class QueryCache(Cache[CachedQuery]):
     def _block(
         self, method: str, args: QueryOptions, untimed: QueryOptions, first: CacheResult
     ) -> Lookup:
-        """Continue a blocking query, given the result of its non-blocking form."""
+        """Return ``first`` if it satisfies a blocking query, or a future of a later
+        result.
+
+        ``first`` is the result of the same query without its blocking options.
+        """
         index = args.min_query_index
         if not index or first.reply.index > index or method in _CANNOT_BLOCK:
             return first
@@ -437,7 +475,9 @@ def _key(method: str, args: Any) -> tuple[str, bytes]:
 
 
 def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -> float:
-    """Return the age up to which a reply that is not current is served unchanged."""
+    """Return the maximum age in seconds at which a stale reply is served without a
+    fetch.
+    """
     if entry.task is None:
         return -1.0  # Reading the local state again is cheap.
     if method in _CANNOT_BLOCK:
@@ -446,7 +486,10 @@ def _max_stale_age_s(entry: CachedQuery, method: str, max_age_s: float | None) -
 
 
 def _with_cells(reply: Reply, cells: Sequence[Cell]) -> Reply:
-    """Return a copy of a reply without its own cells, which might have fired."""
+    """Return a copy of a reply that has ``cells`` as its watch cells.
+
+    The reply's original cells are left out, because they might have fired already.
+    """
     return Reply(
         reply.value,
         reply.index,

@@ -110,7 +110,7 @@ class RequestLimiter:
         raise TooManyRequestsError(RETRY_ELSEWHERE_ERROR)
 
     def _log_excess(self, bucket: _Bucket, method: str, now: float, kind: str) -> None:
-        """Log the excess at most once a second, so that a flood cannot fill the
+        """Log rate limit violations at most once a second, so that logs cannot fill the
         disk.
         """
         bucket.exceeded += 1

@@ -25,7 +25,10 @@ from pyconsul.types.operator import RaftStats
 
 STATS_METHOD = "Status.RaftStats"
 LEADER_LAST_CONTACT = "0"
-"""The ``last_contact`` of a leader that holds its lease and has applied its log."""
+"""The ``RaftStats.last_contact`` value that only an up-to-date leader reports.
+
+Such a leader holds its lease and has applied its whole log.
+"""
 
 INDEX_TIMEOUT_S = 1.0
 """Seconds to wait for the leader to report its applied index."""

@@ -13,8 +13,10 @@ from pyconsul.types.acl import ACLToken
 from pyconsul.types.messages import Cell
 
 CLOCK_CHECK_S = 10.0
-"""The longest expiry timer in seconds. Timers use the monotonic clock, so this bounds
-the delay after the system clock is set forward.
+"""The maximum seconds between checks of a token's expiration time.
+
+Timers use the monotonic clock, so this bounds how late an expiry is noticed after the
+system clock is set forward.
 """
 
 
@@ -24,16 +26,21 @@ def expiration_s(token: ACLToken) -> float:
 
 
 async def token_cells(resolver: Resolver, token: str) -> Sequence[Cell]:
-    """Resolve a token and return its cells; raises ``PermissionDeniedError``."""
+    """Resolve a token and return the watch cells that fire when it changes or expires.
+
+    Raises ``PermissionDeniedError`` if the token is invalid.
+    """
     if (lookup := resolver.prepare(token)) is not None:
         await lookup
     return resolver.cells(token)
 
 
 class TokenCell(Signal):
-    """Fires at ``expires_at`` (Unix time), or when one of ``sources`` fires.
+    """A watch cell that fires when an ACL token expires or its permissions change.
 
-    It holds a timer and subscriptions only while it has waiters.
+    ``expires_at`` is a Unix time in seconds. ``sources`` are the watch cells of the
+    token's ACL records. The cell holds a timer and subscriptions only while it has
+    subscribers.
     """
 
     __slots__ = ("_sources", "_timer", "_unix_time", "expires_at")

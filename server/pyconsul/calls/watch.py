@@ -119,7 +119,11 @@ class Watch:
         return reply
 
     def fail(self, error: Exception) -> None:
-        """Fail the current round; the loop body calls this for its own errors."""
+        """Report an error to ``on_error`` and delay the next query by the backoff.
+
+        The loop body calls this when it fails to process a reply. Without ``on_error``,
+        the error is raised.
+        """
         if self._on_error is None:
             raise error
         if not isinstance(error, ConsulError):
@@ -134,7 +138,10 @@ class Watch:
         self._delay_s = seconds
 
     def poll(self, seconds: float) -> None:
-        """Delay the next query and do not block it, for methods that cannot block."""
+        """Make the next query a non-blocking query that starts after ``seconds``.
+
+        This polls methods that do not support blocking.
+        """
         self.index, self._delay_s = 0, seconds
 
     async def _sleep(self) -> None:

@@ -42,7 +42,10 @@ from pyconsul.types.service_validation import (
 
 _UUID = re.compile(r"[0-9a-fA-F]{8}-(?:[0-9a-fA-F]{4}-){3}[0-9a-fA-F]{12}")
 NAMELESS_CHECK = "Must provide a check's ID or name"
-"""The error for a check with no ID or name, which could never be deleted."""
+"""The error message for a check that has neither an ID nor a name.
+
+Such a check is rejected because it could never be deleted.
+"""
 ANY_ADDRESSES = frozenset(("0.0.0.0", "::", "[::]"))
 """Wildcard addresses, which are invalid as a service address."""
 

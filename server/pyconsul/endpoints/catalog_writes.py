@@ -1,4 +1,7 @@
-"""Authorize and propose catalog registrations, for requests and for the leader."""
+"""Authorize catalog registrations and deregistrations and propose them to Raft.
+
+Both the RPC endpoints and the leader's member reconciliation use these functions.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from pyconsul.types.messages import DeregisterRequest, RegisterRequest
 def propose_register(
     server: Context, request: RegisterRequest, authz: Authorizer
 ) -> Future[object]:
-    """Propose a valid registration; raises ``PermissionDeniedError``."""
+    """Authorize an already validated registration and propose it to Raft.
+
+    Returns the future of the proposal. Raises ``PermissionDeniedError``.
+    """
     if not server.options.acl.enabled and authz.allows_all:
         return server.log.propose(commands.encode_register(request))
     writes, node = RecordWrites(authz, server.pending), request.node
@@ -52,9 +58,10 @@ def _repeats_node(server: Context, request: RegisterRequest) -> bool:
 def propose_deregister(
     server: Context, request: DeregisterRequest, authz: Authorizer
 ) -> Future[object]:
-    """Propose a deregistration; raises ``PermissionDeniedError``.
+    """Authorize a deregistration and propose it to Raft.
 
-    As in Consul, ``node:write`` also permits removing any service or check of the node.
+    Returns the future of the proposal. Raises ``PermissionDeniedError``. As in Consul,
+    ``node:write`` also permits removing any service or check of the node.
     """
     writes, node = RecordWrites(authz, server.pending), request.node
     if request.service_id:

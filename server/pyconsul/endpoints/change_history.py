@@ -19,7 +19,10 @@ from pyconsul.types.records import DirEntry, HealthCheck, Node, NodeService
 from pyconsul_client.limits import Limit
 
 CHANGES_MAX = 500
-"""The number of recent changes to keep, and separately the number of changed keys."""
+"""The size limit of the change history.
+
+It applies separately to KV changes and to all other changes.
+"""
 
 TRACKED_CHECKS_MAX = Limit(20_000, "remembered_checks")
 """Checks whose last status change time a server remembers; the oldest are dropped."""
@@ -28,7 +31,7 @@ _SIDECAR = "connect-proxy"
 
 
 class ChangeHistory:
-    """The recent changes that this server has applied, with their times."""
+    """The recent catalog, KV and leader changes on this server, with their times."""
 
     def __init__(self, state: StateStore, now: Callable[[], int]) -> None:
         self._state = state
@@ -43,7 +46,9 @@ class ChangeHistory:
         self.since: dict[str, int] = {}
         self._changes: deque[Change] = deque(maxlen=CHANGES_MAX)
         self._keys: dict[str, Change] = {}
-        """The last change of each key, so that one busy key cannot evict the others."""
+        """The last change of each KV key, so that one busy key cannot evict the
+        others.
+        """
 
     def changes(self) -> list[Change]:
         """Return all recorded changes, newest first."""
@@ -53,7 +58,11 @@ class ChangeHistory:
     # -- recording
 
     def on_leader_change(self, address: str, last_index: int) -> None:
-        """Record a leader change; the first call also marks the end of the old log."""
+        """Add a leader election to the change history.
+
+        The first call also stores ``last_index``. Log entries up to that index predate
+        this server's start and are not recorded.
+        """
         if self._startup_index is None:
             self._startup_index = last_index
         if address and address != self._leader:

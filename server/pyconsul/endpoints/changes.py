@@ -29,7 +29,10 @@ def changes(server: Context, args: DCSpecificRequest, authz: Authorizer) -> Read
 
 
 def _redacted(authz: Authorizer, change: Change) -> Change:
-    """Remove the holder of a lock if the token may not read that node's sessions."""
+    """Return the change, with a lock holder's node name removed if ACLs hide it.
+
+    The token needs ``session:read`` on that node to see the name.
+    """
     if change.kind == "lock" and not authz.session_read(change.node):
         return replace(change, node="")
     return change

@@ -69,8 +69,9 @@ class Log(Protocol):
         ...
 
     def propose(self, command: bytes) -> Future[object]:
-        """Append a command; the future has its result once it is committed and
-        applied.
+        """Append a command to the Raft log and return a future of its result.
+
+        The future completes when the command is committed and applied.
         """
         ...
 
@@ -160,8 +161,9 @@ class ConnectOptions:
     """
     ca_file: str = ""
     ca_path: str = ""
-    """With ``ca_file``, the CAs of the servers' certificates, which are sent to
-    agents.
+    """A directory of CA certificates that issued the servers' TLS certificates.
+
+    These certificates and the ones in ``ca_file`` are sent to client agents.
     """
     verify_server_hostname: bool = False
     dns_domain: str = "consul"
@@ -182,7 +184,10 @@ class AutoConfigOptions:
     ``${segment}``.
     """
     settings: Callable[[], dict[str, Any]] = dict
-    """Returns ``AutoConfigResponse.config``, without the node-specific settings."""
+    """A function that returns the settings that every new agent receives.
+
+    The server adds the node-specific settings to form ``AutoConfigResponse.config``.
+    """
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

@@ -147,7 +147,8 @@ def list_datacenters(
     """``Coordinate.ListDatacenters``: return the servers' coordinates by datacenter.
 
     The WAN pool comes before the network areas, and servers are sorted by name. A
-    server without any such pool reports only itself, at the origin.
+    server with neither a WAN pool nor a network area reports only itself, with the
+    initial coordinate.
     """
     found: list[DatacenterMap] = []
     for area_id, pool in server.cluster.wan_pools().items():
@@ -176,9 +177,10 @@ def list_datacenters(
 def round_trips(
     server: ClusterContext, args: RoundTripsRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Coordinate.RoundTrips``: return a local server's measured RTTs to a peer.
+    """``Coordinate.RoundTrips``: return the measured RTTs between two servers.
 
-    This method is a pyconsul extension, which Consul's servers reject as unknown.
+    The measuring server must be in this datacenter. This method is a pyconsul
+    extension, which Consul's servers reject as unknown.
     """
     options, cluster = server.options, server.cluster
     name, _, datacenter = args.node.rpartition(".")

@@ -1,8 +1,9 @@
 """The ``KVS`` endpoints, which read and write the key/value store.
 
-Network areas are stored in internal keys through these methods, so that they also work
-under a Consul leader. Those keys need the ``operator`` permissions of areas, and the
-HTTP API, the UI and transactions reject them for every token.
+Network areas are stored through these methods, in internal keys under ``.pyconsul/``,
+so that they also work under a Consul leader. Access to internal keys requires
+``operator`` permissions. The HTTP API, the UI and transactions reject internal keys for
+every token.
 """
 
 from __future__ import annotations
@@ -86,7 +87,10 @@ def list_keys(server: Context, args: KeyListRequest, authz: Authorizer) -> Read:
 
 
 def _filter_read(read: Read, predicate: Callable[[Any], bool]) -> None:
-    """Filter a read's items; a long list is filtered lazily, in slices."""
+    """Keep only the items of ``read.value`` that satisfy ``predicate``.
+
+    A long list is filtered incrementally, so that it does not block the event loop.
+    """
     items: list[Any] | LazyValue[list[Any]] = read.value
     if not isinstance(items, LazyValue) and len(items) <= _BATCH:
         read.value = list(filter(predicate, items))

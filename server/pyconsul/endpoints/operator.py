@@ -143,7 +143,10 @@ def autopilot_config(
 def set_autopilot_config(
     server: Context, args: AutopilotSetConfigRequest, authz: Authorizer
 ) -> Future[Reply]:
-    """``Operator.AutopilotSetConfiguration``: store settings; return whether it did."""
+    """``Operator.AutopilotSetConfiguration``: store the autopilot settings.
+
+    Returns ``False`` if a check-and-set index does not match, and otherwise ``True``.
+    """
     _check_write(authz, _MISSING_PERMISSION)
     written = server.log.propose(commands.encode_autopilot(args))
     return then_shielded(written, lambda result: Reply(result))
@@ -196,7 +199,10 @@ def _check_write(authz: Authorizer, suffix: str = "") -> None:
 def list_segments(
     server: ClusterContext, args: EmptyRequest, authz: Authorizer
 ) -> Reply:
-    """``Operator.ListSegments``: return the segment names; the default is ``""``."""
+    """``Operator.ListSegments``: return the sorted names of the network segments.
+
+    The default segment has an empty name.
+    """
     _check_read(authz)
     return Reply(sorted(server.cluster.segments.pools))
 

@@ -1,9 +1,12 @@
-"""The owners of records on the leader, including writes that are not applied yet.
+"""Track the writes in flight on the leader, so that ACL checks account for them.
+
+The *owner* of a record is the name that ACL rules protect it under, such as the service
+name of an instance.
 
 A write is authorized when it is proposed and takes effect when it commits. Earlier
-proposals can change the record in between, and applying a command cannot check ACLs. So
-a write must be permitted for the stored record and for every version of that record
-that is still in flight. No write has to wait for another.
+proposals can change the record's owner in between, and applying a command cannot check
+ACLs. So a write must be permitted for the stored record and for every version of that
+record that is still in flight. No write has to wait for another.
 """
 
 from __future__ import annotations
@@ -25,7 +28,10 @@ from pyconsul.state.tables.prepared_queries import SCHEMA as QUERIES
 
 
 class PendingWrites:
-    """Implements ``Owners`` from the state store and the proposals in flight."""
+    """Finds the names that ACL checks must cover for a write to a record.
+
+    It implements ``Owners`` from the state store and the uncommitted Raft proposals.
+    """
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
@@ -37,7 +43,11 @@ class PendingWrites:
         return len(self._claims)
 
     def owners(self, key: RecordKey) -> Collection[str]:
-        """Return the stored owner of a record and the owners that proposals give it."""
+        """Return the names that a write to this record must be authorized against.
+
+        These are the stored record's name and the names that uncommitted proposals
+        would give it.
+        """
         stored = self._stored(key)
         pending = self._claims.get(key.folded()) if self._claims else None
         return (*stored, *pending) if pending else stored
@@ -65,11 +75,13 @@ class PendingWrites:
                 return query_owners(query) if query else ()
 
     def track(self, proposal: Future[object], claims: Claims) -> Future[object]:
-        """Count ``claims`` as owners until the proposal is done, and return it.
+        """Include a proposal's records in later ACL checks until the proposal
+        completes.
 
-        The caller must not cancel the proposal. If it fails with an unknown outcome,
-        this server has lost leadership, and the next leader applies all earlier entries
-        before it accepts a write.
+        ``claims`` maps each written record to the names that ACL rules will protect it
+        under. Returns ``proposal``, which the caller must not cancel. If it fails with
+        an unknown outcome, this server has lost leadership, and the next leader applies
+        all earlier entries before it accepts a write.
         """
         if claims:
             for key, owners in claims.items():

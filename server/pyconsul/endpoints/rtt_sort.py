@@ -53,12 +53,18 @@ def _name_of_instance(row: Any) -> str:
 
 
 def sort_records(server: Context, source: QuerySource, read: Read) -> Read:
-    """Sort node or check rows by RTT, and make the read watch the coordinates."""
+    """Sort a read's node or check rows by RTT from the source node.
+
+    The read also gets the watch cells of the network coordinates.
+    """
     return _sorted(server, source, read, _name_of_record)
 
 
 def sort_instances(server: Context, source: QuerySource, read: Read) -> Read:
-    """Sort service instance rows by RTT, and make the read watch the coordinates."""
+    """Sort a read's service instance rows by RTT from the source node.
+
+    The read also gets the watch cells of the network coordinates.
+    """
     return _sorted(server, source, read, _name_of_instance)
 
 

@@ -111,7 +111,10 @@ def _destroy(
 def renew(
     server: SessionContext, args: SessionSpecificRequest, authz: Authorizer
 ) -> Reply:
-    """``Session.Renew``: restart a session's TTL; return ``[]`` if it is unknown."""
+    """``Session.Renew``: restart a session's TTL and return the session in a list.
+
+    The list is empty if the session is unknown or has expired.
+    """
     found: list[Session] = server.state.session_get(args.session_id).value
     for session in found:
         if not authz.session_write(session.node):

@@ -39,7 +39,10 @@ def raft_stats(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
 
 
 def log_rules(server: Context, args: EmptyRequest, authz: Authorizer) -> Reply:
-    """``Status.LogRules``: return the versions of this server's log rules."""
+    """``Status.LogRules``: return the versions of the rules for applying Raft commands.
+
+    The reply has this server's initial, current and newest supported version.
+    """
     initial = server.state.initial_rules
     return Reply(
         LogRulesStatus(

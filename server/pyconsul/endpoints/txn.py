@@ -41,7 +41,10 @@ _DELETES = frozenset(("delete", "delete-cas"))
 def apply(
     server: Context, args: TxnRequest, authz: Authorizer
 ) -> Reply | Future[Reply]:
-    """``Txn.Apply``: apply all operations, or none if the response has errors."""
+    """``Txn.Apply``: apply a transaction atomically and return its results.
+
+    If any operation fails, nothing is applied and the response lists the errors.
+    """
     ops = [_normalise(op) for op in args.ops]
     writes = RecordWrites(authz, server.pending)
     errors = _precheck(server, ops, authz, writes)
@@ -68,7 +71,11 @@ def apply(
 
 
 def hidden_write_under(server: Context, prefix: str) -> Future[object] | None:
-    """Return an unapplied write of an internal key that deleting ``prefix`` undoes."""
+    """Return the in-flight write of an internal key under ``prefix``, or ``None``.
+
+    A recursive delete of ``prefix`` must wait for this future. Otherwise the delete
+    would undo the write.
+    """
     proposal = server.pending.internal_key_write
     if proposal is None or proposal.done() or not HIDDEN_PREFIX.startswith(prefix):
         return None
@@ -92,10 +99,11 @@ def read(server: Context, args: TxnReadRequest, authz: Authorizer) -> Reply:
 
 
 def _normalise(op: TxnOp) -> TxnOp:
-    """Return an operation as it is logged, with the catalog endpoints' defaults.
+    """Return a transaction operation in the form that is written to the Raft log.
 
-    Only the part that is authorized is kept, because a Consul server might apply a
-    different part of an operation that has several.
+    Services and checks get the same defaults as in ``Catalog.Register``. If the
+    operation has several fields set, only the field that ACLs are checked for is kept,
+    because a Consul server might apply a different field.
     """
     if op.kv is not None:
         return TxnOp(kv=op.kv)
@@ -120,7 +128,10 @@ def _normalise(op: TxnOp) -> TxnOp:
 def _precheck(
     server: Context, ops: list[TxnOp], authz: Authorizer, writes: RecordWrites
 ) -> list[TxnError]:
-    """Return the ACL, validation and lock-delay errors to check before proposing."""
+    """Check a transaction's operations and return the errors that prevent running it.
+
+    The checks cover ACLs, validation and lock-delay.
+    """
     errors: list[TxnError] = []
     for at, op in enumerate(ops):
         # A token that allows everything is checked too, to collect its claims.

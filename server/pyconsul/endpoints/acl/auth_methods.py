@@ -191,7 +191,10 @@ def write_rule(
 
 
 def _check_rule(server: Context, rule: ACLBindingRule) -> None:
-    """Validate a rule's auth method, selector and binding; raises ``ConsulError``."""
+    """Validate a binding rule's auth method, selector, bind type and bind name.
+
+    Raises ``ConsulError`` if one of these fields is invalid.
+    """
     if not rule.auth_method:
         raise ConsulError("Invalid Binding Rule: no AuthMethod is set")
     method = find_method(server, rule.auth_method)

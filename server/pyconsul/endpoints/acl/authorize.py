@@ -61,7 +61,10 @@ def authorize(
 
 
 def allows(authz: Authorizer, one: ACLAuthorizationRequest) -> bool:
-    """Return whether a permission is granted; raises ``BadRequestError`` if invalid."""
+    """Return whether the token has the requested permission.
+
+    Raises ``BadRequestError`` if the resource type or the access level is invalid.
+    """
     if one.resource not in (*NAMED_RESOURCES, *UNNAMED_RESOURCES, INTENTION):
         raise BadRequestError(
             f'Bad request: Invalid ACL resource requested: "{one.resource}"'

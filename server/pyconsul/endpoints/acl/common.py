@@ -176,9 +176,10 @@ def _named(
 def validate_service_identities(
     given: Iterable[ACLServiceIdentity] | None, what: str, *, local: bool = False
 ) -> list[ACLServiceIdentity] | None:
-    """Validate service identities, merge duplicates and sort them by name.
+    """Return the service identities validated, merged by name and sorted by name.
 
-    Raises ``ConsulError``; ``what`` is the owner's type for the error message.
+    Raises ``ConsulError`` for an invalid identity. ``what`` is ``token`` or ``role``,
+    for the error message.
     """
     found: dict[str, ACLServiceIdentity] = {}
     for one in given or ():
@@ -209,9 +210,10 @@ def validate_service_identities(
 def validate_node_identities(
     given: Iterable[ACLNodeIdentity] | None, what: str
 ) -> list[ACLNodeIdentity] | None:
-    """Validate node identities and remove duplicates.
+    """Return the node identities validated and without duplicates.
 
-    Raises ``ConsulError``; ``what`` is the owner's type for the error message.
+    Raises ``ConsulError`` for an invalid identity. ``what`` is ``token`` or ``role``,
+    for the error message.
     """
     found: dict[tuple[str, str], ACLNodeIdentity] = {}
     for one in given or ():
@@ -239,7 +241,10 @@ def _is_identity(name: str) -> bool:
 def propose(
     server: Context, kind: Schema[Plain], field: str, records: Iterable[Any]
 ) -> Future[object]:
-    """Propose a Raft command that stores ACL records, listed under ``field``."""
+    """Propose a Raft command that stores ACL records.
+
+    ``field`` is the name of the command field that lists the records.
+    """
     plain = [to_plain(one) for one in records]
     return server.log.propose(commands.encode_plain(kind.number, {field: plain}))
 

@@ -31,7 +31,7 @@ scan finds it before it expires.
 DELETE_INTERVAL_S: Final = 1.0
 """Tokens that expire within this many seconds are deleted together."""
 BATCH: Final = 256
-"""Tokens per Raft command, and per time slice of a scan."""
+"""The number of tokens deleted per Raft command, and scanned between two yields."""
 
 
 class TokenReaper:
@@ -73,7 +73,11 @@ class TokenReaper:
             await asyncio.sleep(next_scan - self._server.now())
 
     def _scan(self) -> SlicedWork[list[tuple[float, Plain]]]:
-        """Return the tokens that expire before the next scan, the earliest last."""
+        """Return the tokens that expire before the next scan, with their expiration
+        times.
+
+        The list is sorted by descending expiration time.
+        """
         options = self._server.options
         is_primary = options.primary_datacenter in ("", options.datacenter)
         horizon = self._unix_time() + SCAN_INTERVAL_S
@@ -94,7 +98,10 @@ class TokenReaper:
         return expiring
 
     async def _delete_batch(self, expiring: list[tuple[float, Plain]]) -> bool:
-        """Delete expired tokens from the end of the list; return whether it had any."""
+        """Pop one batch of expired tokens from the end of ``expiring`` and delete them.
+
+        Returns whether any token in the list had expired.
+        """
         now, table = self._unix_time(), self._server.state.table(TOKENS)
         due: list[Plain] = []
         while expiring and expiring[-1][0] <= now and len(due) < BATCH:

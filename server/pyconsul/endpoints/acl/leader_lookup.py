@@ -43,10 +43,11 @@ class LeaderTokenLookup:
         self._lookups: dict[str, Task[Authorizer]] = {}
 
     def find(self, token: str) -> Future[Authorizer] | None:
-        """Start or join a lookup and return a future of the token's authorizer.
+        """Look up a token on the leader and return a future of its authorizer.
 
-        Returns ``None`` if there is no leader to call or too many lookups are in
-        flight. The future can fail with ``AclNotFoundError``.
+        Concurrent lookups of the same token share one request. Returns ``None`` if
+        there is no leader to call or too many lookups are in flight. The future can
+        fail with ``AclNotFoundError``.
         """
         task = self._lookups.get(token)
         if task is None:

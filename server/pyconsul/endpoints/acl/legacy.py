@@ -48,8 +48,9 @@ ACCESSOR_AFTER_S = 10.0
 
 
 def _legacy_form(token: ACLToken | None) -> list[ACL]:
-    """Return a token in legacy form as a list, which is empty if it has no such
-    form.
+    """Convert a token to the legacy ``ACL`` format, and return it in a one-item list.
+
+    The list is empty unless the token is a legacy token or a management token.
     """
     if token is None:
         return []
@@ -71,7 +72,10 @@ def _legacy_form(token: ACLToken | None) -> list[ACL]:
 
 
 def read(server: Context, args: ACLSpecificRequest, authz: Authorizer) -> Read:
-    """``ACL.Get``: return at most one legacy token; knowing the secret is enough."""
+    """``ACL.Get``: return the legacy token with a given secret, in a list.
+
+    The list is empty if there is no such token. No ACL permission is required.
+    """
     check_enabled(server)
     found = _legacy_form(find_token_by_secret(server, args.acl) if args.acl else None)
     return server.state.table(TOKENS).as_read(found)
@@ -106,9 +110,9 @@ def write(server: Context, args: ACLRequest, authz: Authorizer) -> Future[Reply]
 
 
 def assign_accessors(server: Context, secrets: Iterable[str] | None = None) -> None:
-    """Assign accessor IDs to the legacy tokens that lack one, on the leader only.
+    """Assign accessor IDs to the legacy tokens that have none; followers do nothing.
 
-    ``secrets`` limits this to the given tokens.
+    If ``secrets`` is given, only the tokens with these secret IDs are updated.
     """
     if not server.log.is_leader:
         return

@@ -1,4 +1,8 @@
-"""ACL login and logout, which exchange an auth method credential for a token."""
+"""The ``ACL.Login`` and ``ACL.Logout`` endpoints.
+
+A login exchanges an auth method credential for an ACL token, and a logout deletes that
+token.
+"""
 
 from __future__ import annotations
 

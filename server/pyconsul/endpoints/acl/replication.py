@@ -40,7 +40,10 @@ from pyconsul.types.messages import DCSpecificRequest
 
 R = TypeVar("R", ACLPolicy, ACLRole, ACLToken)
 BATCH: Final = 200
-"""Records per read and per write, which takes a few milliseconds."""
+"""The number of ACL records per RPC read and per Raft write.
+
+A batch of this size takes a few milliseconds.
+"""
 
 
 class _ListEntry(Protocol):
@@ -56,14 +59,15 @@ class _ListEntry(Protocol):
 class _CommandBuilder:
     """Builds the Raft commands that replicate one type of ACL record.
 
-    ``records`` and ``keys`` are the list fields of the write and delete commands.
+    ``records`` names the field of the write command that lists the records. ``keys``
+    names the field of the delete command that lists their IDs.
     """
 
     kind: Schema[Plain]
     records: str
     keys: str
     more: tuple[str, ...] = ()
-    """Boolean fields to set in the write command."""
+    """The names of the boolean fields that are set to true in the write command."""
 
     def changed(self, state: StateStore, remote: dict[str, _ListEntry]) -> list[str]:
         """Return the keys of the primary's records that are missing or differ
@@ -159,7 +163,9 @@ class TokenReplicator:
     async def changes(
         self, state: StateStore, remote: list[ACLTokenListStub], ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the commands that make the local global tokens match the primary's."""
+        """Return the Raft commands that sync the global tokens with the primary's
+        list.
+        """
         # Legacy (pre-1.4) tokens have no accessor ID and are keyed by their secret.
         old = {one.secret_id for one in remote if not one.accessor_id}
         listed: dict[str, _ListEntry] = {
@@ -200,7 +206,10 @@ def _check_secrets(*, redacted: bool) -> None:
 
 
 def _without_link_names(record: R) -> R:
-    """Return a record in its stored form, in which links have no names."""
+    """Return a copy of an ACL record whose policy and role links have only IDs.
+
+    This is the form in which the state store keeps the record.
+    """
     changes: dict[str, Any] = {}
     for field in ("policies", "roles"):
         if links := getattr(record, field, None):

@@ -29,9 +29,9 @@ class ReplicatingContext(Context, Protocol):
 def status(
     server: ReplicatingContext, args: DCSpecificRequest, authz: Authorizer
 ) -> Read:
-    """``ACL.ReplicationStatus``: report replication progress, without blocking.
+    """``ACL.ReplicationStatus``: return the progress of ACL replication.
 
-    In the primary datacenter, all fields are zero.
+    This is never a blocking query. In the primary datacenter, all fields are zero.
     """
     check_enabled(server)
     options = server.options

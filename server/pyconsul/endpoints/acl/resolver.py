@@ -38,7 +38,9 @@ def accessor_of(state: StateStore, secret: str) -> str:
 
 
 class _ResolvedToken(CacheEntry):
-    """A token's authorizer, cached until the token's cell fires."""
+    """A token's authorizer, cached until the token's permissions change or it
+    expires.
+    """
 
     __slots__ = ("authorizer", "cell")
 
@@ -87,13 +89,17 @@ class TokenResolver:
         default_allow: bool,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """``default_allow`` is true if the default ACL policy is ``allow``."""
+        """Create the resolver; ``default_allow`` is true if the default policy is
+        allow.
+        """
         self._local_tokens: Mapping[str, Authorizer] = {}
         self._local_tokens_changed = Signal()
         self.lookup_remote: Callable[[str], Future[Authorizer] | None] = lambda token: (
             None
         )
-        """Looks up a locally unknown token on another server."""
+        """A callback that looks up a token on another server if it is unknown
+        locally.
+        """
         self._state = state
         self._datacenter = datacenter
         self._default_allow = default_allow
@@ -103,10 +109,10 @@ class TokenResolver:
 
     @property
     def local_tokens(self) -> Mapping[str, Authorizer]:
-        """Authorizers of tokens that are configured only on this server.
+        """The authorizers of the tokens that exist only in this server's configuration.
 
-        If the same secret is also a stored token, as the bootstrap token often is, the
-        stored token's permissions apply.
+        The keys are secret IDs. If the same secret is also a stored token, as the
+        bootstrap token often is, the stored token's permissions apply.
         """
         return self._local_tokens
 
@@ -117,7 +123,11 @@ class TokenResolver:
         changed.fire()
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """Start a remote lookup if the token is unknown, because it may be very new."""
+        """Start a lookup on another server if the token is unknown here.
+
+        A very new token might not have been replicated yet. Returns the future of the
+        lookup, or ``None`` if no lookup was started.
+        """
         return None if not token or self.has(token) else self.lookup_remote(token)
 
     def has(self, token: str) -> bool:
@@ -136,9 +146,10 @@ class TokenResolver:
         return self._entry(token).authorizer
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the cell that fires when the token, a role or a policy of it changes.
+        """Return the watch cell that fires when a token or its roles or policies
+        change.
 
-        Writes to other ACL records, such as logins, do not fire it.
+        Writes to other ACL records, such as logins, do not fire the cell.
         """
         return (self._entry(token).cell,)
 

@@ -46,7 +46,9 @@ class SecondaryAclResolver:
 
     @property
     def local_tokens(self) -> Mapping[str, Authorizer]:
-        """Authorizers of tokens that are configured only on this server."""
+        """The authorizers of the tokens that exist only in this server's
+        configuration.
+        """
         return self._local.local_tokens
 
     @local_tokens.setter
@@ -58,7 +60,10 @@ class SecondaryAclResolver:
         self._primary.expire_all()
 
     def prepare(self, token: str) -> Future[Authorizer] | None:
-        """Return the pending lookup in the primary, or ``None`` if none is needed."""
+        """Return a future of the token's lookup in the primary datacenter.
+
+        Returns ``None`` if the token resolves locally or is already cached.
+        """
         if token in self.local_tokens or _resolves_locally(self._state, token):
             return None
         return self._primary.prepare(token)
@@ -70,7 +75,11 @@ class SecondaryAclResolver:
         return self._primary.resolve(token)
 
     def cells(self, token: str) -> Sequence[Cell]:
-        """Return the token's watch cells, from the source that resolves it."""
+        """Return the watch cells that fire when the token changes or expires.
+
+        The cells come from the local resolver or from the cache of the primary's
+        tokens, whichever resolves the token.
+        """
         if token in self.local_tokens or _resolves_locally(self._state, token):
             return self._local.cells(token)
         return self._primary.cells(token)
@@ -84,9 +93,10 @@ def _replicates_tokens(server: Context, args: Any = None) -> bool:
 
 
 def _has_policies(server: Context, args: Any) -> bool:
-    """Return whether policies and roles are read from the local replica.
+    """Return whether this secondary datacenter serves policy and role reads itself.
 
-    They are once they have been replicated, and always if token replication is enabled.
+    This is true after the policies have been replicated, and always if token
+    replication is enabled.
     """
     return (
         _replicates_tokens(server)
@@ -120,7 +130,11 @@ READS: Mapping[str, Callable[[Context, Any], bool]] = {
     "ACL.TokenList": _replicates_tokens,
     "ACL.TokenRead": _finds_token,
 }
-"""By method, the predicate for whether a secondary datacenter serves a read locally."""
+"""Maps each ACL read method to a predicate on the server and the request.
+
+A secondary datacenter serves the read if the predicate is true, and otherwise forwards
+it to the primary.
+"""
 
 
 def _is_local(server: Context, accessor_id: str) -> bool:
@@ -160,6 +174,8 @@ WRITES: Mapping[str, Callable[[Context, Any], bool]] = {
     "ACL.TokenDelete": lambda server, args: _is_local(server, args.token_id),
     "ACL.TokenSet": _writes_token,
 }
-"""By method, the predicate for whether a secondary datacenter applies a write
-itself.
+"""Maps each ACL write method to a predicate on the server and the request.
+
+A secondary datacenter applies the write if the predicate is true, and otherwise
+forwards it to the primary.
 """

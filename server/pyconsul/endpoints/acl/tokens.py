@@ -58,7 +58,7 @@ from pyconsul.types.messages import Reply
 
 TTL_MIN, TTL_MAX = 60 * SECOND, 24 * 3600 * SECOND
 _BATCH: Final = 50
-"""Tokens converted per slice of a listing."""
+"""The number of tokens that a listing converts before it yields to the event loop."""
 _HASHED = (
     "accessor_id",
     "secret_id",
@@ -92,7 +92,10 @@ def find_token_by_secret(server: Context, secret: str) -> ACLToken | None:
 
 
 def _for_response(server: Context, token: ACLToken, authz: Authorizer) -> ACLToken:
-    """Return a token with link names, hiding its secret without ``acl:write``."""
+    """Return a token with the names of its policies and roles filled in.
+
+    The secret is redacted unless the caller has ``acl:write``.
+    """
     return replace(
         token,
         secret_id=token.secret_id if authz.acl_write() else REDACTED_SECRET,
@@ -275,7 +278,10 @@ def delete(
 
 
 def store(server: Context, token: ACLToken, authz: Authorizer) -> Future[Reply]:
-    """Validate a token's links and identities, then write it through Raft."""
+    """Validate a token's policies, roles and identities, then store it through Raft.
+
+    Returns a future of the reply, which holds the stored token.
+    """
     _check_links("policy", token.policies)
     _check_links("role", token.roles)
     token = replace(
@@ -375,8 +381,9 @@ def _expiration_time(given: ACLToken, now: int) -> Time | None:
 
 
 def _updated_token(given: ACLToken, stored: ACLToken) -> ACLToken:
-    """Return the stored token with the requested changes, rejecting immutable
-    fields.
+    """Return the stored token with the requested changes applied.
+
+    Raises ``ConsulError`` if the request changes an immutable field.
     """
     accessor = stored.accessor_id
     if given.rules:

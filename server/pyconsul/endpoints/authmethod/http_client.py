@@ -104,7 +104,9 @@ async def fetch_json(
 
 
 def _reason(data: bytearray) -> str:
-    """Return the message of a Kubernetes error response as a suffix, or ``""``."""
+    """Return ``": MESSAGE"`` for a Kubernetes error response, or else an empty
+    string.
+    """
     try:
         status = msgspec.json.decode(data, type=_ErrorStatus)
     except msgspec.DecodeError:

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
 CACHE_TTL_S: Final = 300
 RETRY_S: Final = 10
-"""The minimum age in seconds of cached keys before an unknown key refreshes them."""
+"""The minimum seconds between fetches of an issuer's keys when a JWT has an unknown
+signing key.
+"""
 
 
 class JwksCache:
@@ -27,7 +29,11 @@ class JwksCache:
     async def find(
         self, config: JwtConfig, max_age_s: float = CACHE_TTL_S
     ) -> list[AllowedPublicKeys]:
-        """Return the keys of a method's issuer; raises ``ConsulError``."""
+        """Return the public keys of a JWT issuer, from the cache or by fetching them.
+
+        Cached keys older than ``max_age_s`` are fetched again. Raises ``ConsulError``
+        if the fetch fails.
+        """
         source = (
             config.jwks_url,
             config.jwks_ca_cert,

@@ -68,8 +68,10 @@ def account_attributes(namespace: str, name: str, uid: str) -> IdentityAttribute
 
 
 async def identify(config: AccountConfig, token: str) -> IdentityAttributes:
-    """Identify a token through the Kubernetes TokenReview API; raises
-    ``ConsulError``.
+    """Return the attributes of the service account that a bearer token belongs to.
+
+    The Kubernetes TokenReview API validates the token. Raises ``ConsulError`` on
+    failure.
     """
     if not token:
         raise ConsulError("missing jwt")

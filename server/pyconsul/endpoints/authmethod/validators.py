@@ -24,9 +24,10 @@ TYPES = frozenset(("jwt", "kubernetes"))
 
 
 def sample_identity(method: ACLAuthMethod) -> IdentityAttributes:
-    """Validate a method's config and return a sample identity with all attributes.
+    """Validate an auth method's config and return a placeholder login identity.
 
-    Raises ``ConsulError`` if the configuration is invalid.
+    The identity has every attribute that a login with this method can have. Raises
+    ``ConsulError`` if the configuration is invalid.
     """
     if method.type == "kubernetes":
         kubernetes.read_config(method.config)
@@ -41,10 +42,10 @@ def sample_identity(method: ACLAuthMethod) -> IdentityAttributes:
 
 
 def check_issuer(method: ACLAuthMethod, key_sets: JwksCache) -> Future[None] | None:
-    """Start checking that a JWT method's issuer serves its keys.
+    """Start a check that the public keys of a JWT auth method's issuer can be fetched.
 
-    The future fails with ``ConsulError`` otherwise. Returns ``None`` if the method has
-    no remote keys.
+    Returns a future that fails with ``ConsulError`` if the fetch fails, or ``None`` if
+    the method has no remote keys.
     """
     if method.type != "jwt":
         return None

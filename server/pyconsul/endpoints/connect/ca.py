@@ -135,8 +135,9 @@ def sign_agent(
 
 
 async def server_ca_certificates(options: ConnectOptions) -> list[str]:
-    """Return the CAs of the servers' TLS certificates as PEM; raises
-    ``ConsulError``.
+    """Return the CA certificates that issued the servers' TLS certificates, as PEM.
+
+    Raises ``ConsulError`` if the files cannot be read.
     """
     return await asyncio.to_thread(_read_ca_files, options)
 

@@ -48,7 +48,10 @@ _log = logging.getLogger("server.connect")
 _COMMAND = 13
 _RETRY_S, _RETRY_S_MAX = 1.0, 60.0
 _RENEWAL_RETRY_S_MAX = 600.0
-"""The backoff cap while the CA can still sign leaf certificates."""
+"""The maximum seconds between retries of failed CA maintenance.
+
+This applies while the CA can still sign leaf certificates.
+"""
 _PRUNING_S = 3600.0
 _DAY = 24 * HOUR
 _EXPIRY_WARNING = 30 * _DAY
@@ -104,8 +107,9 @@ class CAManager:
         return [from_plain(root, CARoot) for root in found]
 
     def signer(self) -> Signer:
-        """Return the active signing key and certificate; raises ``ConsulError`` if
-        none.
+        """Return the key and certificate that currently sign leaf certificates.
+
+        Raises ``ConsulError`` if the CA is not initialized or its key is not stored.
         """
         self.check_enabled()
         config, active = self.config(), self.active_root()
@@ -135,7 +139,8 @@ class CAManager:
         return next((root for root in self.roots() if root.active), None)
 
     def _state_of(self, active: CARoot) -> CAProviderState | None:
-        """Return the stored signing state for a root, or ``None``.
+        """Return the stored provider state that holds a root's signing key, or
+        ``None``.
 
         After a migration from Consul, the key may exist only in Vault.
         """
@@ -209,7 +214,11 @@ class CAManager:
             _log.warning(text, active.id, left // _DAY)
 
     def _provider_in_use(self) -> Provider | None:
-        """Return the stored provider, or the configured one until a root exists."""
+        """Return the external CA provider, or ``None`` for the built-in CA.
+
+        The provider comes from the agent's config files until a root exists, and then
+        from the stored CA configuration.
+        """
         if self._active() is None:
             return provider_of(self.initial_config())
         return self.provider()
@@ -257,7 +266,10 @@ class CAManager:
     async def _create_root(
         self, config: CAConfiguration, settings: Settings
     ) -> tuple[CARoot, CAProviderState]:
-        """Create or fetch the root for a configuration, with its signing state."""
+        """Create or fetch the root certificate for a CA configuration.
+
+        Returns the root and the provider state that holds the signing key.
+        """
         provider = provider_of(config)
         if provider is not None:
             return await asyncio.to_thread(
@@ -373,10 +385,10 @@ class CAManager:
                 await self._replace_roots(left, config)
 
     async def renew(self) -> None:
-        """Renew the provider-signed intermediate certificate at half of its lifetime.
+        """Renew the intermediate certificate from Vault after half of its lifetime.
 
-        A cluster migrated from Consul, where Vault signs leaves itself, has none and
-        gets one.
+        Under Consul, Vault signs leaf certificates itself. A cluster migrated from
+        Consul therefore has no intermediate yet, and this method requests one.
         """
         async with self.change_lock:
             config = self.config()
@@ -400,7 +412,10 @@ class CAManager:
     async def _correct_signing_key_id(
         self, state: CAProviderState, config: CAConfiguration
     ) -> None:
-        """Replace the root's own key ID, which earlier versions stored."""
+        """Set the active root's ``SigningKeyID`` to the intermediate's key ID.
+
+        Earlier versions stored the key ID of the root certificate there.
+        """
         key_id = await asyncio.to_thread(key_id_of, state.intermediate_cert)
         if self.active_root().signing_key_id != key_id:
             roots = [
@@ -466,7 +481,10 @@ def _provider_id(settings: Settings) -> str:
 
 
 def _is_same(wanted: CAConfiguration, stored: CAConfiguration) -> bool:
-    """Return whether a new configuration keeps the same root and provider access."""
+    """Return whether two CA configurations have the same provider and root.
+
+    For Vault, the address and the credentials must also be equal.
+    """
     if wanted.provider != stored.provider:
         return False
     new, old = provider_of(wanted), provider_of(stored)
@@ -530,8 +548,9 @@ def _valid_cross_certificates(root: CARoot, now: int) -> list[str]:
 def key_id_of(certificate: str) -> str:
     """Return the subject key ID of a certificate.
 
-    ``SigningKeyID`` must be that of the certificate that signs leaves in this
-    datacenter. Otherwise Consul's agents assume a rotation and keep renewing leaves.
+    A root's ``SigningKeyID`` must be the key ID of the certificate that signs leaf
+    certificates in this datacenter. Otherwise Consul's agents assume a CA rotation and
+    keep renewing their leaf certificates.
     """
     from pyconsul.mesh import certificates
 

@@ -43,8 +43,9 @@ class CAReplicator:
     async def changes(
         self, state: StateStore, remote: CARoots, ask: PrimaryCall
     ) -> Sequence[bytes]:
-        """Return the commands that update the roots and renew the intermediate if
-        due.
+        """Return the Raft commands that replicate the primary datacenter's CA roots.
+
+        The commands also store a new intermediate certificate if renewal is due.
         """
         active = next((root for root in remote.roots or () if root.active), None)
         if active is None:
@@ -103,7 +104,10 @@ def _is_current(stored: CAProviderState, active: CARoot) -> bool:
 async def _new_intermediate(
     active: CARoot, trust_domain: str, settings: Settings, ask: PrimaryCall
 ) -> CAProviderState:
-    """Generate a key and have the primary datacenter sign its intermediate CA."""
+    """Generate a key and have the primary sign an intermediate certificate for it.
+
+    Returns the provider state that holds the key and the certificate.
+    """
     key, csr = await asyncio.to_thread(_create_intermediate_csr, settings, trust_domain)
     certificate: Any = await ask("ConnectCA.SignIntermediate", CASignRequest(csr=csr))
     digits = hashlib.sha256(str(certificate).encode()).hexdigest()

@@ -15,12 +15,17 @@ from pyconsul_client.backoff import Backoff
 
 _log = logging.getLogger("server.connect")
 RETRY_S, _RETRY_MAX_S = 1.0, 30.0
-"""An expired token cannot be renewed, so failures are retried soon."""
+"""The initial and maximum seconds between retries of a failed token renewal.
+
+The delays are short because an expired token cannot be renewed.
+"""
 _INTERVAL_MAX_S = 3600.0
 
 
 class TokenRenewal:
-    """Renews the token at half of its TTL and whenever the CA configuration changes."""
+    """Renews the Vault token at half of its TTL and when the CA configuration
+    changes.
+    """
 
     def __init__(
         self, state: StateStore, get_provider: Callable[[], Provider | None]
@@ -31,7 +36,9 @@ class TokenRenewal:
         self._backoff = Backoff(RETRY_S, _RETRY_MAX_S)
 
     def fire(self) -> None:
-        """Wake the loop after a change to the CA configuration, such as a restore."""
+        """Wake the renewal loop after a CA configuration change or a snapshot
+        restore.
+        """
         self._changed.set()
 
     async def run(self) -> None:

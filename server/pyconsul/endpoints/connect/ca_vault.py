@@ -30,11 +30,14 @@ _NO_CONTENT = 204
 _ERROR_LENGTH_MAX = 300
 _ISSUERS_MAX = 100
 _SHORT = 8
-"""Trust domain characters in a common name, which is limited to 64 characters."""
+"""The number of leading trust domain characters to put in a CA's common name.
+
+A common name is limited to 64 characters.
+"""
 
 
 class TokenNotRenewableError(ValueError):
-    """The provider's token expires, and no retry can extend it."""
+    """The CA provider's token has an expiration time but is not renewable."""
 
 
 class Provider(Protocol):
@@ -171,8 +174,10 @@ class Vault:
         return signed
 
     def _issuer(self, root: str) -> str:
-        """Return the Vault path of a root, which may no longer be the default
-        issuer.
+        """Return the Vault API path of the PKI issuer that has the certificate
+        ``root``.
+
+        That issuer might no longer be the engine's default issuer.
         """
         if self._has(f"{self._path}/ca/pem", root):
             return f"{self._path}/root"

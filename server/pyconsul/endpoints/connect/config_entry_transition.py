@@ -2,9 +2,11 @@
 
 Every write must leave all discovery chains valid. A secondary datacenter that missed
 some of the primary's steps can find that no order of the remaining writes is valid. For
-example, a splitter needs a new subset, while the new resolver lacks the old subset.
+example, a splitter needs a new subset, while the new resolver lacks the old subset. An
+entry whose write is rejected in every order is called *blocked*.
 
-The planner tries the writes on a scratch store, and uses the first of these that works:
+The planner tries the writes on a scratch state store, and uses the first of these
+strategies that works:
 
 1. Any order of the direct writes.
 2. Temporary resolvers that have both the old and the new subsets.
@@ -32,7 +34,7 @@ from pyconsul.types.gomsgpack import Plain
 
 Key = tuple[str, str]
 Entries = Mapping[Key, ConfigEntry]
-"""Config entries by ``entry_key``."""
+"""A set of config entries, keyed by ``(kind, name)`` as ``entry_key`` returns it."""
 
 _PROXY_DEFAULTS = "proxy-defaults"
 _RESOLVER = "service-resolver"
@@ -42,9 +44,10 @@ _ORDER = (_PROXY_DEFAULTS, "service-defaults", *_ROUTING_KINDS)
 
 
 async def plan_transition(stored: Entries, wanted: Entries) -> list[bytes]:
-    """Return the Raft commands that turn ``stored`` into ``wanted``.
+    """Return the Raft commands that change the ``stored`` config entries to ``wanted``.
 
-    Writes that cannot be made valid come last, so that applying them reports why.
+    Writes that are invalid in every order come last, so that applying them reports the
+    validation error.
     """
     keys = _differences(stored, wanted)
     if len(keys) <= 1:
@@ -69,7 +72,7 @@ def _plan(stored: Entries, wanted: Entries) -> SlicedWork[list[bytes]]:
 
 
 class _Trial:
-    """A scratch store, and the commands that it has accepted."""
+    """Tries config entry writes on a scratch state store and records the valid ones."""
 
     def __init__(self) -> None:
         self.entries: dict[Key, ConfigEntry] = {}
@@ -78,7 +81,7 @@ class _Trial:
         self._index = 1
 
     def load(self, stored: Entries) -> SlicedWork[None]:
-        """Start from these entries."""
+        """Load the initial config entries into the scratch state store."""
         for key, entry in stored.items():
             self.entries[key] = entry
             self._store.insert_config_entry(entry)
@@ -86,7 +89,11 @@ class _Trial:
             yield
 
     def approach(self, target: Entries) -> SlicedWork[set[Key]]:
-        """Apply writes until none is valid; return the keys that still differ."""
+        """Apply every valid write that brings the scratch store closer to ``target``.
+
+        Rejected writes are retried until no more succeed. Returns the keys of the
+        entries that still differ from ``target``.
+        """
         keys = _differences(self.entries, target)
         while True:
             rejected: list[Key] = []
@@ -99,7 +106,9 @@ class _Trial:
             keys = rejected
 
     def with_remaining(self, target: Entries) -> list[bytes]:
-        """Return the accepted commands, followed by those that are still needed."""
+        """Return the commands that succeeded, then the others needed to reach
+        ``target``.
+        """
         keys = _differences(self.entries, target)
         return [*self._accepted, *(_command(key, self.entries, target) for key in keys)]
 
@@ -117,7 +126,10 @@ class _Trial:
 
 
 def _differences(current: Entries, target: Entries) -> list[Key]:
-    """Return the keys to write and then the keys to delete, in a likely valid order."""
+    """Return the keys of the config entries that differ between the two sets.
+
+    Writes come before deletions, and both are in dependency order by kind.
+    """
     writes = [
         key
         for key, entry in target.items()
@@ -140,7 +152,11 @@ def _command(key: Key, current: Entries, target: Entries) -> bytes:
 def _with_bridging_resolvers(
     current: Entries, wanted: Entries, *, keep_targets: bool
 ) -> Entries:
-    """Return ``wanted``, with both old and new subsets in each blocked resolver."""
+    """Return a temporary version of ``wanted`` whose resolvers keep their old subsets.
+
+    Each resolver that differs from ``current`` gets both its old and its new subsets.
+    Unless ``keep_targets`` is true, its failover and redirect are removed.
+    """
     bridged = dict(wanted)
     for key in _differences(current, wanted):
         if key[0] != _RESOLVER:
@@ -157,7 +173,12 @@ def _with_bridging_resolvers(
 
 
 def _without_dependent_routing(current: Entries, wanted: Entries) -> Entries:
-    """Return ``wanted`` without any routing that involves a blocked entry."""
+    """Return a temporary version of ``wanted`` without the routing of changed services.
+
+    This affects each service with an entry that differs from ``current``, and all
+    services that route to it. Their routers, splitters, redirects and failovers are
+    removed.
+    """
     blocked = _differences(current, wanted)
     routing = {key: entry for key, entry in current.items() if key[0] in _ROUTING_KINDS}
     names = {name for _, name in blocked}
@@ -190,7 +211,7 @@ def _without_dependent_routing(current: Entries, wanted: Entries) -> Entries:
 
 
 def _referenced_subsets(entry: ConfigEntry) -> Iterator[str]:
-    """Yield the subset names in the targets of a routing entry."""
+    """Yield the service subset names that a router, splitter or resolver refers to."""
     fields = entry.fields
     routes: list[Plain] = fields.get("Routes") or []
     splits: list[Plain] = fields.get("Splits") or []
@@ -210,4 +231,8 @@ _DETOURS = (
     _without_dependent_routing,
     partial(_with_bridging_resolvers, keep_targets=False),
 )
-"""Functions that return a temporary state, given the current and the wanted state."""
+"""The strategies to try, in order, when the direct writes are rejected.
+
+Each function takes the current and the wanted config entries and returns a temporary
+set of entries to write first.
+"""

@@ -74,7 +74,9 @@ class IntentionMigration:
         )
 
     def check_entries(self) -> None:
-        """Raise ``ConsulError`` if config entries of intentions cannot be written."""
+        """Raise ``ConsulError`` if ``service-intentions`` entries cannot be written
+        yet.
+        """
         if self.uses_legacy_format():
             raise ConsulError(
                 "servers older than Consul 1.9 do not support service-intentions "
@@ -167,7 +169,7 @@ def _has_legacy_server(pool: Pool, datacenter: str) -> bool:
 
 
 def as_source(one: Intention) -> SourceIntention:
-    """Convert a legacy intention to a source of its destination's config entry."""
+    """Convert a legacy intention to a ``Sources`` item of ``service-intentions``."""
     return SourceIntention(
         name=one.source_name,
         action=one.action,

@@ -1,7 +1,8 @@
 """Validate and normalize intentions before they are written.
 
-The checks work on a source's fields in its destination's config entry, with zero values
-filled in, whichever API submitted the intention. The error texts match Consul's.
+Whichever API submitted an intention, it is checked as an item of the ``Sources`` list
+in a ``service-intentions`` config entry. Missing fields must already be set to zero
+values. The error texts match Consul's.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ def check_entry(destination: str, fields: Fields) -> None:
 
 
 def check_source(where: str, source: Fields, destination: str) -> None:
-    """Check one source and normalise it; raises ``ConsulError``."""
+    """Validate and normalize one ``Sources`` item in place; raises ``ConsulError``.
+
+    ``where`` is the item's path for error messages, such as ``Sources[0]``.
+    """
     name, permissions = source["Name"], source["Permissions"] or ()
     if not name:
         raise ConsulError(f"{where}.Name is required")

@@ -175,7 +175,10 @@ class _Upstreams:
 
 
 def _block_settings(settings: Plain) -> Iterator[tuple[str, Any]]:
-    """Yield the non-empty settings of an upstream block, under their proxy keys."""
+    """Yield the non-empty settings of an upstream config block as key-value pairs.
+
+    The keys are the ``snake_case`` names that proxies read.
+    """
     for field, name in _SETTINGS.items():
         if settings.get(field):
             yield name, settings[field]

@@ -164,7 +164,10 @@ async def _join(server: FederationContext, args: AreaJoinRequest) -> Reply:
 
 
 async def _members(server: FederationContext, args: AreaQuery) -> Reply:
-    """``Area.Members``: return the members by name, with the local datacenter first."""
+    """``Area.Members``: return the servers in a network area.
+
+    The local datacenter's servers come first, and both groups are sorted by name.
+    """
     area = await _stored(server, args.id, args.token)
     pool = await server.cluster.areas.pool(area.id)
     options = server.options

@@ -80,10 +80,11 @@ class GatewaySync:
                 cell.unsubscribe(self)
 
     def _published(self) -> list[CheckServiceNode]:
-        """Return the gateways that are already published, or an empty list.
+        """Return the mesh gateways in this datacenter's stored federation state.
 
-        So a datacenter without gateways writes no state. This matters because servers
-        before Consul 1.8 cannot apply the command.
+        A missing federation state counts as an empty list, so a datacenter without
+        gateways never writes one. This matters because servers before Consul 1.8 cannot
+        apply the command.
         """
         table = self._server.state.table(FEDERATION_STATES)
         found: FederationState | None = table.get(self._server.options.datacenter).value

@@ -37,7 +37,7 @@ unreachable servers itself.
 BEHIND_AFTER_S = 1.0
 """Seconds after which a replicator with unapplied changes is no longer up to date."""
 BATCH_BYTES = 128 << 10
-"""The bytes of commands to propose before waiting for their results."""
+"""The total size in bytes of the Raft commands to propose in one batch."""
 
 
 PrimaryCall = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
@@ -45,9 +45,9 @@ PrimaryCall = Callable[[str, QueryOptions | WriteOptions], Awaitable[Any]]
 
 
 class FilteredByAclError(ConsulError):
-    """The primary hides some records from the replication token.
+    """The replication token may not read some records in the primary datacenter.
 
-    ``commands`` still replicate the visible records.
+    ``commands`` holds the Raft commands that replicate the readable records.
     """
 
     def __init__(self, text: str, commands: Sequence[bytes]) -> None:
@@ -85,9 +85,10 @@ class Replication:
     def __init__(
         self, server: FederationContext, groups: Sequence[Sequence[Replicator]]
     ) -> None:
-        """Within a group, each replicator waits for the previous one's first success.
+        """Create the routine from ordered groups of replicators.
 
-        The later records refer to the earlier ones.
+        Within a group, each replicator starts after the previous one has succeeded
+        once, because its records refer to that replicator's records.
         """
         self._server = server
         self._groups = groups
@@ -192,7 +193,9 @@ class Replication:
                 behind.cancel()
 
     def _record_behind(self, name: str) -> None:
-        """Withdraw the "up to date" status during a round that is slow or stuck."""
+        """Mark a replicator as not up to date while its current round is slow or
+        stuck.
+        """
         before = self.progress.get(name)
         if before is not None and before.up_to_date:
             self.progress[name] = replace(
@@ -243,10 +246,12 @@ class Replication:
             raise filtered
 
     def _for_primary(self, args: _Args) -> _Args:
-        """Return the arguments addressed to the primary, with the replication token.
+        """Return a copy of a request with the primary datacenter and replication token
+        set.
 
-        Reads are not stale. A server that is partitioned from its leader would serve
-        old data indefinitely, and replication would seem to be up to date.
+        The request does not allow stale reads. With stale reads, a server that is
+        partitioned from its leader would serve old data indefinitely, and replication
+        would seem to be up to date.
         """
         primary = self._server.options.primary_datacenter
         return replace(args, datacenter=primary, token=self._token)

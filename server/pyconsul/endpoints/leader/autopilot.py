@@ -38,9 +38,12 @@ NEWCOMER_S = 1.0
 """Seconds between adding a server and the next cleanup, so the change can commit."""
 QUERY_RETRY_S = 2.0
 STATS_TIMEOUT_S = 1.8
-"""Shorter than ``HEALTH_S``, so that polling rounds do not overlap."""
+"""The timeout in seconds for polling a server's Raft statistics.
+
+It is shorter than ``HEALTH_S``, so that polling rounds do not overlap.
+"""
 _SMALL_CLUSTER = 3
-"""In a cluster with fewer servers, a change of the leader's own address is ignored."""
+"""The minimum number of servers at which the leader updates its own Raft address."""
 
 
 def raft_stats(log: Log) -> RaftStats:
@@ -106,7 +109,9 @@ class Autopilot:
 
     @property
     def config(self) -> AutopilotConfig:
-        """The stored autopilot settings, or the agent's own until any are stored."""
+        """The stored autopilot settings, or the agent's configured ones if none are
+        stored.
+        """
         stored = self._server.state.get_autopilot_config()
         return self._server.options.autopilot if stored is None else stored
 
@@ -204,7 +209,10 @@ class Autopilot:
     def _retry_newcomer(
         self, server: ServerMember, error: BaseException | None
     ) -> None:
-        """Retry a new server later, because it gossips before it accepts RPCs."""
+        """Schedule another attempt to query and add a new server that did not respond.
+
+        A starting server joins the gossip pool before it accepts RPCs.
+        """
         _log.warning(
             'failed to query a new server, will retry: id=%s error="%s"',
             server.id,
@@ -232,7 +240,7 @@ class Autopilot:
         )
 
     def remove_server(self, server_id: str) -> None:
-        """Remove a server that has left from the Raft configuration."""
+        """Remove a server from the Raft configuration after it has left the cluster."""
         own = server_id == self._server.options.node_id
         if not own and self._server.log.configuration.get(server_id) is not None:
             self._drop(server_id)

@@ -17,8 +17,9 @@ from pyconsul.types.operator import AutopilotConfig, RaftStats, ServerHealth
 
 
 def contact_ns(text: str) -> int:
-    """Parse a ``LastContact`` string into nanoseconds; ``never`` or invalid gives
-    -1.
+    """Parse a ``LastContact`` duration string into nanoseconds.
+
+    Returns -1 for ``never`` and for an invalid string.
     """
     try:
         return parse_duration(text or "0")
@@ -130,7 +131,7 @@ def _is_dead(peer: Peer, members: Mapping[str, ServerMember], own_id: str) -> bo
 
 
 def duplicate_of(configuration: Configuration, server: ServerMember) -> Peer | None:
-    """Return the peer that has the server's address, but another id."""
+    """Return the Raft peer with this server's address but a different ID, if any."""
     for peer in configuration.servers:
         if peer.address == server.address and peer.id != server.id:
             return peer
@@ -145,8 +146,8 @@ def may_replace(configuration: Configuration, peer: Peer) -> bool:
 def is_foreign(configuration: Configuration, server: ServerMember, led_by: str) -> bool:
     """Return whether a new server follows a leader outside this cluster.
 
-    ``led_by`` is the server's ``Status.Leader`` reply. A new server that names itself
-    is the leader of a separate cluster.
+    ``led_by`` is the server's ``Status.Leader`` reply. A new server that reports itself
+    as the leader has formed a separate cluster.
     """
     ours = {peer.address for peer in configuration.servers} - {server.address}
     return led_by != "" and led_by not in ours

@@ -28,7 +28,10 @@ ATTEMPTS = 6
 RETRY_S = 1.0
 """The initial retry delay in seconds, which doubles with each failed attempt."""
 RESTART_S = 60.0
-"""Seconds to wait before starting over after the last attempt, if no member changes."""
+"""Seconds before bootstrapping restarts after all peer queries to a server failed.
+
+A membership change restarts it sooner.
+"""
 PEERS_TIMEOUT_S = 10.0
 
 
@@ -42,7 +45,11 @@ class Verdict(Enum):
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
-    """A bootstrap verdict, with its log message or the servers to bootstrap with."""
+    """The result of ``decide``: whether to wait, query the peers or report a conflict.
+
+    For a conflict, ``text`` and ``member`` form the log message. Otherwise ``servers``
+    lists the servers to bootstrap with.
+    """
 
     verdict: Verdict
     text: str = ""

@@ -33,10 +33,10 @@ class ClusterContext(Context, Protocol):
 
 
 class ClusterTasks:
-    """Owns member reconciliation, autopilot and the gossip pools that they use.
+    """Holds the leader's member reconciler, autopilot and the gossip pools they use.
 
-    Until ``attach`` is called, the server is its only member. ``wan`` is ``None`` for a
-    server without a WAN pool.
+    Until ``attach`` is called, each pool contains only this server. ``wan`` is ``None``
+    for a server without a WAN pool.
     """
 
     def __init__(self, server: Context) -> None:
@@ -57,7 +57,10 @@ class ClusterTasks:
         remote: Remote | None,
         segments: SegmentPools | None = None,
     ) -> None:
-        """Connect the real gossip pools, and ``remote`` for RPCs to other servers."""
+        """Replace the placeholder pools with the agent's running gossip pools.
+
+        ``remote`` is the RPC client for calls to other servers.
+        """
         self.lan, self.wan = lan, wan
         self.members.pool = self.segments = segments or OneSegment(lan)
         self.autopilot.pool = lan

@@ -29,7 +29,7 @@ class Pool(Protocol):
     """A gossip pool that includes this server."""
 
     def members(self) -> Sequence[Member]:
-        """Return every member known, also those that failed or left."""
+        """Return all known members, including failed members and members that left."""
         ...
 
     def coordinate_of(self, name: str) -> Coord | None:
@@ -51,7 +51,10 @@ class Pool(Protocol):
     async def key_operation(
         self, operation: str, key: str, relay_factor: int = 0
     ) -> KeyResponse:
-        """``list``, ``install``, ``use`` or ``remove`` a key on all members."""
+        """Run a keyring operation on all members and return their combined response.
+
+        ``operation`` is ``list``, ``install``, ``use`` or ``remove``.
+        """
         ...
 
 
@@ -81,7 +84,11 @@ class AreaPools(Protocol):
         ...
 
     async def join(self, area_id: str, addresses: Sequence[str]) -> list[AreaJoin]:
-        """Join each address to an area's pool; raises ``ConsulError`` like ``pool``."""
+        """Join an area's gossip pool through each address and return a result per
+        address.
+
+        Raises ``ConsulError`` if the pool is unavailable.
+        """
         ...
 
 
@@ -113,10 +120,10 @@ class ServerMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def server_of(member: Member, datacenter: str) -> ServerMember | None:
-    """Parse a member's tags, or return ``None`` if it is not a server here.
+    """Return the server that a gossip member's tags describe.
 
-    The server must be in ``datacenter``. As in Consul, a server with invalid numeric
-    tags is ignored.
+    Returns ``None`` if the member is not a server of ``datacenter``. As in Consul, a
+    server with invalid numeric tags is ignored.
     """
     info = server_info(member)
     if info is None or info.datacenter != datacenter:

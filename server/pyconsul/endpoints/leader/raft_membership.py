@@ -26,10 +26,11 @@ class RaftChanges:
         self._running = ""
 
     def add(self, what: str, change: Change) -> None:
-        """Queue a change; ``what`` names it in log messages and deduplicates it.
+        """Queue a Raft configuration change.
 
-        A change that has no effect is skipped. A failed change is logged, and the
-        caller must request it again.
+        ``what`` describes the change in log messages, and changes with the same
+        description are queued only once. A change that has no effect is skipped. A
+        failed change is logged, and the caller must request it again.
         """
         if what != self._running:
             self._waiting[what] = change

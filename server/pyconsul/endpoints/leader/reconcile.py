@@ -47,10 +47,10 @@ class MemberReconciler:
         self._timer: TimerHandle | None = None
 
     def start(self) -> None:
-        """Reconcile all members now and then every minute.
+        """Reconcile all gossip members immediately, and again every minute.
 
-        Nodes without a member are removed only from the second pass on, because gossip
-        may still be discovering members after a restart.
+        Catalog nodes that have no gossip member are not removed in the first pass,
+        because gossip may still be discovering members after a restart.
         """
         self.stop()
         self.reconcile()
@@ -136,10 +136,12 @@ class MemberReconciler:
         )
 
     def _retire(self, node: Node) -> None:
-        """Mark a node critical so that a member with another ID can take its name.
+        """Mark a node's Serf check critical, so that a new member can take the node's
+        name.
 
-        A name stays reserved until its node is critical. That would never happen for a
-        member that was replaced before gossip detected its failure.
+        The catalog reserves a name for its node ID until that check is critical.
+        Without this step, the check would never become critical for a member that was
+        replaced before gossip detected its failure.
         """
         if self._is_alive(node.id):
             return

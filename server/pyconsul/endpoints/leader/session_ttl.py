@@ -19,10 +19,10 @@ from pyconsul_client.backoff import backoff_delay
 
 TTL_FACTOR = 2
 DESTROY_RETRY_S = 0.25
-"""The initial retry delay in seconds, which doubles with each failed attempt.
+"""The initial delay in seconds before retrying a failed session destroy command.
 
-A leader briefly rejects commands during a leadership transfer, and remains leader if
-the transfer fails.
+The delay doubles with each failed attempt. A leader briefly rejects commands during a
+leadership transfer, and remains leader if the transfer fails.
 """
 DESTROY_RETRY_S_MAX = 8.0
 
